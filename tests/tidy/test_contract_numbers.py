@@ -34,7 +34,7 @@ Empty:
 Parent: 1 task TaskRef, 2 cond EdgeCond, 3 status TaskStatus
 Progress: 1 data bytes, 2 fraction double ?
 RetryPolicy: 1 max_attempts uint32, 2 initial_backoff_s double, 3 multiplier double,
-    4 max_backoff_s double, 5 jitter bool
+    4 max_backoff_s double, 5 jitter bool, 6 inherit_jitter bool
 StatusEvent: 1 id uint64, 2 pool string, 3 key string, 4 status TaskStatus, 5 attempt uint32,
     6 at_unix_ns int64, 7 message string, 8 cursor bytes, 9 progress Progress
 TaskDetail: 1 info TaskInfo, 2 spec TaskSpec, 3 attempts Attempt *, 4 parents Parent *,
@@ -95,7 +95,8 @@ Abort: 1 lease uint64, 2 reason string
 AbortBatch: 1 aborts Abort *
 Cancelled: 1 lease uint64
 Complete: 1 lease uint64, 2 output bytes, 3 content_type string
-Fail: 1 lease uint64, 2 message string, 3 permanent bool, 4 retry_after_s double ?
+Fail: 1 lease uint64, 2 message string, 3 permanent bool, 4 retry_after_s double ?,
+    5 interrupted bool
 GetOutputRequest: 1 lease uint64, 2 task_id uint64
 Heartbeat: 1 lease uint64
 Heartbeats: 1 leases uint64 *, 2 progress LeaseProgress *, 3 number uint64, 4 last_lease uint64

@@ -456,9 +456,10 @@ type RetryPolicy struct {
 	Multiplier float64 `protobuf:"fixed64,3,opt,name=multiplier,proto3" json:"multiplier,omitempty"`
 	// Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60.
 	MaxBackoffS float64 `protobuf:"fixed64,4,opt,name=max_backoff_s,json=maxBackoffS,proto3" json:"max_backoff_s,omitempty"`
-	// Whether the wait is drawn evenly between 0 and the backoff. Has no absent state: a policy
-	// that is given decides this too.
-	Jitter        bool `protobuf:"varint,5,opt,name=jitter,proto3" json:"jitter,omitempty"`
+	// Whether the wait is drawn evenly between 0 and the backoff.
+	Jitter bool `protobuf:"varint,5,opt,name=jitter,proto3" json:"jitter,omitempty"`
+	// Whether the pool decides on jitter; `jitter` is then only for servers without this field.
+	InheritJitter bool `protobuf:"varint,6,opt,name=inherit_jitter,json=inheritJitter,proto3" json:"inherit_jitter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -524,6 +525,13 @@ func (x *RetryPolicy) GetMaxBackoffS() float64 {
 func (x *RetryPolicy) GetJitter() bool {
 	if x != nil {
 		return x.Jitter
+	}
+	return false
+}
+
+func (x *RetryPolicy) GetInheritJitter() bool {
+	if x != nil {
+		return x.InheritJitter
 	}
 	return false
 }
@@ -1564,7 +1572,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x03ref\"Z\n" +
 	"\x03Dep\x12*\n" +
 	"\x06target\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x06target\x12'\n" +
-	"\x04cond\x18\x02 \x01(\x0e2\x13.cronoq.v1.EdgeCondR\x04cond\"\xb8\x01\n" +
+	"\x04cond\x18\x02 \x01(\x0e2\x13.cronoq.v1.EdgeCondR\x04cond\"\xdf\x01\n" +
 	"\vRetryPolicy\x12!\n" +
 	"\fmax_attempts\x18\x01 \x01(\rR\vmaxAttempts\x12*\n" +
 	"\x11initial_backoff_s\x18\x02 \x01(\x01R\x0finitialBackoffS\x12\x1e\n" +
@@ -1572,7 +1580,8 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"multiplier\x18\x03 \x01(\x01R\n" +
 	"multiplier\x12\"\n" +
 	"\rmax_backoff_s\x18\x04 \x01(\x01R\vmaxBackoffS\x12\x16\n" +
-	"\x06jitter\x18\x05 \x01(\bR\x06jitter\"\xf7\n" +
+	"\x06jitter\x18\x05 \x01(\bR\x06jitter\x12%\n" +
+	"\x0einherit_jitter\x18\x06 \x01(\bR\rinheritJitter\"\xf7\n" +
 	"\n" +
 	"\bTaskSpec\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\x12!\n" +

@@ -519,7 +519,10 @@ type Fail struct {
 	// Whether a retry would be in vain: the task fails at once.
 	Permanent bool `protobuf:"varint,3,opt,name=permanent,proto3" json:"permanent,omitempty"`
 	// Seconds to the next attempt in place of the backoff, 0 to 86400. Absent: the backoff.
-	RetryAfterS   *float64 `protobuf:"fixed64,4,opt,name=retry_after_s,json=retryAfterS,proto3,oneof" json:"retry_after_s,omitempty"`
+	RetryAfterS *float64 `protobuf:"fixed64,4,opt,name=retry_after_s,json=retryAfterS,proto3,oneof" json:"retry_after_s,omitempty"`
+	// Whether the worker's own stop ended the attempt: it does not count against max_attempts, and
+	// the task is ready again at once.
+	Interrupted   bool `protobuf:"varint,5,opt,name=interrupted,proto3" json:"interrupted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -580,6 +583,13 @@ func (x *Fail) GetRetryAfterS() float64 {
 		return *x.RetryAfterS
 	}
 	return 0
+}
+
+func (x *Fail) GetInterrupted() bool {
+	if x != nil {
+		return x.Interrupted
+	}
+	return false
 }
 
 // Another number of slots.
@@ -1917,12 +1927,13 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\bComplete\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x16\n" +
 	"\x06output\x18\x02 \x01(\fR\x06output\x12!\n" +
-	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\x8f\x01\n" +
+	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\xb1\x01\n" +
 	"\x04Fail\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1c\n" +
 	"\tpermanent\x18\x03 \x01(\bR\tpermanent\x12'\n" +
-	"\rretry_after_s\x18\x04 \x01(\x01H\x00R\vretryAfterS\x88\x01\x01B\x10\n" +
+	"\rretry_after_s\x18\x04 \x01(\x01H\x00R\vretryAfterS\x88\x01\x01\x12 \n" +
+	"\vinterrupted\x18\x05 \x01(\bR\vinterruptedB\x10\n" +
 	"\x0e_retry_after_s\" \n" +
 	"\bSetSlots\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\rR\x05slots\"4\n" +

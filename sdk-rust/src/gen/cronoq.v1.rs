@@ -49,10 +49,12 @@ pub struct RetryPolicy {
     /// Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60.
     #[prost(double, tag="4")]
     pub max_backoff_s: f64,
-    /// Whether the wait is drawn evenly between 0 and the backoff. Has no absent state: a policy
-    /// that is given decides this too.
+    /// Whether the wait is drawn evenly between 0 and the backoff.
     #[prost(bool, tag="5")]
     pub jitter: bool,
+    /// Whether the pool decides on jitter; `jitter` is then only for servers without this field.
+    #[prost(bool, tag="6")]
+    pub inherit_jitter: bool,
 }
 /// What a submitter asks for.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1845,6 +1847,10 @@ pub struct Fail {
     /// Seconds to the next attempt in place of the backoff, 0 to 86400. Absent: the backoff.
     #[prost(double, optional, tag="4")]
     pub retry_after_s: ::core::option::Option<f64>,
+    /// Whether the worker's own stop ended the attempt: it does not count against max_attempts, and
+    /// the task is ready again at once.
+    #[prost(bool, tag="5")]
+    pub interrupted: bool,
 }
 /// Another number of slots.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -253,6 +253,7 @@ class RetryPolicy(_message.Message):
     MULTIPLIER_FIELD_NUMBER: _builtins.int
     MAX_BACKOFF_S_FIELD_NUMBER: _builtins.int
     JITTER_FIELD_NUMBER: _builtins.int
+    INHERIT_JITTER_FIELD_NUMBER: _builtins.int
     max_attempts: _builtins.int
     """Attempts in all, the first one included. 0: the pool's, then 3."""
     initial_backoff_s: _builtins.float
@@ -262,9 +263,9 @@ class RetryPolicy(_message.Message):
     max_backoff_s: _builtins.float
     """Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60."""
     jitter: _builtins.bool
-    """Whether the wait is drawn evenly between 0 and the backoff. Has no absent state: a policy
-    that is given decides this too.
-    """
+    """Whether the wait is drawn evenly between 0 and the backoff."""
+    inherit_jitter: _builtins.bool
+    """Whether the pool decides on jitter; `jitter` is then only for servers without this field."""
     def __init__(
         self,
         *,
@@ -273,10 +274,11 @@ class RetryPolicy(_message.Message):
         multiplier: _builtins.float = ...,
         max_backoff_s: _builtins.float = ...,
         jitter: _builtins.bool = ...,
+        inherit_jitter: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["initial_backoff_s", b"initial_backoff_s", "jitter", b"jitter", "max_attempts", b"max_attempts", "max_backoff_s", b"max_backoff_s", "multiplier", b"multiplier"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inherit_jitter", b"inherit_jitter", "initial_backoff_s", b"initial_backoff_s", "jitter", b"jitter", "max_attempts", b"max_attempts", "max_backoff_s", b"max_backoff_s", "multiplier", b"multiplier"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ _sym_db = _symbol_database.Default()
 from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x63ronoq/v1/workers.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto\"\x82\x03\n\rWorkerMessage\x12\'\n\x08register\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.RegisterH\x00\x12)\n\theartbeat\x18\x02 \x01(\x0b\x32\x14.cronoq.v1.HeartbeatH\x00\x12\'\n\x08\x63omplete\x18\x03 \x01(\x0b\x32\x13.cronoq.v1.CompleteH\x00\x12\x1f\n\x04\x66\x61il\x18\x04 \x01(\x0b\x32\x0f.cronoq.v1.FailH\x00\x12(\n\tset_slots\x18\x05 \x01(\x0b\x32\x13.cronoq.v1.SetSlotsH\x00\x12\x1f\n\x04nack\x18\x06 \x01(\x0b\x32\x0f.cronoq.v1.NackH\x00\x12)\n\tcancelled\x18\x07 \x01(\x0b\x32\x14.cronoq.v1.CancelledH\x00\x12%\n\x07reports\x18\x08 \x01(\x0b\x32\x12.cronoq.v1.ReportsH\x00\x12+\n\nheartbeats\x18\t \x01(\x0b\x32\x15.cronoq.v1.HeartbeatsH\x00\x42\t\n\x07message\"\xf5\x01\n\x08Register\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\r\n\x05slots\x18\x02 \x01(\r\x12\x13\n\x0bworker_name\x18\x03 \x01(\t\x12\x18\n\x10protocol_version\x18\x04 \x01(\r\x12/\n\x06labels\x18\x05 \x03(\x0b\x32\x1f.cronoq.v1.Register.LabelsEntry\x12!\n\x06resume\x18\x06 \x01(\x0b\x32\x11.cronoq.v1.Resume\x12\x0b\n\x03sdk\x18\x07 \x01(\t\x12\r\n\x05kinds\x18\x08 \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"/\n\x06Resume\x12\x15\n\rsession_token\x18\x01 \x01(\x0c\x12\x0e\n\x06leases\x18\x02 \x03(\x04\"\x1a\n\tHeartbeat\x12\r\n\x05lease\x18\x01 \x01(\x04\"?\n\x08\x43omplete\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06output\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x03 \x01(\t\"g\n\x04\x46\x61il\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x11\n\tpermanent\x18\x03 \x01(\x08\x12\x1a\n\rretry_after_s\x18\x04 \x01(\x01H\x00\x88\x01\x01\x42\x10\n\x0e_retry_after_s\"\x19\n\x08SetSlots\x12\r\n\x05slots\x18\x01 \x01(\r\"%\n\x04Nack\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\"\x1a\n\tCancelled\x12\r\n\x05lease\x18\x01 \x01(\x04\"=\n\x07Reports\x12\"\n\x07reports\x18\x01 \x03(\x0b\x32\x11.cronoq.v1.Report\x12\x0e\n\x06number\x18\x02 \x01(\x04\"\xa8\x01\n\x06Report\x12\'\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.CompleteH\x00\x12\x1f\n\x04\x66\x61il\x18\x02 \x01(\x0b\x32\x0f.cronoq.v1.FailH\x00\x12\x1f\n\x04nack\x18\x03 \x01(\x0b\x32\x0f.cronoq.v1.NackH\x00\x12)\n\tcancelled\x18\x04 \x01(\x0b\x32\x14.cronoq.v1.CancelledH\x00\x42\x08\n\x06report\"l\n\nHeartbeats\x12\x0e\n\x06leases\x18\x01 \x03(\x04\x12*\n\x08progress\x18\x02 \x03(\x0b\x32\x18.cronoq.v1.LeaseProgress\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\nlast_lease\x18\x04 \x01(\x04\"E\n\rLeaseProgress\x12\r\n\x05lease\x18\x01 \x01(\x04\x12%\n\x08progress\x18\x02 \x01(\x0b\x32\x13.cronoq.v1.Progress\"\xaf\x02\n\rServerMessage\x12+\n\nregistered\x18\x01 \x01(\x0b\x32\x15.cronoq.v1.RegisteredH\x00\x12!\n\x05lease\x18\x02 \x01(\x0b\x32\x10.cronoq.v1.LeaseH\x00\x12!\n\x05\x61\x62ort\x18\x03 \x01(\x0b\x32\x10.cronoq.v1.AbortH\x00\x12\'\n\x08shutdown\x18\x04 \x01(\x0b\x32\x13.cronoq.v1.ShutdownH\x00\x12\'\n\x06leases\x18\x05 \x01(\x0b\x32\x15.cronoq.v1.LeaseBatchH\x00\x12\'\n\x06\x61\x62orts\x18\x06 \x01(\x0b\x32\x15.cronoq.v1.AbortBatchH\x00\x12%\n\x07receipt\x18\x07 \x01(\x0b\x32\x12.cronoq.v1.ReceiptH\x00\x42\t\n\x07message\"\xcb\x01\n\nRegistered\x12\x11\n\tworker_id\x18\x01 \x01(\x04\x12\x18\n\x0blease_ttl_s\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05slots\x18\x03 \x01(\r\x12\x18\n\x10protocol_version\x18\x04 \x01(\r\x12\x19\n\x11max_message_bytes\x18\x05 \x01(\r\x12\x15\n\rsession_token\x18\x06 \x01(\x0c\x12\x0f\n\x07\x61\x64opted\x18\x07 \x03(\x04\x12\x14\n\x0creports_seen\x18\x08 \x01(\x04\x42\x0e\n\x0c_lease_ttl_s\"\xb7\x04\n\x05Lease\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x04\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12\x0c\n\x04kind\x18\x06 \x01(\t\x12\x0b\n\x03key\x18\x07 \x01(\t\x12(\n\x04tags\x18\x08 \x03(\x0b\x32\x1a.cronoq.v1.Lease.TagsEntry\x12\x16\n\ttimeout_s\x18\t \x01(\x01H\x00\x88\x01\x01\x12\x1d\n\x10\x64\x65\x61\x64line_unix_ns\x18\n \x01(\x03H\x01\x88\x01\x01\x12\x0c\n\x04pool\x18\x0b \x01(\t\x12%\n\x08priority\x18\x0c \x01(\x0e\x32\x13.cronoq.v1.Priority\x12\x18\n\x0blease_ttl_s\x18\r \x01(\x01H\x02\x88\x01\x01\x12\x39\n\rtrace_context\x18\x0e \x03(\x0b\x32\".cronoq.v1.Lease.TraceContextEntry\x12*\n\rlast_progress\x18\x0f \x01(\x0b\x32\x13.cronoq.v1.Progress\x12\x0f\n\x07parents\x18\x10 \x03(\x04\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0c\n\n_timeout_sB\x13\n\x11_deadline_unix_nsB\x0e\n\x0c_lease_ttl_s\".\n\nLeaseBatch\x12 \n\x06leases\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Lease\"&\n\x05\x41\x62ort\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\".\n\nAbortBatch\x12 \n\x06\x61\x62orts\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Abort\".\n\x07Receipt\x12\x0f\n\x07reports\x18\x01 \x01(\x04\x12\x12\n\nheartbeats\x18\x02 \x01(\x04\".\n\x08Shutdown\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x12\n\nnot_leader\x18\x02 \x01(\x08\"2\n\x10GetOutputRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x04\"e\n\x06Output\x12\x13\n\x06output\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x12\x14\n\x0c\x63ontent_type\x18\x02 \x01(\t\x12%\n\x06status\x18\x03 \x01(\x0e\x32\x15.cronoq.v1.TaskStatusB\t\n\x07_output2\x86\x01\n\x07Workers\x12>\n\x04Work\x12\x18.cronoq.v1.WorkerMessage\x1a\x18.cronoq.v1.ServerMessage(\x01\x30\x01\x12;\n\tGetOutput\x12\x1b.cronoq.v1.GetOutputRequest\x1a\x11.cronoq.v1.OutputB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x63ronoq/v1/workers.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto\"\x82\x03\n\rWorkerMessage\x12\'\n\x08register\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.RegisterH\x00\x12)\n\theartbeat\x18\x02 \x01(\x0b\x32\x14.cronoq.v1.HeartbeatH\x00\x12\'\n\x08\x63omplete\x18\x03 \x01(\x0b\x32\x13.cronoq.v1.CompleteH\x00\x12\x1f\n\x04\x66\x61il\x18\x04 \x01(\x0b\x32\x0f.cronoq.v1.FailH\x00\x12(\n\tset_slots\x18\x05 \x01(\x0b\x32\x13.cronoq.v1.SetSlotsH\x00\x12\x1f\n\x04nack\x18\x06 \x01(\x0b\x32\x0f.cronoq.v1.NackH\x00\x12)\n\tcancelled\x18\x07 \x01(\x0b\x32\x14.cronoq.v1.CancelledH\x00\x12%\n\x07reports\x18\x08 \x01(\x0b\x32\x12.cronoq.v1.ReportsH\x00\x12+\n\nheartbeats\x18\t \x01(\x0b\x32\x15.cronoq.v1.HeartbeatsH\x00\x42\t\n\x07message\"\xf5\x01\n\x08Register\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\r\n\x05slots\x18\x02 \x01(\r\x12\x13\n\x0bworker_name\x18\x03 \x01(\t\x12\x18\n\x10protocol_version\x18\x04 \x01(\r\x12/\n\x06labels\x18\x05 \x03(\x0b\x32\x1f.cronoq.v1.Register.LabelsEntry\x12!\n\x06resume\x18\x06 \x01(\x0b\x32\x11.cronoq.v1.Resume\x12\x0b\n\x03sdk\x18\x07 \x01(\t\x12\r\n\x05kinds\x18\x08 \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"/\n\x06Resume\x12\x15\n\rsession_token\x18\x01 \x01(\x0c\x12\x0e\n\x06leases\x18\x02 \x03(\x04\"\x1a\n\tHeartbeat\x12\r\n\x05lease\x18\x01 \x01(\x04\"?\n\x08\x43omplete\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06output\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x03 \x01(\t\"|\n\x04\x46\x61il\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x11\n\tpermanent\x18\x03 \x01(\x08\x12\x1a\n\rretry_after_s\x18\x04 \x01(\x01H\x00\x88\x01\x01\x12\x13\n\x0binterrupted\x18\x05 \x01(\x08\x42\x10\n\x0e_retry_after_s\"\x19\n\x08SetSlots\x12\r\n\x05slots\x18\x01 \x01(\r\"%\n\x04Nack\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\"\x1a\n\tCancelled\x12\r\n\x05lease\x18\x01 \x01(\x04\"=\n\x07Reports\x12\"\n\x07reports\x18\x01 \x03(\x0b\x32\x11.cronoq.v1.Report\x12\x0e\n\x06number\x18\x02 \x01(\x04\"\xa8\x01\n\x06Report\x12\'\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.CompleteH\x00\x12\x1f\n\x04\x66\x61il\x18\x02 \x01(\x0b\x32\x0f.cronoq.v1.FailH\x00\x12\x1f\n\x04nack\x18\x03 \x01(\x0b\x32\x0f.cronoq.v1.NackH\x00\x12)\n\tcancelled\x18\x04 \x01(\x0b\x32\x14.cronoq.v1.CancelledH\x00\x42\x08\n\x06report\"l\n\nHeartbeats\x12\x0e\n\x06leases\x18\x01 \x03(\x04\x12*\n\x08progress\x18\x02 \x03(\x0b\x32\x18.cronoq.v1.LeaseProgress\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\nlast_lease\x18\x04 \x01(\x04\"E\n\rLeaseProgress\x12\r\n\x05lease\x18\x01 \x01(\x04\x12%\n\x08progress\x18\x02 \x01(\x0b\x32\x13.cronoq.v1.Progress\"\xaf\x02\n\rServerMessage\x12+\n\nregistered\x18\x01 \x01(\x0b\x32\x15.cronoq.v1.RegisteredH\x00\x12!\n\x05lease\x18\x02 \x01(\x0b\x32\x10.cronoq.v1.LeaseH\x00\x12!\n\x05\x61\x62ort\x18\x03 \x01(\x0b\x32\x10.cronoq.v1.AbortH\x00\x12\'\n\x08shutdown\x18\x04 \x01(\x0b\x32\x13.cronoq.v1.ShutdownH\x00\x12\'\n\x06leases\x18\x05 \x01(\x0b\x32\x15.cronoq.v1.LeaseBatchH\x00\x12\'\n\x06\x61\x62orts\x18\x06 \x01(\x0b\x32\x15.cronoq.v1.AbortBatchH\x00\x12%\n\x07receipt\x18\x07 \x01(\x0b\x32\x12.cronoq.v1.ReceiptH\x00\x42\t\n\x07message\"\xcb\x01\n\nRegistered\x12\x11\n\tworker_id\x18\x01 \x01(\x04\x12\x18\n\x0blease_ttl_s\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05slots\x18\x03 \x01(\r\x12\x18\n\x10protocol_version\x18\x04 \x01(\r\x12\x19\n\x11max_message_bytes\x18\x05 \x01(\r\x12\x15\n\rsession_token\x18\x06 \x01(\x0c\x12\x0f\n\x07\x61\x64opted\x18\x07 \x03(\x04\x12\x14\n\x0creports_seen\x18\x08 \x01(\x04\x42\x0e\n\x0c_lease_ttl_s\"\xb7\x04\n\x05Lease\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x04\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12\x0c\n\x04kind\x18\x06 \x01(\t\x12\x0b\n\x03key\x18\x07 \x01(\t\x12(\n\x04tags\x18\x08 \x03(\x0b\x32\x1a.cronoq.v1.Lease.TagsEntry\x12\x16\n\ttimeout_s\x18\t \x01(\x01H\x00\x88\x01\x01\x12\x1d\n\x10\x64\x65\x61\x64line_unix_ns\x18\n \x01(\x03H\x01\x88\x01\x01\x12\x0c\n\x04pool\x18\x0b \x01(\t\x12%\n\x08priority\x18\x0c \x01(\x0e\x32\x13.cronoq.v1.Priority\x12\x18\n\x0blease_ttl_s\x18\r \x01(\x01H\x02\x88\x01\x01\x12\x39\n\rtrace_context\x18\x0e \x03(\x0b\x32\".cronoq.v1.Lease.TraceContextEntry\x12*\n\rlast_progress\x18\x0f \x01(\x0b\x32\x13.cronoq.v1.Progress\x12\x0f\n\x07parents\x18\x10 \x03(\x04\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0c\n\n_timeout_sB\x13\n\x11_deadline_unix_nsB\x0e\n\x0c_lease_ttl_s\".\n\nLeaseBatch\x12 \n\x06leases\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Lease\"&\n\x05\x41\x62ort\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\".\n\nAbortBatch\x12 \n\x06\x61\x62orts\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Abort\".\n\x07Receipt\x12\x0f\n\x07reports\x18\x01 \x01(\x04\x12\x12\n\nheartbeats\x18\x02 \x01(\x04\".\n\x08Shutdown\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x12\n\nnot_leader\x18\x02 \x01(\x08\"2\n\x10GetOutputRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x04\"e\n\x06Output\x12\x13\n\x06output\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x12\x14\n\x0c\x63ontent_type\x18\x02 \x01(\t\x12%\n\x06status\x18\x03 \x01(\x0e\x32\x15.cronoq.v1.TaskStatusB\t\n\x07_output2\x86\x01\n\x07Workers\x12>\n\x04Work\x12\x18.cronoq.v1.WorkerMessage\x1a\x18.cronoq.v1.ServerMessage(\x01\x30\x01\x12;\n\tGetOutput\x12\x1b.cronoq.v1.GetOutputRequest\x1a\x11.cronoq.v1.OutputB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -53,45 +53,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COMPLETE']._serialized_start=774
   _globals['_COMPLETE']._serialized_end=837
   _globals['_FAIL']._serialized_start=839
-  _globals['_FAIL']._serialized_end=942
-  _globals['_SETSLOTS']._serialized_start=944
-  _globals['_SETSLOTS']._serialized_end=969
-  _globals['_NACK']._serialized_start=971
-  _globals['_NACK']._serialized_end=1008
-  _globals['_CANCELLED']._serialized_start=1010
-  _globals['_CANCELLED']._serialized_end=1036
-  _globals['_REPORTS']._serialized_start=1038
-  _globals['_REPORTS']._serialized_end=1099
-  _globals['_REPORT']._serialized_start=1102
-  _globals['_REPORT']._serialized_end=1270
-  _globals['_HEARTBEATS']._serialized_start=1272
-  _globals['_HEARTBEATS']._serialized_end=1380
-  _globals['_LEASEPROGRESS']._serialized_start=1382
-  _globals['_LEASEPROGRESS']._serialized_end=1451
-  _globals['_SERVERMESSAGE']._serialized_start=1454
-  _globals['_SERVERMESSAGE']._serialized_end=1757
-  _globals['_REGISTERED']._serialized_start=1760
-  _globals['_REGISTERED']._serialized_end=1963
-  _globals['_LEASE']._serialized_start=1966
-  _globals['_LEASE']._serialized_end=2533
-  _globals['_LEASE_TAGSENTRY']._serialized_start=2386
-  _globals['_LEASE_TAGSENTRY']._serialized_end=2429
-  _globals['_LEASE_TRACECONTEXTENTRY']._serialized_start=2431
-  _globals['_LEASE_TRACECONTEXTENTRY']._serialized_end=2482
-  _globals['_LEASEBATCH']._serialized_start=2535
-  _globals['_LEASEBATCH']._serialized_end=2581
-  _globals['_ABORT']._serialized_start=2583
-  _globals['_ABORT']._serialized_end=2621
-  _globals['_ABORTBATCH']._serialized_start=2623
-  _globals['_ABORTBATCH']._serialized_end=2669
-  _globals['_RECEIPT']._serialized_start=2671
-  _globals['_RECEIPT']._serialized_end=2717
-  _globals['_SHUTDOWN']._serialized_start=2719
-  _globals['_SHUTDOWN']._serialized_end=2765
-  _globals['_GETOUTPUTREQUEST']._serialized_start=2767
-  _globals['_GETOUTPUTREQUEST']._serialized_end=2817
-  _globals['_OUTPUT']._serialized_start=2819
-  _globals['_OUTPUT']._serialized_end=2920
-  _globals['_WORKERS']._serialized_start=2923
-  _globals['_WORKERS']._serialized_end=3057
+  _globals['_FAIL']._serialized_end=963
+  _globals['_SETSLOTS']._serialized_start=965
+  _globals['_SETSLOTS']._serialized_end=990
+  _globals['_NACK']._serialized_start=992
+  _globals['_NACK']._serialized_end=1029
+  _globals['_CANCELLED']._serialized_start=1031
+  _globals['_CANCELLED']._serialized_end=1057
+  _globals['_REPORTS']._serialized_start=1059
+  _globals['_REPORTS']._serialized_end=1120
+  _globals['_REPORT']._serialized_start=1123
+  _globals['_REPORT']._serialized_end=1291
+  _globals['_HEARTBEATS']._serialized_start=1293
+  _globals['_HEARTBEATS']._serialized_end=1401
+  _globals['_LEASEPROGRESS']._serialized_start=1403
+  _globals['_LEASEPROGRESS']._serialized_end=1472
+  _globals['_SERVERMESSAGE']._serialized_start=1475
+  _globals['_SERVERMESSAGE']._serialized_end=1778
+  _globals['_REGISTERED']._serialized_start=1781
+  _globals['_REGISTERED']._serialized_end=1984
+  _globals['_LEASE']._serialized_start=1987
+  _globals['_LEASE']._serialized_end=2554
+  _globals['_LEASE_TAGSENTRY']._serialized_start=2407
+  _globals['_LEASE_TAGSENTRY']._serialized_end=2450
+  _globals['_LEASE_TRACECONTEXTENTRY']._serialized_start=2452
+  _globals['_LEASE_TRACECONTEXTENTRY']._serialized_end=2503
+  _globals['_LEASEBATCH']._serialized_start=2556
+  _globals['_LEASEBATCH']._serialized_end=2602
+  _globals['_ABORT']._serialized_start=2604
+  _globals['_ABORT']._serialized_end=2642
+  _globals['_ABORTBATCH']._serialized_start=2644
+  _globals['_ABORTBATCH']._serialized_end=2690
+  _globals['_RECEIPT']._serialized_start=2692
+  _globals['_RECEIPT']._serialized_end=2738
+  _globals['_SHUTDOWN']._serialized_start=2740
+  _globals['_SHUTDOWN']._serialized_end=2786
+  _globals['_GETOUTPUTREQUEST']._serialized_start=2788
+  _globals['_GETOUTPUTREQUEST']._serialized_end=2838
+  _globals['_OUTPUT']._serialized_start=2840
+  _globals['_OUTPUT']._serialized_end=2941
+  _globals['_WORKERS']._serialized_start=2944
+  _globals['_WORKERS']._serialized_end=3078
 # @@protoc_insertion_point(module_scope)

@@ -265,6 +265,7 @@ class Fail(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     PERMANENT_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
+    INTERRUPTED_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """The lease that ends."""
     message: _builtins.str
@@ -273,6 +274,10 @@ class Fail(_message.Message):
     """Whether a retry would be in vain: the task fails at once."""
     retry_after_s: _builtins.float
     """Seconds to the next attempt in place of the backoff, 0 to 86400. Absent: the backoff."""
+    interrupted: _builtins.bool
+    """Whether the worker's own stop ended the attempt: it does not count against max_attempts, and
+    the task is ready again at once.
+    """
     def __init__(
         self,
         *,
@@ -280,10 +285,11 @@ class Fail(_message.Message):
         message: _builtins.str = ...,
         permanent: _builtins.bool = ...,
         retry_after_s: _builtins.float | None = ...,
+        interrupted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "retry_after_s", b"retry_after_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "lease", b"lease", "message", b"message", "permanent", b"permanent", "retry_after_s", b"retry_after_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "interrupted", b"interrupted", "lease", b"lease", "message", b"message", "permanent", b"permanent", "retry_after_s", b"retry_after_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retry_after_s: _TypeAlias = _typing.Literal["retry_after_s"]  # noqa: Y015
     _WhichOneofArgType__retry_after_s: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s"]  # noqa: Y015

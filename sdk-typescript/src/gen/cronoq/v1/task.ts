@@ -132,11 +132,10 @@ export interface RetryPolicy {
   multiplier: number;
   /** Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60. */
   maxBackoffS: number;
-  /**
-   * Whether the wait is drawn evenly between 0 and the backoff. Has no absent state: a policy
-   * that is given decides this too.
-   */
+  /** Whether the wait is drawn evenly between 0 and the backoff. */
   jitter: boolean;
+  /** Whether the pool decides on jitter; `jitter` is then only for servers without this field. */
+  inheritJitter: boolean;
 }
 
 /** What a submitter asks for. */
@@ -600,7 +599,7 @@ export const Dep: MessageFns<Dep> = {
 };
 
 function createBaseRetryPolicy(): RetryPolicy {
-  return { maxAttempts: 0, initialBackoffS: 0, multiplier: 0, maxBackoffS: 0, jitter: false };
+  return { maxAttempts: 0, initialBackoffS: 0, multiplier: 0, maxBackoffS: 0, jitter: false, inheritJitter: false };
 }
 
 export const RetryPolicy: MessageFns<RetryPolicy> = {
@@ -619,6 +618,9 @@ export const RetryPolicy: MessageFns<RetryPolicy> = {
     }
     if (message.jitter !== false) {
       writer.uint32(40).bool(message.jitter);
+    }
+    if (message.inheritJitter !== false) {
+      writer.uint32(48).bool(message.inheritJitter);
     }
     return writer;
   },
@@ -676,6 +678,14 @@ export const RetryPolicy: MessageFns<RetryPolicy> = {
             message.jitter = reader.bool();
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.inheritJitter = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -698,6 +708,7 @@ export const RetryPolicy: MessageFns<RetryPolicy> = {
     message.multiplier = object.multiplier ?? 0;
     message.maxBackoffS = object.maxBackoffS ?? 0;
     message.jitter = object.jitter ?? false;
+    message.inheritJitter = object.inheritJitter ?? false;
     return message;
   },
 };

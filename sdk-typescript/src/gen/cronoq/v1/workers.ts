@@ -128,7 +128,14 @@ export interface Fail {
   /** Whether a retry would be in vain: the task fails at once. */
   permanent: boolean;
   /** Seconds to the next attempt in place of the backoff, 0 to 86400. Absent: the backoff. */
-  retryAfterS?: number | undefined;
+  retryAfterS?:
+    | number
+    | undefined;
+  /**
+   * Whether the worker's own stop ended the attempt: it does not count against max_attempts, and
+   * the task is ready again at once.
+   */
+  interrupted: boolean;
 }
 
 /** Another number of slots. */
@@ -1032,7 +1039,7 @@ export const Complete: MessageFns<Complete> = {
 };
 
 function createBaseFail(): Fail {
-  return { lease: 0n, message: "", permanent: false, retryAfterS: undefined };
+  return { lease: 0n, message: "", permanent: false, retryAfterS: undefined, interrupted: false };
 }
 
 export const Fail: MessageFns<Fail> = {
@@ -1051,6 +1058,9 @@ export const Fail: MessageFns<Fail> = {
     }
     if (message.retryAfterS !== undefined) {
       writer.uint32(33).double(message.retryAfterS);
+    }
+    if (message.interrupted !== false) {
+      writer.uint32(40).bool(message.interrupted);
     }
     return writer;
   },
@@ -1100,6 +1110,14 @@ export const Fail: MessageFns<Fail> = {
             message.retryAfterS = reader.double();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.interrupted = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1121,6 +1139,7 @@ export const Fail: MessageFns<Fail> = {
     message.message = object.message ?? "";
     message.permanent = object.permanent ?? false;
     message.retryAfterS = object.retryAfterS ?? undefined;
+    message.interrupted = object.interrupted ?? false;
     return message;
   },
 };
