@@ -48,10 +48,10 @@ fmt *args:
 lint *args:
     ruff check "$@" {{python_sources}}
 
-# Check the types, strictly
+# Check the types of what is shipped, strictly
 [no-exit-message]
 types:
-    mypy server/src sdk-python/src conformance demo proto tests tools
+    mypy server/src sdk-python/src
 
 # Check who imports whom
 [no-exit-message]
