@@ -24,7 +24,7 @@ from ._app_blocking import BlockingApp
 from ._app_handles import AppHandle
 from ._payload import Codec, JsonCodec, Transform, TransformingCodec
 from ._schedules import Cron, put_if_new
-from ._signals import run_with_signals
+from ._shutdown import run_with_signals
 from ._task_function import Async, TaskFunction, task_function
 from .attempt import Interceptor
 from .client import Client, TaskOptions

@@ -13,7 +13,7 @@ from ._endpoint import parse_configured
 from ._engagement import Engagement, Hooks
 from ._handlers import AnyHandler, Handler, Handlers
 from ._payload import Codec
-from ._signals import run_with_signals
+from ._shutdown import run_with_signals
 from .attempt import Attempt, Interceptor
 from .errors import ClosedError
 from .options import Backoff, Keepalive, Seconds, TlsOptions, WorkerOptions, seconds

@@ -7,11 +7,11 @@ import signal
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-Run = Callable[[], Coroutine[Any, Any, None]]
+Serve = Callable[[], Coroutine[Any, Any, None]]
 Stop = Callable[[bool], Coroutine[Any, Any, None]]
 
 
-async def run_with_signals(run: Run, stop: Stop) -> None:
+async def run_with_signals(run: Serve, stop: Stop) -> None:
     """Runs until a signal stops it.
 
     Args:
