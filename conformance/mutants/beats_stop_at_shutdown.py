@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cronoq._session import Run, Session
+from cronoq._session import RunningAttempt, Session
 
 
 def apply() -> None:
     """Sends no heartbeat while draining."""
     beat = Session._beat
 
-    def silent(self: Session, now: float, first: Sequence[Run] = ()) -> None:
+    def silent(self: Session, now: float, first: Sequence[RunningAttempt] = ()) -> None:
         if self._is_draining:
             self._beat_at = now
             for run in first:

@@ -9,7 +9,7 @@ from scripted_server import make_lease
 
 from cronoq._outcome import MESSAGE_BYTES_MAX, Cancelled, Completed, Failed, Nacked, clean_message
 from cronoq._proto import workers_pb2
-from cronoq._session import Received, Run, Session, Stop
+from cronoq._session import Received, RunningAttempt, Session, Stop
 
 TTL = 30.0
 MESSAGE_BYTES = 4 * 1024 * 1024
@@ -23,7 +23,7 @@ class Peer:
         self.written: list[workers_pb2.WorkerMessage] = []
         self.max_message_bytes = max_message_bytes
 
-    def connect(self, now: float = 0.0, **fields: Any) -> list[Run]:
+    def connect(self, now: float = 0.0, **fields: Any) -> list[RunningAttempt]:
         """Opens a stream and accepts it."""
         self.opening = self.session.opening(now).register
         self.written = []
@@ -40,7 +40,7 @@ class Peer:
         """Sends one message to the worker."""
         return self.session.receive(workers_pb2.ServerMessage(**fields), now)
 
-    def lease(self, *leases: workers_pb2.Lease, now: float = 0.0) -> list[Run]:
+    def lease(self, *leases: workers_pb2.Lease, now: float = 0.0) -> list[RunningAttempt]:
         """Sends leases."""
         return self.send(now, leases=workers_pb2.LeaseBatch(leases=leases)).begun
 
@@ -54,7 +54,7 @@ class Peer:
         return list(kinds)
 
 
-def _done(run: Run) -> tuple[Run, Completed]:
+def _done(run: RunningAttempt) -> tuple[RunningAttempt, Completed]:
     return run, Completed(b"1", "application/json")
 
 
@@ -317,7 +317,7 @@ def test_a_word_of_progress_is_not_lost_to_the_beat_that_carries_the_one_before(
     """A handler's thread says it while the beat is being made (WP-25)."""
     (run,) = peer.lease(make_lease(1))
 
-    class Racing(Run):
+    class Racing(RunningAttempt):
         __slots__ = ("said",)
         is_raced = False
 
@@ -334,7 +334,7 @@ def test_a_word_of_progress_is_not_lost_to_the_beat_that_carries_the_one_before(
             self.progress_is_new = peer.session.has_progress = True
 
     racing = Racing.__new__(Racing)
-    for name in Run.__slots__:
+    for name in RunningAttempt.__slots__:
         if name != "progress":
             setattr(racing, name, getattr(run, name))
     monkeypatch.setitem(peer.session._runs, 1, racing)
@@ -358,7 +358,7 @@ def test_progress_waits_at_most_a_second(peer: Peer) -> None:
     assert peer.session.next_pulse(1.0) == pytest.approx(1.0 + TTL / 3)
 
 
-def _speak(peer: Peer, runs: list[Run], size: int) -> None:
+def _speak(peer: Peer, runs: list[RunningAttempt], size: int) -> None:
     for run in runs:
         run.progress, run.progress_is_new = (b"x" * size, 0.5), True
     peer.session.has_progress = True

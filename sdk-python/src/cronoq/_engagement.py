@@ -23,7 +23,7 @@ from ._link import END_S, Link
 from ._outcome import Failed, Nacked, Outcome
 from ._proto import workers_pb2
 from ._reconnect import ReconnectPolicy, ReconnectSettings
-from ._session import PROTOCOL_VERSION, Run, Session, Stop
+from ._session import PROTOCOL_VERSION, RunningAttempt, Session, Stop
 from ._threads import HandlerThreads
 from ._transport import Dialer, post
 from ._version import __version__
@@ -60,9 +60,9 @@ class Engagement:
         self.codec = options.codec
         self.session = Session(self._register(), self._options.max_message_bytes)
         self._threads = HandlerThreads(self._options.slots)
-        self._backlog: collections.deque[Run] = collections.deque()
-        self._tasks: dict[Run, asyncio.Task[None] | None] = {}
-        self._ended: collections.deque[tuple[Run, Outcome]] = collections.deque()
+        self._backlog: collections.deque[RunningAttempt] = collections.deque()
+        self._tasks: dict[RunningAttempt, asyncio.Task[None] | None] = {}
+        self._ended: collections.deque[tuple[RunningAttempt, Outcome]] = collections.deque()
         self._is_flushing = False
         self._unknown: collections.OrderedDict[int, None] = collections.OrderedDict()
         self._change_event = asyncio.Event()
@@ -111,12 +111,12 @@ class Engagement:
 
     # --- what the link says (on its threads) ----------------------------------------------------
 
-    def begin(self, runs: list[Run]) -> None:
+    def begin(self, runs: list[RunningAttempt]) -> None:
         if not post(self._loop, self._take, runs):
             # The loop was closed without a stop: nobody will run these, so let them go.
             self.link.abandon()
 
-    def stop_runs(self, runs: list[Run]) -> None:
+    def stop_runs(self, runs: list[RunningAttempt]) -> None:
         post(self._loop, self._cancel, runs)
 
     def connected(self, endpoint: str) -> None:
@@ -163,7 +163,7 @@ class Engagement:
 
     # --- running (on the loop) ------------------------------------------------------------------
 
-    def _take(self, runs: list[Run]) -> None:
+    def _take(self, runs: list[RunningAttempt]) -> None:
         if self._stopping is not None:  # WP-41: they came while the stop was being made.
             for run in runs:
                 self._end(run, Nacked("worker is stopping"))
@@ -180,7 +180,7 @@ class Engagement:
             else:
                 self._end(run, Nacked("stopped before it began"))
 
-    def _start(self, run: Run) -> None:
+    def _start(self, run: RunningAttempt) -> None:
         handler = self._handlers.find(run.message.kind)
         if handler is None:
             self._end(run, self._unknown_kind(run))
@@ -192,7 +192,7 @@ class Engagement:
             self._tasks[run] = None
             self._threads.submit(lambda: self._run_blocking(handler, attempt, run))
 
-    def _unknown_kind(self, run: Run) -> Outcome:
+    def _unknown_kind(self, run: RunningAttempt) -> Outcome:
         """Nacked the first time, since another worker may know it; permanent the second."""
         text = f"no handler for kind {run.message.kind!r}"
         if run.task_id in self._unknown:
@@ -202,7 +202,7 @@ class Engagement:
             self._unknown.popitem(last=False)
         return Nacked(text)
 
-    async def _run_async(self, handler: Handler, attempt: Attempt, run: Run) -> None:
+    async def _run_async(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:
         outcome: Outcome = Failed("the handler was interrupted")
         try:
             if run.stop is None:
@@ -212,13 +212,13 @@ class Engagement:
         finally:
             self._end(run, outcome)
 
-    def _run_blocking(self, handler: Handler, attempt: Attempt, run: Run) -> None:
+    def _run_blocking(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:
         self._ended.append((run, handler.run_blocking(attempt, run)))
         if not self._is_flushing:
             self._is_flushing = True
             post(self._loop, self._flush)
 
-    def _end(self, run: Run, outcome: Outcome) -> None:
+    def _end(self, run: RunningAttempt, outcome: Outcome) -> None:
         self._ended.append((run, outcome))
         if not self._is_flushing:
             self._is_flushing = True
@@ -227,7 +227,7 @@ class Engagement:
     def _flush(self) -> None:
         """Reports all that ended since the last turn."""
         self._is_flushing = False
-        ended: list[tuple[Run, Outcome]] = []
+        ended: list[tuple[RunningAttempt, Outcome]] = []
         while self._ended:
             ended.append(self._ended.popleft())
         tasks = self._tasks
@@ -238,7 +238,7 @@ class Engagement:
         if self._stopping is not None:
             self._change_event.set()
 
-    def _cancel(self, runs: list[Run]) -> None:
+    def _cancel(self, runs: list[RunningAttempt]) -> None:
         for run in runs:
             if run in self._backlog:
                 self._backlog.remove(run)

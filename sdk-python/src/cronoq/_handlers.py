@@ -17,7 +17,7 @@ from typing import Any
 
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome
 from ._payload import Codec
-from ._session import Run, Stop
+from ._session import RunningAttempt, Stop
 from .attempt import Attempt, Cancel, Interceptor, Permanent, Reject, Retryable
 from .errors import PayloadError
 
@@ -79,7 +79,7 @@ class Handler:
             return Failed("output not encodable: the codec gave no bytes", permanent=True)
         return Completed(output, content_type)
 
-    async def run_async(self, attempt: Attempt, run: Run) -> Outcome:
+    async def run_async(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
         """Runs an async handler to its end; cancellation is one of its ends."""
         arguments = self._readable(attempt)
         if isinstance(arguments, Failed):
@@ -99,7 +99,7 @@ class Handler:
             return _outcome_of(error, run)
         return self._completed(value)
 
-    def run_blocking(self, attempt: Attempt, run: Run) -> Outcome:
+    def run_blocking(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
         """Runs a sync handler to its end, on the calling thread."""
         arguments = self._readable(attempt)
         if isinstance(arguments, Failed):
@@ -153,7 +153,7 @@ def _around(interceptors: Sequence[Interceptor], attempt: Attempt) -> typing.Ite
         yield
 
 
-def _outcome_of(error: BaseException, run: Run) -> Outcome:
+def _outcome_of(error: BaseException, run: RunningAttempt) -> Outcome:
     try:
         return _meant(error, run)
     # What is said in an exception is made by the code of its class.
@@ -162,7 +162,7 @@ def _outcome_of(error: BaseException, run: Run) -> Outcome:
         return Failed(type(error).__name__, permanent=isinstance(error, Permanent))
 
 
-def _meant(error: BaseException, run: Run) -> Outcome:
+def _meant(error: BaseException, run: RunningAttempt) -> Outcome:
     if run.stop is Stop.EXPIRED:
         # WP-24: the task may be another worker's by now; only success counts.
         return Failed(run.stop.value)
@@ -194,7 +194,7 @@ def _describe(error: BaseException) -> str:
     return f"{name}: {text}" if text else name
 
 
-def _stopped(run: Run) -> Outcome:
+def _stopped(run: RunningAttempt) -> Outcome:
     """What a cancelled handler's attempt comes to."""
     match run.stop:
         case None:

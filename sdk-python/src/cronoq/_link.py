@@ -34,7 +34,7 @@ from ._reconnect import (
     Stay,
     Wait,
 )
-from ._session import Run, Session
+from ._session import RunningAttempt, Session
 from ._transport import SHARD_ENDPOINT_KEY, Channel, Dialer, Method, call_error
 from .errors import ErrorReason, UnavailableError
 
@@ -51,10 +51,10 @@ OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
 class Listener(Protocol):
     """Who hears what happens on the link; called on the link's threads."""
 
-    def begin(self, runs: list[Run]) -> None:
+    def begin(self, runs: list[RunningAttempt]) -> None:
         """Leases arrived."""
 
-    def stop_runs(self, runs: list[Run]) -> None:
+    def stop_runs(self, runs: list[RunningAttempt]) -> None:
         """These handlers must stop."""
 
     def connected(self, endpoint: str) -> None:

@@ -47,7 +47,7 @@ class Stop(enum.Enum):
     STOPPED = "worker stopped"
 
 
-class Run:
+class RunningAttempt:
     """One lease in this process, from its arrival until its report is written."""
 
     __slots__ = (
@@ -96,9 +96,9 @@ class Received:
     __slots__ = ("begun", "is_short_lived", "shutdown", "stopped")
 
     def __init__(self) -> None:
-        self.begun: list[Run] = []
+        self.begun: list[RunningAttempt] = []
         self.is_short_lived = False  # Some lease wants heartbeats earlier than they were due.
-        self.stopped: list[Run] = []
+        self.stopped: list[RunningAttempt] = []
         self.shutdown: workers_pb2.Shutdown | None = None
 
 
@@ -123,7 +123,7 @@ class Session:
         self._version = PROTOCOL_VERSION
         self._ttl = LEASE_TTL_S
         self._max_message_bytes = max_message_bytes
-        self._runs: dict[int, Run] = {}
+        self._runs: dict[int, RunningAttempt] = {}
         self._recent: collections.deque[int] = collections.deque()
         self._recent_set: set[int] = set()
         self._sent: dict[int, _Sent] = {}
@@ -159,7 +159,9 @@ class Session:
             self.saw_not_leader = False
             return message
 
-    def registered(self, answer: workers_pb2.Registered, write: Write, now: float) -> list[Run]:
+    def registered(
+        self, answer: workers_pb2.Registered, write: Write, now: float
+    ) -> list[RunningAttempt]:
         """Takes the server's acceptance and returns the runs that it did not adopt."""
         with self._lock:
             self._version = answer.protocol_version or 1
@@ -182,7 +184,7 @@ class Session:
                 self._put_slots(0)
             return lost
 
-    def _lose_unadopted(self, adopted: set[int]) -> list[Run]:
+    def _lose_unadopted(self, adopted: set[int]) -> list[RunningAttempt]:
         """WP-32: what the server does not adopt is no longer ours; told are those that run on."""
         lost = [run for lease, run in self._runs.items() if lease not in adopted]
         running = [run for run in lost if run.stop is None]
@@ -243,10 +245,10 @@ class Session:
         return received
 
     def _begin(self, leases: Iterable[workers_pb2.Lease], received: Received, now: float) -> None:
-        late: list[tuple[Run, Outcome]] = []
+        late: list[tuple[RunningAttempt, Outcome]] = []
         runs, recent, ttl = self._runs, self._recent_set, self._ttl
         for message in leases:
-            run = Run(message, now, ttl)
+            run = RunningAttempt(message, now, ttl)
             lease = run.lease
             if lease in runs or lease in recent:
                 continue  # WP-12
@@ -285,7 +287,7 @@ class Session:
 
     # --- reports --------------------------------------------------------------------------------
 
-    def report(self, ended: Sequence[tuple[Run, Outcome]], now: float) -> None:
+    def report(self, ended: Sequence[tuple[RunningAttempt, Outcome]], now: float) -> None:
         """Reports how runs ended, in as few messages as fit (WP-20, WP-21)."""
         with self._lock:
             # WP-25: the last progress goes out before the report, in as many beats as it takes.
@@ -297,12 +299,12 @@ class Session:
     def _may_tell(self) -> bool:
         return self._write is not None and self._version >= RECEIPTS_SINCE
 
-    def _news_of(self, ended: Sequence[tuple[Run, Outcome]]) -> list[Run]:
+    def _news_of(self, ended: Sequence[tuple[RunningAttempt, Outcome]]) -> list[RunningAttempt]:
         """Those that end with progress that the server has not heard of."""
         runs = self._runs
         return [run for run, _ in ended if run.progress_is_new and runs.get(run.lease) is run]
 
-    def _report(self, ended: Sequence[tuple[Run, Outcome]]) -> None:
+    def _report(self, ended: Sequence[tuple[RunningAttempt, Outcome]]) -> None:
         message: workers_pb2.WorkerMessage | None = None
         tasks: dict[int, int] = {}
         left = room = self._room
@@ -378,7 +380,7 @@ class Session:
             default=math.inf,
         )
 
-    def pulse(self, now: float) -> list[Run]:
+    def pulse(self, now: float) -> list[RunningAttempt]:
         """Sends the heartbeat that is due and returns the runs whose lease ran out (WP-24)."""
         with self._lock:
             expired = [
@@ -402,11 +404,11 @@ class Session:
                 ttl = run.ttl
         return ttl / BEATS_PER_TTL
 
-    def _expires_at(self, run: Run) -> float:
+    def _expires_at(self, run: RunningAttempt) -> float:
         # Our clock alone: the server granted no more than this.
         return max(run.arrived_at, self._confirmed_at) + run.ttl
 
-    def _beat(self, now: float, first: Sequence[Run] = ()) -> None:
+    def _beat(self, now: float, first: Sequence[RunningAttempt] = ()) -> None:
         """WP-23: one message names every lease that runs; the progress of some goes first."""
         self._beat_at = now
         write = self._write
@@ -456,7 +458,7 @@ class Session:
             message.set_slots.slots = slots
             self._write(message)
 
-    def stop_runs(self, reason: Stop) -> list[Run]:
+    def stop_runs(self, reason: Stop) -> list[RunningAttempt]:
         """Marks every run that was not told to stop yet, and returns them."""
         with self._lock:
             stopped = [run for run in self._runs.values() if run.stop is None]
@@ -464,7 +466,7 @@ class Session:
                 run.tell(reason)
             return stopped
 
-    def open_runs(self) -> list[Run]:
+    def open_runs(self) -> list[RunningAttempt]:
         """Returns the runs without a report."""
         with self._lock:
             return list(self._runs.values())
@@ -535,7 +537,7 @@ def _single(report: workers_pb2.Report) -> workers_pb2.WorkerMessage:
     return message
 
 
-def _add_progress(beat: workers_pb2.Heartbeats, runs: Iterable[Run], room: int) -> bool:
+def _add_progress(beat: workers_pb2.Heartbeats, runs: Iterable[RunningAttempt], room: int) -> bool:
     """Adds what the server has not heard of, at least one; False if not all of it fits."""
     for run in runs:
         if not run.progress_is_new:

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from ._convert import instant_of, read_progress
 from ._payload import Codec
 from ._proto import workers_pb2
-from ._session import PROGRESS_BYTES_MAX, Run
+from ._session import PROGRESS_BYTES_MAX, RunningAttempt
 from .options import Seconds, seconds
 from .spec import Priority
 from .views import Progress
@@ -101,7 +101,7 @@ class Attempt:
 
     __slots__ = ("_host", "_message", "_run")
 
-    def __init__(self, run: Run, host: Host) -> None:
+    def __init__(self, run: RunningAttempt, host: Host) -> None:
         self._run = run
         self._host = host
         self._message = run.message

@@ -24,7 +24,7 @@ from ._handlers import AnyHandler, Handler
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome
 from ._payload import Codec, JsonCodec
 from ._proto import task_pb2, testing_pb2, workers_pb2
-from ._session import Run
+from ._session import RunningAttempt
 from ._transport import Connection, Method
 from .attempt import Attempt
 from .options import ClientOptions, Seconds, seconds
@@ -78,7 +78,7 @@ class _Host:
         self.codec = codec
         self._outputs = outputs
         self._on_progress = on_progress
-        self.run: Run | None = None
+        self.run: RunningAttempt | None = None
 
     def note_progress(self) -> None:
         if self._on_progress is not None and self.run is not None and self.run.progress:
@@ -99,7 +99,7 @@ def _prepare(
     outputs: Mapping[int, Any] | None,
     on_progress: Callable[[Progress], object] | None,
     fields: dict[str, Any],
-) -> tuple[Handler, Attempt, Run]:
+) -> tuple[Handler, Attempt, RunningAttempt]:
     lease = workers_pb2.Lease(lease=1, task_id=1, attempt=1, kind="test", pool="default")
     if payload is not NO_PAYLOAD:
         lease.payload, lease.content_type = codec.encode(payload)
@@ -107,7 +107,7 @@ def _prepare(
     lease.MergeFrom(workers_pb2.Lease(**{names.get(k, k): v for k, v in fields.items()}))
     lease.parents.extend(outputs or ())
     host = _Host(codec, outputs or {}, on_progress)
-    run = host.run = Run(lease, 0.0, 30.0)
+    run = host.run = RunningAttempt(lease, 0.0, 30.0)
     return Handler(handler, codec, ()), Attempt(run, host), run
 
 
