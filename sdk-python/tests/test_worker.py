@@ -482,12 +482,12 @@ async def test_an_abort_right_behind_its_lease_frees_the_slot(server: ScriptedSe
     gate = Gate()
     worker.handler("echo")(gate)
     async with _running(worker, server) as stream:
-        engagement = worker._current()
+        worker_run = worker._current()
         leases = workers_pb2.ServerMessage(lease=make_lease(1))
         abort = workers_pb2.ServerMessage(abort=workers_pb2.Abort(lease=1))
         # Both in one turn of the loop, in this order: no message of a server can be that quick.
-        engagement._take(engagement.session.receive(leases, 0.0).begun)
-        engagement._cancel(engagement.session.receive(abort, 0.0).stopped)
+        worker_run._take(worker_run.session.receive(leases, 0.0).begun)
+        worker_run._cancel(worker_run.session.receive(abort, 0.0).stopped)
         (report,) = await stream.reports(1)
         assert report.cancelled.lease == 1
         gate.opened.set()
@@ -1161,13 +1161,13 @@ async def test_a_lease_read_before_a_stop_and_taken_after_it_is_given_back(
     gate = Gate()
     worker.handler("echo")(gate)
     async with _running(worker, server) as stream:
-        engagement = worker._engagement
-        assert engagement is not None
+        worker_run = worker._worker_run
+        assert worker_run is not None
         leases = workers_pb2.ServerMessage(leases=workers_pb2.LeaseBatch(leases=[make_lease(1)]))
-        runs = engagement.session.receive(leases, 0.0).begun
+        runs = worker_run.session.receive(leases, 0.0).begun
         stopping = asyncio.create_task(worker.stop())
         await stream.expect("set_slots")
-        engagement._take(runs)
+        worker_run._take(runs)
         (report,) = await stream.reports(1)
         assert report.nack.reason == "worker is stopping"
     await stopping

@@ -10,10 +10,10 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from ._endpoint import parse_configured
-from ._engagement import Engagement, Hooks
 from ._handlers import AnyHandler, Handler, Handlers
 from ._payload import Codec
 from ._shutdown import run_with_signals
+from ._worker_run import Hooks, WorkerRun
 from .attempt import Attempt, Interceptor
 from .errors import ClosedError
 from .options import Backoff, Keepalive, Seconds, TlsOptions, WorkerOptions, seconds
@@ -108,7 +108,7 @@ class Worker:
             "on_redirect": on_redirect,
         }
         self._handlers = Handlers()
-        self._engagement: Engagement | None = None
+        self._worker_run: WorkerRun | None = None
 
     def __repr__(self) -> str:
         options = self.options
@@ -148,8 +148,8 @@ class Worker:
     @property
     def is_ready(self) -> bool:
         """True while this worker receives work: connected, accepted, neither side stopping."""
-        engagement = self._here()
-        return engagement is not None and engagement.session.is_serving
+        worker_run = self._here()
+        return worker_run is not None and worker_run.session.is_serving
 
     def start(self) -> None:
         """Starts the worker on the running loop; returns at once, connects in the background.
@@ -162,8 +162,8 @@ class Worker:
             raise ValueError("the worker has no handler")
         if self._here() is not None:
             raise ClosedError("the worker was started already")
-        self._engagement = Engagement(self.options, self._handlers, self._hooks)
-        self._engagement.start(self._endpoint)
+        self._worker_run = WorkerRun(self.options, self._handlers, self._hooks)
+        self._worker_run.start(self._endpoint)
 
     async def wait_ready(self) -> None:
         """Waits until the worker receives work.
@@ -180,13 +180,13 @@ class Worker:
         Args:
             drain_timeout: Time for running handlers, seconds, instead of the option's.
         """
-        engagement = self._here()
-        if engagement is None:
+        worker_run = self._here()
+        if worker_run is None:
             return
         timeout = self.options.drain_timeout if drain_timeout is None else drain_timeout
-        await engagement.stop(seconds(timeout))
-        if self._engagement is engagement:
-            self._engagement = None
+        await worker_run.stop(seconds(timeout))
+        if self._worker_run is worker_run:
+            self._worker_run = None
 
     async def run(self) -> None:
         """Runs until `stop` is called or the task is cancelled; drains in both cases.
@@ -195,9 +195,9 @@ class Worker:
             GaveUpError: A server's answer makes retries useless.
         """
         self.start()
-        engagement = self._current()
+        worker_run = self._current()
         try:
-            await engagement.until(lambda: engagement.is_stopped)
+            await worker_run.until(lambda: worker_run.is_stopped)
         finally:
             await self.stop()
 
@@ -222,19 +222,19 @@ class Worker:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        engagement = self._here()
-        failure = engagement.failure if engagement is not None else None
+        worker_run = self._here()
+        failure = worker_run.failure if worker_run is not None else None
         await self.stop()
         if failure is not None and error is None:
             raise failure
 
-    def _here(self) -> Engagement | None:
+    def _here(self) -> WorkerRun | None:
         """What runs in this process; a forked child has the parent's in memory, not in fact."""
-        engagement = self._engagement
-        return engagement if engagement is not None and engagement.is_here else None
+        worker_run = self._worker_run
+        return worker_run if worker_run is not None and worker_run.is_here else None
 
-    def _current(self) -> Engagement:
-        engagement = self._here()
-        if engagement is None:
+    def _current(self) -> WorkerRun:
+        worker_run = self._here()
+        if worker_run is None:
             raise ClosedError("the worker is not running")
-        return engagement
+        return worker_run

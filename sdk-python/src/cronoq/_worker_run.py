@@ -49,7 +49,7 @@ def warn_of(text: str, tasks: Sequence[int]) -> None:
         logger.warning(text, ", ".join(str(task) for task in tasks[first : first + NAMED_MAX]))
 
 
-class Engagement:
+class WorkerRun:
     """One start of a worker, up to its stop: everything that belongs to one event loop."""
 
     def __init__(self, options: WorkerOptions, handlers: Handlers, hooks: Hooks) -> None:
