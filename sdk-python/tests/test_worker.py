@@ -90,7 +90,7 @@ async def _wait_for(event: asyncio.Event) -> None:
 async def _threads_ended(since: list[threading.Thread]) -> None:
     """Waits until the worker's own threads that were not there before have ended."""
     for thread in threading.enumerate():
-        if thread not in since and thread.name in ("cronoq-link", "cronoq-pulse"):
+        if thread not in since and thread.name in ("cronoq-connection", "cronoq-pulse"):
             await asyncio.to_thread(thread.join, PATIENCE_S)
             assert not thread.is_alive()
 
@@ -949,7 +949,7 @@ async def test_an_answer_that_no_retry_changes_ends_the_worker(
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-async def test_a_fault_of_the_link_ends_the_worker(
+async def test_a_fault_of_the_connection_ends_the_worker(
     server: ScriptedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Instead of leaving a worker that waits for ever and says nothing."""
@@ -1156,7 +1156,7 @@ async def test_a_stop_lets_handlers_finish_and_gives_late_leases_back(
 async def test_a_lease_read_before_a_stop_and_taken_after_it_is_given_back(
     server: ScriptedServer,
 ) -> None:
-    """It was on its way from the link's thread to the loop when the stop began (WP-41)."""
+    """It was between the connection's thread and the loop when the stop began (WP-41)."""
     worker = _worker(server)
     gate = Gate()
     worker.handler("echo")(gate)

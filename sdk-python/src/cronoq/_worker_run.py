@@ -1,7 +1,7 @@
-"""Decides how a started worker runs what the link brings, and how it stops.
+"""Decides how a started worker runs what the connection brings, and how it stops.
 
 One object per start: everything that belongs to one event loop. Leases come in batches from the
-link's threads; async handlers run as tasks, sync ones in threads; what ends in one turn of the loop
+connection; async handlers run as tasks, sync ones in threads; what ends in one turn of the loop
 is reported together. A handler cannot be killed, so its slot is taken until it has really ended.
 """
 
@@ -19,7 +19,6 @@ from typing import Any
 
 from ._endpoint import Endpoint
 from ._handlers import Handler, Handlers
-from ._link import END_S, Link
 from ._outcome import Failed, Nacked, Outcome
 from ._proto import workers_pb2
 from ._reconnect import ReconnectPolicy, ReconnectSettings
@@ -27,6 +26,7 @@ from ._session import PROTOCOL_VERSION, RunningAttempt, Session, Stop
 from ._threads import HandlerThreads
 from ._transport import Dialer, post
 from ._version import __version__
+from ._worker_connection import END_S, WorkerConnection
 from .attempt import Attempt
 from .errors import ClosedError, CronoqError, GaveUpError
 from .options import WorkerOptions, seconds
@@ -68,7 +68,7 @@ class WorkerRun:
         self._change_event = asyncio.Event()
         self._stopping: asyncio.Task[None] | None = None
         self._drain_ends_at = 0.0
-        self._link: Link | None = None
+        self._connection: WorkerConnection | None = None
         self.failure: CronoqError | None = None
         self.is_stopped = False
         self._pid = os.getpid()
@@ -101,20 +101,22 @@ class WorkerRun:
             session_reset=seconds(options.session_reset),
         )
         policy = ReconnectPolicy(settings, random.random)
-        self._link = Link(self.session, policy, Dialer(options), options.token, self)
-        self._link.start()
+        self._connection = WorkerConnection(
+            self.session, policy, Dialer(options), options.token, self
+        )
+        self._connection.start()
 
     @property
-    def link(self) -> Link:
-        assert self._link is not None
-        return self._link
+    def connection(self) -> WorkerConnection:
+        assert self._connection is not None
+        return self._connection
 
-    # --- what the link says (on its threads) ----------------------------------------------------
+    # --- what the connection says (on its threads) ----------------------------------------------
 
     def begin(self, runs: list[RunningAttempt]) -> None:
         if not post(self._loop, self._take, runs):
             # The loop was closed without a stop: nobody will run these, so let them go.
-            self.link.abandon()
+            self.connection.abandon()
 
     def stop_runs(self, runs: list[RunningAttempt]) -> None:
         post(self._loop, self._cancel, runs)
@@ -142,13 +144,13 @@ class WorkerRun:
         post(self._loop, self._change_event.set)
 
     def note_progress(self) -> None:
-        self.link.note_progress()
+        self.connection.note_progress()
 
     async def fetch_output(self, lease: int, task_id: int) -> workers_pb2.Output:
-        return await self.link.fetch_output(lease, task_id)
+        return await self.connection.fetch_output(lease, task_id)
 
     def fetch_output_blocking(self, lease: int, task_id: int) -> workers_pb2.Output:
-        return self.link.fetch_output_blocking(lease, task_id)
+        return self.connection.fetch_output_blocking(lease, task_id)
 
     def _hook(self, name: str, *arguments: Any) -> None:
         self._change_event.set()
@@ -293,9 +295,9 @@ class WorkerRun:
         if self._tasks:
             await self._cancel_rest()
         self._drain_ends_at = max(self._drain_ends_at, self._loop.time() + STOP_GRACE_S)
-        self.link.close()
-        await self._until_drained(lambda: self.session.is_settled or self.link.is_over)
-        await self._close_link()
+        self.connection.close()
+        await self._until_drained(lambda: self.session.is_settled or self.connection.is_over)
+        await self._close_connection()
         self._threads.close()
         self.is_stopped = True
         self._change_event.set()
@@ -330,13 +332,13 @@ class WorkerRun:
             outcome = Failed(Stop.STOPPED.value)
             self.session.report([(run, outcome) for run in rest], time.monotonic())
 
-    async def _close_link(self) -> None:
+    async def _close_connection(self) -> None:
         unconfirmed = self.session.unconfirmed_tasks()
         if unconfirmed:
             warn_of("stopped before the server confirmed tasks %s", unconfirmed)
-        link = self.link
-        link.half_close()
-        await self._until(lambda: link.is_ended, self._loop.time() + END_S)
-        if not link.is_ended:
-            link.abandon()
-            await self._until(lambda: link.is_ended, self._loop.time() + END_S)
+        connection = self.connection
+        connection.half_close()
+        await self._until(lambda: connection.is_ended, self._loop.time() + END_S)
+        if not connection.is_ended:
+            connection.abandon()
+            await self._until(lambda: connection.is_ended, self._loop.time() + END_S)

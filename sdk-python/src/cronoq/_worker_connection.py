@@ -49,7 +49,7 @@ OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
 
 
 class Listener(Protocol):
-    """Who hears what happens on the link; called on the link's threads."""
+    """Who hears what happens on the connection; called on the connection's threads."""
 
     def begin(self, runs: list[RunningAttempt]) -> None:
         """Leases arrived."""
@@ -73,7 +73,7 @@ class Listener(Protocol):
         """Something that a stop waits for may have come."""
 
 
-class Link:
+class WorkerConnection:
     """One worker's way to its servers."""
 
     def __init__(
@@ -102,12 +102,12 @@ class Link:
 
     def start(self) -> None:
         """Starts both threads. They end by themselves and hold up no exit of the program."""
-        threading.Thread(target=self._run, name="cronoq-link", daemon=True).start()
+        threading.Thread(target=self._run, name="cronoq-connection", daemon=True).start()
         threading.Thread(target=self._keep_time, name="cronoq-pulse", daemon=True).start()
 
     @property
     def is_over(self) -> bool:
-        """True when the link will not connect again."""
+        """True when the connection will not connect again."""
         return self._is_over
 
     # --- connecting -----------------------------------------------------------------------------
@@ -265,7 +265,7 @@ class Link:
     # --- stopping -------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Lets the link end once the session owes the server nothing; returns at once."""
+        """Lets the connection end once the session owes the server nothing; returns at once."""
         self._is_closing = True
         self._wake.set()
 
