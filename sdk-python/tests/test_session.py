@@ -139,8 +139,8 @@ def test_heartbeats_name_every_lease_without_a_report(peer: Peer) -> None:
     first, *_ = peer.lease(make_lease(1), make_lease(2), make_lease(7))
     peer.send(abort=workers_pb2.Abort(lease=2))
     peer.session.report([_done(first)], 1.0)
-    assert peer.session.next_pulse(1.0) == pytest.approx(TTL / 3)
-    peer.session.pulse(TTL / 3)
+    assert peer.session.next_tick(1.0) == pytest.approx(TTL / 3)
+    peer.session.tick(TTL / 3)
     beat = peer.written[-1].heartbeats
     assert list(beat.leases) == [2, 7]
     assert (beat.last_lease, beat.number) == (7, 1)
@@ -149,10 +149,10 @@ def test_heartbeats_name_every_lease_without_a_report(peer: Peer) -> None:
 def test_an_idle_worker_says_so_once(peer: Peer) -> None:
     """After the last lease one empty heartbeat is sent, then none (WP-23)."""
     (run,) = peer.lease(make_lease(1))
-    peer.session.pulse(10.0)
+    peer.session.tick(10.0)
     peer.session.report([_done(run)], 11.0)
     for now in (20.0, 30.0, 40.0):
-        peer.session.pulse(now)
+        peer.session.tick(now)
     assert peer.kinds() == ["heartbeats", "reports", "heartbeats"]
     assert list(peer.written[-1].heartbeats.leases) == []
 
@@ -160,33 +160,33 @@ def test_an_idle_worker_says_so_once(peer: Peer) -> None:
 def test_a_lease_ends_one_ttl_after_the_last_confirmed_heartbeat(peer: Peer) -> None:
     """The instant of sending counts, not that of the receipt (WP-24)."""
     (run,) = peer.lease(make_lease(1), now=1.0)
-    assert peer.session.pulse(10.0) == []
-    assert peer.session.pulse(20.0) == []
+    assert peer.session.tick(10.0) == []
+    assert peer.session.tick(20.0) == []
     peer.receipt(heartbeats=1)
-    assert peer.session.pulse(39.9) == []
-    assert [run] == peer.session.pulse(40.0)
+    assert peer.session.tick(39.9) == []
+    assert [run] == peer.session.tick(40.0)
     assert run.stop is Stop.EXPIRED
-    assert peer.session.pulse(50.0) == []
+    assert peer.session.tick(50.0) == []
 
 
 def test_a_lease_without_any_receipt_ends_one_ttl_after_its_arrival(peer: Peer) -> None:
     """A lost receipt never makes a lease last longer than the server granted (WP-24)."""
     (run,) = peer.lease(make_lease(1), now=5.0)
-    assert peer.session.pulse(34.9) == []
-    assert [run] == peer.session.pulse(35.0)
+    assert peer.session.tick(34.9) == []
+    assert [run] == peer.session.tick(35.0)
 
 
 def test_a_lease_may_have_a_ttl_of_its_own(peer: Peer) -> None:
     """It sets the pace of heartbeats and its own end."""
     (run,) = peer.lease(make_lease(1, lease_ttl_s=3.0))
-    assert peer.session.next_pulse(0.0) == pytest.approx(1.0)
-    assert [run] == peer.session.pulse(3.0)
+    assert peer.session.next_tick(0.0) == pytest.approx(1.0)
+    assert [run] == peer.session.tick(3.0)
 
 
 def test_an_expired_lease_is_reported_as_retryable(peer: Peer) -> None:
     """If the server still holds it, its attempt goes on elsewhere (WP-24)."""
     (run,) = peer.lease(make_lease(1))
-    peer.session.pulse(TTL)
+    peer.session.tick(TTL)
     peer.session.report([(run, Failed(Stop.EXPIRED.value))], TTL)
     fail = peer.written[-1].reports.reports[0].fail
     assert not fail.permanent
@@ -260,7 +260,7 @@ def test_a_server_that_counts_anew_is_believed(peer: Peer) -> None:
     assert [run.lease for run in again] == [1, 2, 3]
     peer.session.report([_done(third)], 3.0)
     assert peer.written == []
-    peer.session.pulse(12.0)
+    peer.session.tick(12.0)
     assert peer.written[-1].heartbeats.last_lease == 3
     assert list(peer.written[-1].heartbeats.leases) == [1, 2, 3]
     peer.session.report([_done(again[0])], 13.0)
@@ -274,15 +274,15 @@ def test_an_adopted_lease_gets_a_full_ttl_from_the_registration(peer: Peer) -> N
     (run,) = peer.lease(make_lease(1))
     peer.session.broken()
     peer.connect(20.0, adopted=[1])
-    assert peer.session.pulse(49.9) == []
-    assert [run] == peer.session.pulse(50.0)
+    assert peer.session.tick(49.9) == []
+    assert [run] == peer.session.tick(50.0)
 
 
 def test_a_lease_can_end_while_there_is_no_stream(peer: Peer) -> None:
     """The worker's own clock goes on (WP-24)."""
     (run,) = peer.lease(make_lease(1))
     peer.session.broken()
-    assert [run] == peer.session.pulse(TTL)
+    assert [run] == peer.session.tick(TTL)
 
 
 def test_a_draining_session_gives_late_leases_back(peer: Peer) -> None:
@@ -339,8 +339,8 @@ def test_a_word_of_progress_is_not_lost_to_the_beat_that_carries_the_one_before(
             setattr(racing, name, getattr(run, name))
     monkeypatch.setitem(peer.session._runs, 1, racing)
     racing.say(b"1")
-    peer.session.pulse(1.0)
-    peer.session.pulse(2.0)
+    peer.session.tick(1.0)
+    peer.session.tick(2.0)
     words = [m.heartbeats.progress[0].progress.data for m in peer.written]
     assert words == [b"1", b"2"]
 
@@ -350,12 +350,12 @@ def test_progress_waits_at_most_a_second(peer: Peer) -> None:
     (run,) = peer.lease(make_lease(1))
     run.progress, run.progress_is_new = (b"1", None), True
     peer.session.has_progress = True
-    assert peer.session.next_pulse(0.2) == pytest.approx(1.0)
-    peer.session.pulse(0.5)
+    assert peer.session.next_tick(0.2) == pytest.approx(1.0)
+    peer.session.tick(0.5)
     assert peer.kinds() == []
-    peer.session.pulse(1.0)
+    peer.session.tick(1.0)
     assert not peer.written[0].heartbeats.progress[0].progress.HasField("fraction")
-    assert peer.session.next_pulse(1.0) == pytest.approx(1.0 + TTL / 3)
+    assert peer.session.next_tick(1.0) == pytest.approx(1.0 + TTL / 3)
 
 
 def _speak(peer: Peer, runs: list[RunningAttempt], size: int) -> None:
@@ -368,8 +368,8 @@ def test_progress_goes_out_as_far_as_it_fits(peer: Peer) -> None:
     """The rest goes with the next heartbeats, and before the reports (WP-25)."""
     runs = peer.lease(*(make_lease(n) for n in range(1, 6001)))
     _speak(peer, runs, 1024)
-    peer.session.pulse(1.0)
-    assert peer.session.next_pulse(1.0) == pytest.approx(2.0)
+    peer.session.tick(1.0)
+    assert peer.session.next_tick(1.0) == pytest.approx(2.0)
     peer.session.report([_done(run) for run in runs], 1.0)
     beats = [m.heartbeats for m in peer.written if m.WhichOneof("message") == "heartbeats"]
     assert peer.kinds()[: len(beats)] == ["heartbeats"] * len(beats)
@@ -377,7 +377,7 @@ def test_progress_goes_out_as_far_as_it_fits(peer: Peer) -> None:
     assert all(len(beat.leases) == 6000 for beat in beats)
     told = [progress.lease for beat in beats for progress in beat.progress]
     assert sorted(told) == list(range(1, 6001))
-    peer.session.pulse(2.0)
+    peer.session.tick(2.0)
     assert not peer.written[-1].heartbeats.progress
 
 
@@ -420,7 +420,7 @@ def test_an_old_server_gets_single_messages(peer: Peer) -> None:
     peer = Peer()
     peer.connect(protocol_version=3, session_token=b"")
     runs = [peer.send(lease=make_lease(n)).begun[0] for n in range(1, 6)]
-    peer.session.pulse(10.0)
+    peer.session.tick(10.0)
     assert peer.kinds() == ["heartbeat"] * 5
     outcomes = [Completed(b"", ""), Failed("f"), Nacked("n"), Cancelled(), Failed("p", True)]
     peer.session.report(list(zip(runs, outcomes, strict=True)), 1.0)

@@ -90,7 +90,7 @@ async def _wait_for(event: asyncio.Event) -> None:
 async def _threads_ended(since: list[threading.Thread]) -> None:
     """Waits until the worker's own threads that were not there before have ended."""
     for thread in threading.enumerate():
-        if thread not in since and thread.name in ("cronoq-connection", "cronoq-pulse"):
+        if thread not in since and thread.name in ("cronoq-connection", "cronoq-heartbeat"):
             await asyncio.to_thread(thread.join, PATIENCE_S)
             assert not thread.is_alive()
 

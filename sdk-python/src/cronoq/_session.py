@@ -361,8 +361,8 @@ class Session:
 
     # --- time -----------------------------------------------------------------------------------
 
-    def next_pulse(self, now: float) -> float:
-        """Returns when `pulse` is to be called next."""
+    def next_tick(self, now: float) -> float:
+        """Returns when `tick` is to be called next."""
         with self._lock:
             due = self._beat_at + self._interval()
             if self.has_progress and self.is_registered:
@@ -380,7 +380,7 @@ class Session:
             default=math.inf,
         )
 
-    def pulse(self, now: float) -> list[RunningAttempt]:
+    def tick(self, now: float) -> list[RunningAttempt]:
         """Sends the heartbeat that is due and returns the runs whose lease ran out (WP-24)."""
         with self._lock:
             expired = [

@@ -92,7 +92,7 @@ class WorkerConnection:
         self._listener = listener
         self._clock = clock
         self._wake = threading.Event()
-        self._pulse_wake = threading.Event()
+        self._timer_wake = threading.Event()
         self._is_closing = False
         self._is_over = False
         self.is_ended = False
@@ -103,7 +103,9 @@ class WorkerConnection:
     def start(self) -> None:
         """Starts both threads. They end by themselves and hold up no exit of the program."""
         threading.Thread(target=self._run, name="cronoq-connection", daemon=True).start()
-        threading.Thread(target=self._keep_time, name="cronoq-pulse", daemon=True).start()
+        threading.Thread(
+            target=self._run_heartbeat_timer, name="cronoq-heartbeat", daemon=True
+        ).start()
 
     @property
     def is_over(self) -> bool:
@@ -122,7 +124,7 @@ class WorkerConnection:
                 # A fault of this program, told by the thread's hook: nobody is to wait for it.
                 self._listener.gave_up("INTERNAL", "the connection's thread has failed")
             self._is_over = self.is_ended = True
-            self._pulse_wake.set()
+            self._timer_wake.set()
             self._listener.changed()
 
     def _connect_until_over(self) -> None:
@@ -209,7 +211,7 @@ class WorkerConnection:
         self._policy.decide(Registered(), self._clock())
         assert self._outbox is not None
         lost = self._session.registered(answer, self._outbox.put, self._clock())
-        self._pulse_wake.set()
+        self._timer_wake.set()
         self._listener.connected(endpoint)
         if lost:
             self._listener.stop_runs(lost)
@@ -221,7 +223,7 @@ class WorkerConnection:
         if received.begun:
             self._listener.begin(received.begun)
         if received.is_short_lived:
-            self._pulse_wake.set()
+            self._timer_wake.set()
         if received.stopped:
             self._listener.stop_runs(received.stopped)
         if received.shutdown is not None:
@@ -242,17 +244,17 @@ class WorkerConnection:
 
     # --- time -----------------------------------------------------------------------------------
 
-    def _keep_time(self) -> None:
+    def _run_heartbeat_timer(self) -> None:
         while True:
             now = self._clock()
             if not self.is_ended:
-                due = self._session.next_pulse(now)
+                due = self._session.next_tick(now)
             # No server is left to hear heartbeats, but leases still run out (WP-24).
             elif (due := self._session.next_expiry()) == math.inf:
                 return
-            if self._pulse_wake.wait(min(max(due - now, 0.0), threading.TIMEOUT_MAX)):
-                self._pulse_wake.clear()
-            expired = self._session.pulse(self._clock())
+            if self._timer_wake.wait(min(max(due - now, 0.0), threading.TIMEOUT_MAX)):
+                self._timer_wake.clear()
+            expired = self._session.tick(self._clock())
             if expired:
                 self._listener.stop_runs(expired)
 
@@ -260,7 +262,7 @@ class WorkerConnection:
         """Some run has new progress; it goes out with a heartbeat soon."""
         if not self._session.has_progress:
             self._session.has_progress = True
-            self._pulse_wake.set()
+            self._timer_wake.set()
 
     # --- stopping -------------------------------------------------------------------------------
 
@@ -273,7 +275,7 @@ class WorkerConnection:
         """Ends this side of the stream for good; the server ends the other."""
         self._is_over = True
         self._wake.set()
-        self._pulse_wake.set()
+        self._timer_wake.set()
         outbox = self._outbox
         if outbox is not None:
             outbox.put(None)
@@ -282,7 +284,7 @@ class WorkerConnection:
         """Ends everything now, whatever the session still owes."""
         self._is_over = True
         self._wake.set()
-        self._pulse_wake.set()
+        self._timer_wake.set()
         call = self._call
         if call is not None:
             call.cancel()
