@@ -29,7 +29,7 @@ from cronoq import (
     new_key,
 )
 from cronoq._calls import BackoffSeries
-from cronoq._coalesce import LANES_KEPT
+from cronoq._coalesce import BATCHERS_KEPT
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import (
     ClosedError,
@@ -183,10 +183,10 @@ async def test_pools_with_nothing_under_way_are_forgotten(
     client: Client, admission: Admission
 ) -> None:
     """Whoever makes up names of pools fills no memory."""
-    for number in range(3 * LANES_KEPT):
+    for number in range(3 * BATCHERS_KEPT):
         await client.submit("echo", pool=f"pool-{number}")
-    assert admission.next_id == 3 * LANES_KEPT + 1
-    assert len(client._here().submits._lanes) <= LANES_KEPT
+    assert admission.next_id == 3 * BATCHERS_KEPT + 1
+    assert len(client._here().submits._batchers) <= BATCHERS_KEPT
 
 
 @pytest.mark.usefixtures("admission")
@@ -363,8 +363,8 @@ async def test_submits_without_an_answer_run_out_of_time(
         with pytest.raises(DeadlineError):
             await client.submit(kind, call_deadline=0.03)
         # Until its request has ended too, so that the next one comes after it.
-        lanes = client._here().submits._lanes.values()
-        await asyncio.gather(*(task for lane in lanes for task in lane._running))
+        batchers = client._here().submits._batchers.values()
+        await asyncio.gather(*(task for batcher in batchers for task in batcher._running))
 
 
 async def test_an_answer_is_nothing_that_stands_in_the_way(

@@ -36,7 +36,7 @@ IN_FLIGHT_MAX = 2
 # Calls that park for a full pool occupy the server each; the rest wait here in order.
 PARKED_MAX = 64
 # Pools beyond which those are forgotten for which nothing is under way.
-LANES_KEPT = 64
+BATCHERS_KEPT = 64
 
 Admitted = tuple[int, bool]
 
@@ -44,11 +44,11 @@ Admitted = tuple[int, bool]
 class _Member(asyncio.Future[Admitted]):
     """One caller's place in a request: tells the task's id and whether it was there."""
 
-    __slots__ = ("ends_at", "keyed", "lane")
+    __slots__ = ("ends_at", "keyed", "batcher")
 
     ends_at: float
     keyed: bool
-    lane: _Lane
+    batcher: _PoolBatcher
 
     def settle(self, admitted: Admitted) -> None:
         if not self.done():
@@ -80,7 +80,7 @@ class _Batch:
         self.members = [member for member, is_wanted in pairs if is_wanted]
 
 
-class _Lane:
+class _PoolBatcher:
     """Joins the submits of one event loop to one pool into requests."""
 
     def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
@@ -134,7 +134,7 @@ class _Lane:
         member = _Member(loop=self._loop)
         member.keyed = bool(spec.key)
         member.ends_at = ends_at
-        member.lane = self
+        member.batcher = self
         batch.members.append(member)
         batch.size += size
         self._schedule()
@@ -310,12 +310,12 @@ class SubmitCoalescer:
     def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
         self._caller = caller
         self._loop = loop
-        self._lanes: dict[str, _Lane] = {}
+        self._batchers: dict[str, _PoolBatcher] = {}
 
     @property
     def queued(self) -> int:
         """Requests that wait to be sent."""
-        return sum(lane.queued for lane in self._lanes.values())
+        return sum(batcher.queued for batcher in self._batchers.values())
 
     def enqueue(self, spec: TaskSpec, ends_at: float) -> asyncio.Future[Admitted]:
         """Puts a task into the next request; the future tells its id and whether it was there.
@@ -325,17 +325,19 @@ class SubmitCoalescer:
             PayloadError: The payload cannot be encoded.
             TooLargeError: The task is larger than a message may be.
         """
-        lane = self._lanes.get(spec.pool)
-        if lane is None:
-            if len(self._lanes) >= LANES_KEPT:
-                self._lanes = {pool: lane for pool, lane in self._lanes.items() if not lane.is_idle}
-            lane = self._lanes[spec.pool] = _Lane(self._caller, self._loop)
-        return lane.enqueue(spec, ends_at)
+        batcher = self._batchers.get(spec.pool)
+        if batcher is None:
+            if len(self._batchers) >= BATCHERS_KEPT:
+                self._batchers = {
+                    pool: batcher for pool, batcher in self._batchers.items() if not batcher.is_idle
+                }
+            batcher = self._batchers[spec.pool] = _PoolBatcher(self._caller, self._loop)
+        return batcher.enqueue(spec, ends_at)
 
     def expire(self, future: asyncio.Future[Admitted]) -> None:
         """Ends one caller's wait: its deadline has passed."""
         assert isinstance(future, _Member)
-        future.lane.expire(future)
+        future.batcher.expire(future)
 
     def expire_all(self, futures: Iterable[asyncio.Future[Admitted]]) -> None:
         """Ends the waits of callers that share a deadline."""
@@ -344,4 +346,4 @@ class SubmitCoalescer:
 
     async def close(self) -> None:
         """Ends all that is under way."""
-        await asyncio.gather(*(lane.close() for lane in self._lanes.values()))
+        await asyncio.gather(*(batcher.close() for batcher in self._batchers.values()))
