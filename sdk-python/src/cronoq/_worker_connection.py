@@ -96,7 +96,7 @@ class WorkerConnection:
         self._is_closing = False
         self._is_over = False
         self.is_ended = False
-        self._outbox: queue.SimpleQueue[workers_pb2.WorkerMessage | None] | None = None
+        self._send_queue: queue.SimpleQueue[workers_pb2.WorkerMessage | None] | None = None
         self._call: Any = None
         self._channel: Channel | None = None
 
@@ -167,17 +167,17 @@ class WorkerConnection:
         except OSError as error:
             logger.warning("cannot connect to %s: %s", endpoint, error)
             return Ended("UNAVAILABLE", message=str(error))
-        outbox: queue.SimpleQueue[workers_pb2.WorkerMessage | None] = queue.SimpleQueue()
-        outbox.put(self._session.opening(self._clock()))
-        self._outbox = outbox
+        send_queue: queue.SimpleQueue[workers_pb2.WorkerMessage | None] = queue.SimpleQueue()
+        send_queue.put(self._session.opening(self._clock()))
+        self._send_queue = send_queue
         self._channel = channel
-        self._call = channel.exchange(WORK, iter(outbox.get, None))
+        self._call = channel.exchange(WORK, iter(send_queue.get, None))
         try:
             return self._follow(str(endpoint))
         finally:
             self._session.broken()
-            outbox.put(None)  # Ends the thread that writes.
-            self._call = self._channel = self._outbox = None
+            send_queue.put(None)  # Ends the thread that writes.
+            self._call = self._channel = self._send_queue = None
             channel.close()
 
     def _follow(self, endpoint: str) -> Event:
@@ -209,8 +209,8 @@ class WorkerConnection:
 
     def _accepted(self, answer: workers_pb2.Registered, endpoint: str) -> None:
         self._policy.decide(Registered(), self._clock())
-        assert self._outbox is not None
-        lost = self._session.registered(answer, self._outbox.put, self._clock())
+        assert self._send_queue is not None
+        lost = self._session.registered(answer, self._send_queue.put, self._clock())
         self._timer_wake.set()
         self._listener.connected(endpoint)
         if lost:
@@ -276,9 +276,9 @@ class WorkerConnection:
         self._is_over = True
         self._wake.set()
         self._timer_wake.set()
-        outbox = self._outbox
-        if outbox is not None:
-            outbox.put(None)
+        send_queue = self._send_queue
+        if send_queue is not None:
+            send_queue.put(None)
 
     def abandon(self) -> None:
         """Ends everything now, whatever the session still owes."""
