@@ -89,27 +89,27 @@ class Caller:
         """
         loop = asyncio.get_running_loop()
         backoff = BackoffSeries(self.options)
-        trouble: CronoqError | None = None
+        last_error: CronoqError | None = None
         while (left := ends_at - loop.time()) > 0:
             try:
                 return await self.connection.channel().unary(method, request, left)
             except DeadlineError as error:
-                if trouble is None:
+                if last_error is None:
                     raise
-                raise _out_of_time(method, trouble) from error
+                raise _out_of_time(method, last_error) from error
             except CronoqError as error:
                 left = ends_at - loop.time()
                 if not may_repeat(error, idempotent=idempotent) or left < LAST_TRY_S:
                     raise
-                trouble = error
+                last_error = error
             # Near its end the delays shrink, so that the deadline is used up.
-            await asyncio.sleep(min(backoff.next_delay(trouble), left / 2))
-        raise _out_of_time(method, trouble)
+            await asyncio.sleep(min(backoff.next_delay(last_error), left / 2))
+        raise _out_of_time(method, last_error)
 
 
-def _out_of_time(method: Method[Any], trouble: CronoqError | None) -> CronoqError:
+def _out_of_time(method: Method[Any], last_error: CronoqError | None) -> CronoqError:
     """What to say when the deadline passes: what stood in the way, if anything did."""
-    if trouble is None:
+    if last_error is None:
         return DeadlineError(f"{method.name}: the deadline passed")
-    text = f"{method.name}: no server answered before the deadline: {trouble}"
-    return UnavailableError(text, reason=trouble.reason)
+    text = f"{method.name}: no server answered before the deadline: {last_error}"
+    return UnavailableError(text, reason=last_error.reason)

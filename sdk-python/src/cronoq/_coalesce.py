@@ -44,7 +44,7 @@ Admitted = tuple[int, bool]
 class _Member(asyncio.Future[Admitted]):
     """One caller's place in a request: tells the task's id and whether it was there."""
 
-    __slots__ = ("ends_at", "keyed", "batcher")
+    __slots__ = ("batcher", "ends_at", "keyed")
 
     ends_at: float
     keyed: bool
@@ -98,7 +98,7 @@ class _PoolBatcher:
         self._parked: collections.deque[tuple[_Member, task_pb2.TaskSpec]] = collections.deque()
         self._parked_count = 0
         self._knows_many = True
-        self._trouble: CronoqError | None = None
+        self._last_error: CronoqError | None = None
         self._running: set[asyncio.Task[None]] = set()
 
     @property
@@ -144,9 +144,9 @@ class _PoolBatcher:
         """See `SubmitCoalescer.expire`."""
         if future.done():
             return
-        if self._trouble is not None:
-            text = f"submit: no server answered before the deadline: {self._trouble}"
-            future.set_exception(UnavailableError(text, reason=self._trouble.reason))
+        if self._last_error is not None:
+            text = f"submit: no server answered before the deadline: {self._last_error}"
+            future.set_exception(UnavailableError(text, reason=self._last_error.reason))
         else:
             future.set_exception(DeadlineError("submit: the deadline passed, outcome unknown"))
 
@@ -185,7 +185,7 @@ class _PoolBatcher:
                     return
                 await self._try(batch)
                 if batch.members:
-                    await asyncio.sleep(backoff.next_delay(self._trouble))
+                    await asyncio.sleep(backoff.next_delay(self._last_error))
         finally:
             self._in_flight.discard(batch)
             self._schedule()
@@ -220,14 +220,14 @@ class _PoolBatcher:
                     member.fail(error)
             batch.keep(again)
             # Any other answer came from a server that is there.
-            self._trouble = error if isinstance(error, UnavailableError) else None
+            self._last_error = error if isinstance(error, UnavailableError) else None
             return
         except OSError as error:  # a certificate file
             for member in batch.members:
                 member.fail(error)
             batch.keep([False] * len(batch.members))
             return
-        self._trouble = None
+        self._last_error = None
         batch.keep(self._settle(batch, response))
 
     def _settle(self, batch: _Batch, response: tasks_pb2.SubmitManyResponse) -> list[bool]:

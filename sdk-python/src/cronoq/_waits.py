@@ -120,7 +120,7 @@ class SharedWaits:
         backoff = BackoffSeries(self._caller.options)
         try:
             while self._still_owed(stream):
-                trouble: CronoqError | None = None
+                last_error: CronoqError | None = None
                 try:
                     needs_pause = await self._read(stream, backoff)
                 except UnsupportedError:
@@ -135,12 +135,12 @@ class SharedWaits:
                     if not is_unavailable(error):
                         self._fail(stream.targets, error)
                         return
-                    needs_pause, trouble = True, error
+                    needs_pause, last_error = True, error
                 except OSError as error:  # a certificate file
                     self._fail(stream.targets, error)
                     return
                 if needs_pause and self._still_owed(stream):
-                    await asyncio.sleep(backoff.next_delay(trouble))
+                    await asyncio.sleep(backoff.next_delay(last_error))
         finally:
             self._streams.discard(stream)
             if self._fresh and self._timer is not None:
