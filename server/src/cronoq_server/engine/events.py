@@ -316,6 +316,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
         token: The token of the new session (v4), made by the runtime.
         sdk: What the worker's SDK calls itself.
         resume: The session it continues, if any.
+        in_process: Whether the worker ends with this leader, so that the next need not wait for it.
     """
 
     session: int
@@ -329,6 +330,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
     token: bytes
     sdk: str = ""
     resume: Resume | None = None
+    in_process: bool = False
 
 
 class WorkerLost(msgspec.Struct, frozen=True, gc=False):
@@ -351,12 +353,16 @@ class Completed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Failed(msgspec.Struct, frozen=True, gc=False):
-    """A handler's failure; `retry_after` (nanoseconds) replaces the backoff."""
+    """A handler's failure; `retry_after` (nanoseconds) replaces the backoff.
+
+    `interrupted` says that the worker's own stop ended the attempt, which then does not count.
+    """
 
     lease: int
     message: str
     permanent: bool = False
     retry_after: int | None = None
+    interrupted: bool = False
 
 
 class Nacked(msgspec.Struct, frozen=True, gc=False):

@@ -40,13 +40,18 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
         attempts_max: Highest attempt number its budget allows.
         at: Wall instant of the change.
         started_at: Wall instant at which its last attempt started, or None.
-        retry_at: Wall instant of the next attempt (`RETRYING`), else None.
+        retry_at: Wall instant of the next attempt (`RETRYING`), else None. `RETRYING` without it:
+            the attempt was given back unrun and is offered again under the same number.
         message: Why, for people.
         progress: The last progress known.
         history: The last 20 attempts that did not succeed.
         has_output: Whether an output was stored with its success.
         put_back: The task id that was drawn when it was last put back, and that no task has;
             0 = never. Whoever came before, by id or by a number of this kind, has seen its end.
+        lease: The lease of a `RUNNING` task, else 0.
+        holder: Digest that identifies the session holding the lease; empty if it can't resume. A
+            store that drops this and `lease` works, but a failover then ends running attempts.
+        children: Of a finished task, the first 100 tasks that depended on it when it ended.
     """
 
     task_id: int
@@ -61,6 +66,9 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
     history: tuple[PastAttempt, ...] = ()
     has_output: bool = False
     put_back: int = 0
+    lease: int = 0
+    holder: bytes = b""
+    children: tuple[int, ...] = ()
 
 
 class OutputStored(msgspec.Struct, frozen=True, gc=False):

@@ -245,6 +245,12 @@ class Placement:
             self._openings.add(task, rush)
         self._passes.touch(hall)
 
+    def restore_running(self, task: Waiting) -> None:
+        """Accounts for a task that an earlier leader started; `finished` follows as usual."""
+        assert task.p_at == OUT, task.id
+        task.p_at = STARTED
+        self.resources.occupy(task.demand.needs)
+
     def finished(self, task: Waiting) -> None:
         """Gives back what a started task holds of its resources; its attempt has ended."""
         assert task.p_at == STARTED, task.id

@@ -203,6 +203,14 @@ class Resources:
             if not account.is_bucket:
                 account.held += amount
 
+    def occupy(self, needs: Needs) -> None:
+        """Takes permits for a handler that already runs, even beyond a semaphore's size."""
+        for account, amount in needs:
+            if not account.is_bucket:
+                account.available -= amount
+                account.held += amount
+                self.touched.append(account)
+
     def give(self, needs: Needs) -> None:
         """Gives semaphores back what one `take` took."""
         for account, amount in needs:
