@@ -39,6 +39,11 @@ retry = {{ max_attempts = 4, initial_backoff_s = 0.05, max_backoff_s = 0.2 }}
 name = "tiny"
 max_pending = 1
 overflow = "reject"
+
+[[pools]]
+name = "blocking"
+max_pending = 1
+overflow = "wait"
 """
 
 POOL = """
@@ -253,7 +258,7 @@ class ShardedCluster(Cluster):
         self._directory = directory
         self._certificates = certificates
         self._variant = variant
-        usual = ["default", "tiny"]
+        usual = ["default", "tiny", "blocking"]
         self._shards = {
             name: [*pools, *(usual if not at else ())]
             for at, (name, pools) in enumerate(shards.items())

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Callable, Mapping, Sequence
@@ -106,6 +107,13 @@ class Participant:
         async for line in self._process.stderr:
             self.log.append(line.decode(errors="replace").rstrip())
             del self.log[:-LOG_LINES_KEPT]
+            async with self._more:
+                self._more.notify_all()
+
+    async def logged(self, expression: re.Pattern[str]) -> list[str]:
+        """Returns the log lines that match, once there is one."""
+        async with self._more:
+            return await self._more.wait_for(lambda: list(filter(expression.search, self.log)))
 
     def send(self, name: str, fields: Mapping[str, Any]) -> asyncio.Future[Fact]:
         """Gives a command and returns the future of its answer."""

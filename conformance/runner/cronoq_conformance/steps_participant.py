@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 from collections.abc import Mapping
 from time import monotonic
 from typing import Any
@@ -182,6 +183,12 @@ async def logs(stage: Stage, pattern: Any, fields: Fields) -> None:
     check(pattern, "\n".join(participant.log))
 
 
+async def logged(stage: Stage, expression: Any, fields: Fields) -> None:
+    """Waits for a log line that matches a regular expression; compares how many there are."""
+    participant = await stage.participant(fields.get("by", "it"))
+    check(fields.get("times", {}), len(await participant.logged(re.compile(expression))))
+
+
 async def mark(stage: Stage, name: Any, _: Fields) -> None:
     """Remembers this instant."""
     stage.marks[name] = monotonic()
@@ -240,6 +247,7 @@ STEPS: dict[str, Step] = {
     "signal": signal,
     "ended": ended,
     "logs": logs,
+    "logged": logged,
     "mark": mark,
     "elapsed": elapsed,
     "pause": pause,
