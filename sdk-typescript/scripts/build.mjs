@@ -1,7 +1,7 @@
 // Builds both forms of the package: ES modules in dist/esm, CommonJS in dist/cjs.
 
-import { execFileSync } from "node:child_process";
-import { rmSync, writeFileSync } from "node:fs";
+import { execFileSync, execSync } from "node:child_process";
+import { existsSync, rmSync, writeFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
@@ -11,6 +11,13 @@ function compile(...args) {
     execFileSync(process.execPath, [tsc, ...args], { cwd: root, stdio: "inherit" });
 }
 
+if (!existsSync(tsc)) {
+    // `npm pack` in a fresh clone. It hands its own flags down, and its stdout is the file's name.
+    execSync("npm ci --include=dev --no-dry-run --no-audit --no-fund", {
+        cwd: root,
+        stdio: ["ignore", 2, 2],
+    });
+}
 rmSync(`${root}/dist`, { recursive: true, force: true });
 compile("-p", "tsconfig.json");
 // The same source, checked already.
