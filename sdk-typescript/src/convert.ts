@@ -214,7 +214,8 @@ function writeRetry(retry: RetryPolicy): wire.RetryPolicy {
     initialBackoffS: secondsOf(retry.initialBackoffMs ?? 0, "retry.initialBackoffMs") ?? 0,
     multiplier: retry.multiplier ?? 0,
     maxBackoffS: secondsOf(retry.maxBackoffMs ?? 0, "retry.maxBackoffMs") ?? 0,
-    jitter: retry.jitter ?? true,
+    jitter: retry.jitter ?? true, // For servers that do not know inheritJitter.
+    inheritJitter: retry.jitter === undefined,
   };
 }
 
@@ -347,7 +348,7 @@ function readRetry(message: wire.RetryPolicy): RetryPolicy {
     initialBackoffMs: msOf(message.initialBackoffS),
     multiplier: message.multiplier,
     maxBackoffMs: msOf(message.maxBackoffS),
-    jitter: message.jitter,
+    jitter: message.inheritJitter ? undefined : message.jitter,
   };
 }
 

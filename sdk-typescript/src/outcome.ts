@@ -17,6 +17,8 @@ export interface Failed {
   readonly message: string;
   readonly permanent: boolean;
   readonly retryAfterMs?: number | undefined;
+  /** The worker's own stop ended it: it uses none of the task's attempts. */
+  readonly interrupted?: boolean;
 }
 
 /** The attempt was given back unrun. */

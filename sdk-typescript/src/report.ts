@@ -14,10 +14,11 @@ export function reportOf(lease: bigint, outcome: Outcome): Report {
       return { report: { $case: "complete", value: { lease, output, contentType } } };
     }
     case "failed": {
-      const { permanent, retryAfterMs } = outcome;
+      const { interrupted = false, permanent, retryAfterMs } = outcome;
       const message = cleanMessage(outcome.message);
       const retryAfterS = retryAfterMs === undefined ? undefined : retryAfterMs / 1000;
-      return { report: { $case: "fail", value: { lease, message, permanent, retryAfterS } } };
+      const value = { lease, message, permanent, retryAfterS, interrupted };
+      return { report: { $case: "fail", value } };
     }
     case "nacked":
       return {

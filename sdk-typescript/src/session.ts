@@ -21,7 +21,7 @@ import type {
   WorkerMessage,
 } from "./gen/cronoq/v1/workers.js";
 import { MESSAGE_ROOM } from "./options.js";
-import { failedForGood, nacked, type Outcome } from "./outcome.js";
+import { failed, failedForGood, nacked, type Outcome } from "./outcome.js";
 import { reportOf, roomOf, singleOf } from "./report.js";
 import { Run, Stop } from "./run.js";
 
@@ -307,6 +307,10 @@ export class Session {
   #sendable(run: Run, outcome: Outcome): Outcome {
     if (run.stop === Stop.ABORTED) {
       return { type: "cancelled", reason: "" }; // WP-16: whatever it came to.
+    }
+    if (run.stop === Stop.STOPPED && outcome.type === "failed" && !outcome.permanent) {
+      // WP-42. Whatever was thrown: each library has an error of its own for an aborted signal.
+      return { ...failed(Stop.STOPPED), interrupted: true };
     }
     if (outcome.type === "completed") {
       const limit = this.#maxMessageBytes - MESSAGE_ROOM;

@@ -106,7 +106,7 @@ export interface RetryPolicy {
   readonly multiplier?: number | undefined;
   /** Upper bound of the backoff, ms. */
   readonly maxBackoffMs?: number | undefined;
-  /** Whether the delay is drawn from [0, backoff]; true if not given. */
+  /** Whether the delay is drawn from [0, backoff]; the pool's choice if not given. */
   readonly jitter?: boolean | undefined;
 }
 
