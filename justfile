@@ -68,6 +68,11 @@ test *parts:
 test-py *args:
     python -m pytest "$@"
 
+# Run Python tests with the lowest versions that the packages allow (default: those that use them most)
+[no-exit-message]
+test-lowest *args:
+    @python -m tools.lowest "$@"
+
 # Check and test the Go SDK
 [no-exit-message]
 sdk-go:
@@ -117,10 +122,20 @@ conformance *args:
 bench *args:
     @PYTHONPATH=conformance/runner python -m tests.bench "$@"
 
+# Build the wheels, the Go archive, the npm tarball and the crate into dist (python, go, npm, crate)
+[no-exit-message]
+package *args:
+    @python -m tools.release package "$@"
+
+# Run the commands of docs/install.md outside the checkout, then the quickstarts (python, go, npm, crate)
+[no-exit-message]
+install-check *args:
+    @python -m tools.release install "$@"
+
 # Build all packages, install each in a clean place, run its quickstart; SBOMs go into dist (--write, PART …)
 [no-exit-message]
 release-check *args:
-    python -m tools.release "$@"
+    python -m tools.release check "$@"
 
 # Write the generated pages, build the site into build/site, check it: links resolve, examples run
 [no-exit-message]

@@ -360,7 +360,7 @@ def command_line() -> str:
         "",
         MARK,
         "",
-        "Comes with `pip install 'cronoq[cli]'`; what it says of itself with `--help`, on a page.",
+        "Comes with the `cli` extra of the Python SDK: see [Installation](../install.md).",
         "`--json`, `--endpoint`, `--token`, `--profile` and `--deadline` may stand anywhere.",
         "",
         "| exit code | meaning |",

@@ -12,8 +12,8 @@ from cyclonedx.validation.json import JsonStrictValidator
 from tools.quickstart import ROOT
 from tools.release.bill import bill, page, refused
 from tools.release.components import Component, npm, python
+from tools.release.install import SECTIONS, commands, read_block
 from tools.release.licences import expression_of, expression_of_text, is_permissive
-from tools.release.packages import read_block, read_manifest, read_rust
 from tools.release.versions import version, versions
 
 GPL = Component("viral", "1.0", "pkg:pypi/viral@1.0", "GPL-3.0-only")
@@ -92,5 +92,12 @@ def test_each_package_has_a_program_to_try() -> None:
     """In its README, with the address that is replaced."""
     for folder, language in (("sdk-go", "go"), ("sdk-typescript", "ts")):
         assert read_block(folder, language)
-    assert "cronoq::" in read_rust()
-    assert 'path = "../x"' in read_manifest("../x")
+    assert "cronoq::" in read_block("sdk-rust", "rust,no_run")
+
+
+@pytest.mark.parametrize("package", SECTIONS)
+def test_install_commands_name_the_current_version(package: str) -> None:
+    """One script installs from git, the other from this version's file."""
+    from_git, from_file = commands(package)
+    assert "$REPO" in from_git
+    assert f"-{version()}" in from_file

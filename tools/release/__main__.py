@@ -1,10 +1,10 @@
-"""Decides the order of a release check, and what it says in the end.
+"""Builds the packages and checks them.
 
-    python -m tools.release              everything
-    python -m tools.release go npm       versions, bills, and these packages
-    python -m tools.release --write      writes docs/reference/dependencies.md as well
+    python -m tools.release package      builds them into dist
+    python -m tools.release install      builds them elsewhere and runs the install commands
+    python -m tools.release check        builds into dist, with SBOMs, and installs in isolation
 
-Archives and bills of materials are left in dist.
+Each takes the names of packages; the default is all of them.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from tools.quickstart import ROOT, serving
-from tools.release import packages
+from tools.quickstart import ROOT
+from tools.release import install, packages
 from tools.release.bill import PAGE, page, refused, write_bills
 from tools.release.components import everything
 from tools.release.places import Failed
 from tools.release.versions import version
 
-LANGUAGES = ("python", "go", "npm", "crate")
+LANGUAGES = tuple(install.SECTIONS)
 DIST = ROOT / "dist"
 
 
@@ -46,42 +46,35 @@ def check_components(stated: str, *, write: bool) -> None:
         raise Failed(f"{PAGE.relative_to(ROOT)} is not current: run this with --write")
 
 
-def try_packages(place: Path, stated: str, names: Sequence[str]) -> None:
-    """Build packages, install them in a clean place, and run each one's quickstart there."""
-    wheels = packages.build_python(place, DIST)
-    programs = packages.install_python(place, wheels, stated)
-    with serving([str(programs / "cronoq-server")], place) as address:
-        if "python" in names:
-            packages.try_python(place, programs, address)
-        if "go" in names:
-            packages.try_go(place, packages.build_go(place, DIST, stated), stated, address)
-        if "npm" in names:
-            packages.try_npm(place, packages.build_npm(place, DIST), address)
-        if "crate" in names:
-            packages.try_crate(place, packages.build_crate(place, DIST), address)
-
-
 def main(arguments: Sequence[str]) -> int:
     """Check, and return the exit code."""
-    parser = argparse.ArgumentParser(prog="release-check")
+    parser = argparse.ArgumentParser(prog="tools.release")
+    parser.add_argument("step", choices=["package", "install", "check"])
     parser.add_argument("packages", nargs="*", metavar="PACKAGE", help=", ".join(LANGUAGES))
     parser.add_argument("--write", action="store_true", help="write the page of licences")
-    given = parser.parse_args(arguments)
+    given = parser.parse_intermixed_args(arguments)
     unknown = sorted(set(given.packages) - set(LANGUAGES))
     if unknown:
         parser.error(f"no such package: {', '.join(unknown)} (there are: {', '.join(LANGUAGES)})")
-    shutil.rmtree(DIST, ignore_errors=True)
-    DIST.mkdir()
+    names = given.packages or LANGUAGES
     try:
         stated = version()
-        check_components(stated, write=given.write)
         with tempfile.TemporaryDirectory(prefix="cronoq-release-") as name:
-            try_packages(Path(name), stated, given.packages or LANGUAGES)
-    except (Failed, ValueError, RuntimeError) as error:
+            place = Path(name)
+            dist = place / "dist" if given.step == "install" else DIST
+            shutil.rmtree(dist, ignore_errors=True)
+            dist.mkdir()
+            if given.step == "check":
+                check_components(stated, write=given.write)
+            repo = packages.snapshot(place)
+            packages.build(repo, dist, stated, names)
+            if given.step != "package":
+                install.check(place, repo, dist, names, isolated=given.step == "check")
+    except (Failed, ValueError, RuntimeError, FileNotFoundError) as error:
         print(error)
-        print("release-check: failed")
+        print(f"{given.step}: failed")
         return 1
-    print(f"release-check: ok, {stated}")
+    print(f"{given.step}: ok, {stated}")
     return 0
 
 
