@@ -80,6 +80,7 @@ from cronoq_server.engine.events import (
     Wait,
     WorkerJoined,
 )
+from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.lifecycle import InvariantError
 from cronoq_server.engine.model import (
     MILLISECOND,
@@ -188,6 +189,7 @@ __all__ = [
     "Results",
     "Resume",
     "RetryPolicy",
+    "SCHEDULE_TAG",
     "SECOND",
     "ScheduleSpec",
     "ScheduleView",

@@ -199,6 +199,7 @@ class RetryPolicy(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         multiplier: Growth of the wait from attempt to attempt.
         max_backoff: Upper bound of the wait, nanoseconds.
         jitter: Whether the wait is drawn uniformly from zero to its value.
+        inherit_jitter: Whether the pool decides on jitter instead.
     """
 
     max_attempts: int = 0
@@ -206,6 +207,7 @@ class RetryPolicy(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     multiplier: float = 0.0
     max_backoff: Duration = 0
     jitter: bool = True
+    inherit_jitter: bool = False
 
 
 DEFAULT_RETRY = RetryPolicy(
@@ -292,6 +294,7 @@ class Outcome(StrEnum):
     WORKER_LOST = "worker_lost"
     REFUSED_TOO_OFTEN = "refused_too_often"
     LEADER_LOST = "leader_lost"
+    INTERRUPTED = "interrupted"
 
 
 class TaskFilter(msgspec.Struct, frozen=True):

@@ -35,7 +35,7 @@ def effective_retry(task: RetryPolicy | None, pool: RetryPolicy) -> RetryPolicy:
         ),
         multiplier=task.multiplier or pool.multiplier or DEFAULT_RETRY.multiplier,
         max_backoff=task.max_backoff or pool.max_backoff or DEFAULT_RETRY.max_backoff,
-        jitter=task.jitter,
+        jitter=pool.jitter if task.inherit_jitter else task.jitter,
     )
 
 
