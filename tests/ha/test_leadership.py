@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -10,6 +13,7 @@ from cronoq_server.engine.model import SECOND
 from cronoq_server.ha.leadership import Candidate, Keeper, TermSettings
 from cronoq_server.stores.base import Fenced, Leadership, TimeBase
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.stores.sqlite import SqliteSettings, SqliteStore
 from cronoq_server.testing.faults import Fault, FaultyStore, ManualClock, settle
 from tests.ha.rig import TERM
 
@@ -121,3 +125,22 @@ async def test_every_acquisition_has_a_holder_of_its_own() -> None:
     assert await candidate.ask() is not None
     assert None not in (one, disk.holder)
     assert one != disk.holder
+
+
+async def test_a_standby_says_why_it_cannot_take_over(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The cause is shown while it lasts and logged once a minute."""
+    clock, path = ManualClock(), str(tmp_path / "queue.db")
+    store = SqliteStore(SqliteSettings(path, busy_timeout=0))
+    candidate = Candidate(store, clock)
+    with closing(sqlite3.connect(path)) as other:
+        other.execute("BEGIN EXCLUSIVE")
+        for _ in range(3):
+            assert await candidate.ask() is None
+            assert "locked" in str(candidate.blocker)
+            await clock.advance(30 * SECOND)
+    assert caplog.text.count("no leadership yet") == 2
+    assert await candidate.ask() is not None
+    assert candidate.blocker is None
+    await store.close()

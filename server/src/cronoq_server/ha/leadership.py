@@ -18,12 +18,15 @@ from typing import NoReturn
 
 import msgspec
 
-from cronoq_server.engine.model import SECOND, Duration, Now
+from cronoq_server.engine.model import SECOND, Duration, Instant, Now
 from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime.clock import Clock, after, within
 from cronoq_server.stores.base import Leadership, Store, TimeBase, Unavailable
 
 log = logging.getLogger(__name__)
+
+WARNING_INTERVAL: Duration = 60 * SECOND
+"""How often a standby repeats that it cannot take over."""
 
 
 class TermSettings(msgspec.Struct, frozen=True):
@@ -41,12 +44,17 @@ class TermSettings(msgspec.Struct, frozen=True):
 
 
 class Candidate:
-    """A process that would lead if it could."""
+    """A process that would lead if it could.
+
+    Attributes:
+        blocker: Why the last poll of the store failed; None if it succeeded.
+    """
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self._is_late = False
+        self._warned_at: Instant | None = None
+        self.blocker: str | None = "the store has not answered yet"
 
     async def ask(self) -> Leadership | None:
         """Asks the store once for the leadership; None while it can't be had.
@@ -59,16 +67,20 @@ class Candidate:
         try:
             leadership = await self._store.acquire_leadership(holder, wall, TimeBase())
         except Unavailable as error:
-            self._note_late(error)
+            self._note_blocker(str(error))
             return None
-        self._is_late = False
+        if self._warned_at is not None:
+            log.info("the store is available again", extra={"action": "store_recovered"})
+        self.blocker = self._warned_at = None
         return leadership
 
-    def _note_late(self, error: Unavailable) -> None:
-        """Says once that the store does not answer, not with every poll."""
-        if not self._is_late:
-            log.warning("no leadership yet: %s", error, extra={"action": "store_late"})
-        self._is_late = True
+    def _note_blocker(self, cause: str) -> None:
+        """Logs a new cause at once and a lasting one periodically, not with every poll."""
+        now, last = self._clock.now().mono, self._warned_at
+        if last is None or cause != self.blocker or now - last >= WARNING_INTERVAL:
+            log.warning("no leadership yet: %s", cause, extra={"action": "store_late"})
+            self._warned_at = now
+        self.blocker = cause
 
 
 class Keeper:

@@ -107,6 +107,7 @@ class Replica:
         self._engine = engine
         self._settings = settings
         self._stage = stage
+        self._candidate = Candidate(store, clock)
         self._driver: Driver | None = None
         self._keeper: Keeper | None = None
         self._stopping = asyncio.Event()
@@ -121,6 +122,11 @@ class Replica:
         """Whether calls are answered here: it leads, may believe so, and the store keeps up."""
         driver, keeper = self._driver, self._keeper
         return driver is not None and keeper is not None and driver.ready and keeper.is_trusted()
+
+    @property
+    def takeover_blocker(self) -> str | None:
+        """Why this replica could not take over now; None if it could, or leads."""
+        return self._candidate.blocker
 
     @property
     def stopping(self) -> bool:
@@ -148,9 +154,8 @@ class Replica:
             Unusable: The store must not be used as it is set up.
         """
         rejected_at: int | None = None
-        candidate = Candidate(self._store, self._clock)
         while not self.stopping:
-            leadership = await candidate.ask()
+            leadership = await self._candidate.ask()
             if leadership is None:
                 await self._stage.stand_by()
                 await pause(self._clock, self._stopping, self._settings.term.poll)
