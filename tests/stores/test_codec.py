@@ -105,7 +105,7 @@ def test_a_field_of_a_later_build_is_passed_over() -> None:
     blob = msgspec.msgpack.encode({"pool": "p", "kind": "k", "shape": "round"})
     assert read_spec(blob, b"x") == TaskSpec("p", "k", b"x")
     change = msgspec.msgpack.decode(encode_change(changed(3)))
-    assert read_change(3, msgspec.msgpack.encode([*change, "later"])) == changed(3)
+    assert read_change(3, msgspec.msgpack.encode([*change, 0, b"", [], "later"])) == changed(3)
 
 
 def test_a_change_comes_back_from_its_blob() -> None:
@@ -121,6 +121,9 @@ def test_a_change_comes_back_from_its_blob() -> None:
         has_output=True,
     )
     assert read_change(7, encode_change(change)) == change
+    for more in ({"lease": 2**64 - 1, "holder": b"\0worker"}, {"children": (8, 2**64 - 1)}):
+        longer = msgspec.structs.replace(change, **more)
+        assert read_change(7, encode_change(longer)) == longer
 
 
 @given(st.binary())

@@ -94,6 +94,10 @@ class _Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
     has_output: bool
     # Absent from what was written before there was any.
     put_back: Annotated[int, Meta(ge=0)] = 0
+    # Written only when one of them is set.
+    lease: Annotated[int, Meta(ge=0)] = 0
+    holder: bytes = b""
+    children: tuple[Annotated[int, Meta(ge=0)], ...] = ()
 
 
 _decode_change = msgspec.msgpack.Decoder(_Change).decode
@@ -166,21 +170,22 @@ def encode_change(change: StatusChanged) -> bytes:
             replace(past, message=clean(past.message)) if "\0" in past.message else past
             for past in history
         )
-    return _encode(
-        (
-            change.status,
-            change.attempt,
-            change.attempts_max,
-            change.at,
-            change.started_at,
-            change.retry_at,
-            message,
-            change.progress,
-            history,
-            change.has_output,
-            change.put_back,
-        )
+    fields = (
+        change.status,
+        change.attempt,
+        change.attempts_max,
+        change.at,
+        change.started_at,
+        change.retry_at,
+        message,
+        change.progress,
+        history,
+        change.has_output,
+        change.put_back,
     )
+    if change.lease or change.children:
+        return _encode((*fields, change.lease, change.holder, change.children))
+    return _encode(fields)
 
 
 def encode_schedule(schedule: StoredSchedule) -> bytes:
@@ -254,6 +259,9 @@ def read_change(number: int, blob: bytes) -> StatusChanged | None:
         change.history,
         change.has_output,
         change.put_back,
+        change.lease,
+        change.holder,
+        change.children,
     )
 
 
