@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 
 import msgspec
 
 from cronoq_server.engine.ids import EPOCH_MAX
-from cronoq_server.stores.base import Store
+from cronoq_server.stores.base import HISTORY_BITS, Store
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.stores.pg_session import PostgresSettings
 from cronoq_server.stores.postgres import PostgresStore
@@ -44,6 +45,8 @@ def open_store(settings: StoreSettings) -> Store:
         case StoreSettings(kind="memory"):
             disk = MemoryDisk(settings.finished_max, settings.cache_bytes)
             disk.epoch = _epoch_of_this_process()
+            # A history of its own, so that a watch cursor of an earlier process is refused.
+            disk.position = (1 + secrets.randbelow(2**22)) << HISTORY_BITS
             return MemoryStore(disk)
         case StoreSettings(kind="sqlite", sqlite=SqliteSettings() as file):
             return SqliteStore(file, cache_bytes=settings.cache_bytes)
