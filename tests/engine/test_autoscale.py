@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server.engine.autoscale import Autoscaler
-from cronoq_server.engine.model import SECOND, AutoscaleSettings, PoolSettings
+from cronoq_server.engine.model import SECOND, AutoscaleSettings, PoolSettings, ResourceSettings
 from cronoq_server.engine.timers import NEVER
 from tests.engine.harness import World, spec
 
@@ -128,3 +128,18 @@ def test_booked_starts_are_wanted_before_they_are_due() -> None:
     assert world.scaled.get("default", 0) == 0
     world.advance(30 * SECOND)
     assert world.scaled == {"default": 1}
+
+
+@pytest.mark.parametrize(
+    "limit", [ResourceSettings("api", permits=2), ResourceSettings("api", "token_bucket", rate=2, burst=1)]
+)
+def test_work_that_a_limit_holds_back_wants_no_slots(limit: ResourceSettings) -> None:
+    """EN-150: two starts a second of one second each; unlimited work beside it counts in full."""
+    world = World(resources=(limit,), checks=False)
+    for _ in range(40):
+        world.add(*[spec(resources=(("api", 1),))] * 30)
+        world.advance(SECOND)
+    assert world.scaled["default"] == 3
+    world.add(*[spec()] * 600)
+    world.advance(600 * SECOND)
+    assert world.scaled["default"] in (22, 23)

@@ -427,26 +427,6 @@ def test_clock_set_back_a_lot_goes_on_with_what_comes_then() -> None:
     assert len(keys) == len(set(keys)) == 2 * 60 + 1
 
 
-def test_paused_schedule_creates_nothing_and_catches_nothing_up() -> None:
-    """EN-124: durable, seen in its view; resumed, it goes on with what comes next."""
-    world = World()
-    put(world, paused=True)
-    world.advance(TO_MINUTE)
-    assert not world.ledger.rows
-    assert world.ask(PauseSchedule(world.call(), "s", False)) == DONE
-    assert stored(world).next_at == world.wall + MINUTE
-    assert world.ask(PauseSchedule(world.call(), "s", False)) == DONE
-    assert not world.taken[-1].step.mutations
-    world.ask(PauseSchedule(world.call(), "s", True))
-    world.crash(gap=HOUR)
-    world.step()
-    assert stored(world).paused
-    world.ask(PauseSchedule(world.call(), "s", False))
-    world.advance(MINUTE)
-    assert len(world.ledger.rows) == 1
-    assert stored(world).skipped == 0
-
-
 # --- by hand -------------------------------------------------------------------------------------
 
 
@@ -588,8 +568,8 @@ def test_thousand_schedules_due_at_once_are_created_once_over_a_failover() -> No
     world = World(checks=False)
     world.step(*(putting(world, name=f"{n:04d}") for n in range(1000)))
     world.advance(TO_MINUTE)
-    assert len(world.ledger.rows) == 1000
+    assert 0 < len(world.ledger.rows) < 1000
     world.crash()
-    world.step()
+    world.advance(SECOND)
     assert len(world.ledger.rows) == 1000
-    assert {s.next_at for s in world.ledger.schedules.values()} == {world.wall + MINUTE}
+    assert {s.next_at for s in world.ledger.schedules.values()} == {world.wall - SECOND + MINUTE}

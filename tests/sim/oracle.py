@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from cronoq_server.engine import effects
-from cronoq_server.engine.cron import Calendar, Fold, Gap, occurrence_key, parse
+from cronoq_server.engine.cron import Calendar, CatchUp, Fold, Gap, occurrence_key, parse
 from cronoq_server.engine.ending import edge_holds
 from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.model import (
@@ -365,6 +365,8 @@ class Occurrences:
         chronicle = self._known.chronicle
         if self._overlap(name) != Overlap.SKIP:
             return
+        if row.spec.dependencies and chronicle.schedules[name].spec.catch_up == CatchUp.ALL:
+            return  # SC-49: it queues behind the one before
         for other in chronicle.occurrences[name]:
             if other < row.task_id and other in chronicle.live:
                 change = batch.changed.get(other)

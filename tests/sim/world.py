@@ -367,6 +367,7 @@ class World:
         # For a new leader on the other machine, what was set back here is set forward there.
         apart = self.machines[0].offset - self.machines[1].offset
         self.known.set_forward = self.known.set_forward or by > 0 or abs(apart) > SECOND
+        self.known.set_back = self.known.set_back or abs(apart) > SECOND
 
     def set_walls(self, by: int) -> None:
         """Somebody sets the wall clocks of all machines."""

@@ -965,7 +965,7 @@ type RecurringRequest struct {
 	Fold Fold `protobuf:"varint,8,opt,name=fold,proto3,enum=cronoq.v1.Fold" json:"fold,omitempty"`
 	// Occurrences that were missed. Unspecified: latest.
 	CatchUp CatchUp `protobuf:"varint,9,opt,name=catch_up,json=catchUp,proto3,enum=cronoq.v1.CatchUp" json:"catch_up,omitempty"`
-	// Whether it is put paused.
+	// Whether it is put paused. False does not end a pause that PauseSchedule began.
 	Paused        bool `protobuf:"varint,10,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -738,7 +738,7 @@ pub struct RecurringRequest {
     /// Occurrences that were missed. Unspecified: latest.
     #[prost(enumeration="CatchUp", tag="9")]
     pub catch_up: i32,
-    /// Whether it is put paused.
+    /// Whether it is put paused. False does not end a pause that PauseSchedule began.
     #[prost(bool, tag="10")]
     pub paused: bool,
 }

@@ -519,7 +519,7 @@ class RecurringRequest(_message.Message):
     catch_up: Global___CatchUp.ValueType
     """Occurrences that were missed. Unspecified: latest."""
     paused: _builtins.bool
-    """Whether it is put paused."""
+    """Whether it is put paused. False does not end a pause that PauseSchedule began."""
     @_builtins.property
     def template(self) -> _task_pb2.TaskSpec:
         """What each occurrence asks for; without dependencies and absolute times. Required."""

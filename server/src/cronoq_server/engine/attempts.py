@@ -64,7 +64,7 @@ def dispatch(draft: Draft) -> None:
         elif not session.leases:
             state.drop_session(session)
     draft.touched.clear()
-    if not state.dispatching or state.resting:
+    if not state.dispatching or state.resting or not draft.may_dispatch:
         return
     started = cast("list[tuple[Task, int]]", state.placement.run(draft.now.mono, draft.now.mono))
     if not started:
@@ -313,7 +313,10 @@ def _end(draft: Draft, session: Session, attempt: Attempt) -> None:
     state = draft.state
     task = attempt.task
     del session.leases[attempt.lease]
-    state.pools[task.spec.pool].quality.count_run(draft.now.mono - attempt.began)
+    pool, used = state.pools[task.spec.pool], draft.now.mono - attempt.began
+    pool.quality.count_run(used)
+    if pool.settings.fair_share:
+        state.placement.settle(task, used)
     task.lease = 0
     task.session = 0
     if attempt.released:

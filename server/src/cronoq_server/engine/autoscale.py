@@ -7,20 +7,29 @@ step per sample, and goes down only to the highest demand of the stabilization w
 within the cooldown after a rise; but when there is no demand at all, the window and the cooldown
 don't hold it up. Demand of less than a hundredth of a slot is none.
 
-All figures are whole: rates in thousandths per second, demand in thousandths of a slot.
+Work that a semaphore or a rate limit holds back is left out: more slots would only idle.
+
+Rates are in thousandths per second, demand in thousandths of a slot.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import islice
 
 from cronoq_server.engine.model import SECOND, AutoscaleSettings, Duration, Instant
+from cronoq_server.engine.placement import Demand, Resource
 
 MILLI = 1000
 """Rates and demand are counted in thousandths."""
 
 NONE_BELOW = 10
 """Demand under this many thousandths of a slot is none."""
+
+DEMANDS_MAX = 2000
+"""Combinations of resources that one sample looks at; further ones count as unlimited."""
 
 _RATE_WINDOW: Duration = 10 * SECOND
 """The arrival rate forgets with this time constant."""
@@ -65,7 +74,13 @@ class Autoscaler:
         return not self._rate and self.desired == self._settings.min
 
     def sample(
-        self, arrived: int, backlog: int, service: Duration, reserved: int, now: Instant
+        self,
+        arrived: int,
+        backlog: int,
+        service: Duration,
+        reserved: int,
+        now: Instant,
+        demands: Iterable[Demand] = (),
     ) -> bool:
         """Looks at the load; returns whether `desired` has changed.
 
@@ -75,9 +90,15 @@ class Autoscaler:
             service: Mean run time, nanoseconds.
             reserved: Fixed starts that count within the drain time.
             now: Mono instant, at least one interval after the last sample.
+            demands: What the pool's tasks ask for.
         """
-        self._learn_rate(arrived, now)
-        demand = self._demand(backlog, service, reserved)
+        fresh, startable = float(arrived - self._arrived), float(backlog)
+        for limit in _limits(demands, service, self._settings.drain_time):
+            fresh -= max(0, limit.arrived - limit.rate * (now - self._sampled_at))
+            startable -= max(0, limit.waiting - limit.rate * self._settings.drain_time)
+        self._arrived = arrived
+        self._learn_rate(max(0, fresh), now)
+        demand = self._demand(startable, service, reserved)
         wanted = self._bounded(0 if demand < NONE_BELOW else -(-demand // MILLI))
         self._remember(wanted, now)
         before = self.desired
@@ -86,21 +107,20 @@ class Autoscaler:
             self._raised_at = now
         return self.desired != before
 
-    def _learn_rate(self, arrived: int, now: Instant) -> None:
+    def _learn_rate(self, fresh: float, now: Instant) -> None:
         elapsed = max(1, now - self._sampled_at)
-        current = (arrived - self._arrived) * MILLI * SECOND // elapsed
+        current = round(fresh * MILLI) * SECOND // elapsed
         weight = min(elapsed, _RATE_WINDOW)
         # Rounded toward the new value, so that the rate of a pool at rest does reach zero.
         change = (current - self._rate) * weight
         self._rate += change // _RATE_WINDOW if change < 0 else -(-change // _RATE_WINDOW)
-        self._arrived = arrived
         self._sampled_at = now
 
-    def _demand(self, backlog: int, service: Duration, reserved: int) -> int:
+    def _demand(self, backlog: float, service: Duration, reserved: int) -> int:
         """Thousandths of a slot."""
         settings = self._settings
         flow = int(self._rate * service / SECOND / settings.target_utilization)
-        drain = backlog * service * MILLI // max(1, settings.drain_time)
+        drain = int(backlog * service * MILLI / max(1, settings.drain_time))
         if backlog:
             drain = max(drain, NONE_BELOW)
         return max(flow, drain, reserved * MILLI)
@@ -129,3 +149,33 @@ class Autoscaler:
         if now - self._raised_at < settings.cooldown:
             return desired
         return min(desired, max(self._window[0][1], desired - settings.max_step_down))
+
+
+@dataclass(slots=True)
+class _Limit:
+    """The tasks whose tightest limit is one resource; `rate` is in starts per nanosecond."""
+
+    rate: float = 0.0
+    waiting: int = 0
+    arrived: int = 0
+
+
+def _limits(demands: Iterable[Demand], service: Duration, horizon: Duration) -> Iterable[_Limit]:
+    """Groups waiting tasks by their tightest resource, and resets the counts of arrivals."""
+
+    def rate_of(need: tuple[Resource, int]) -> float:
+        account, amount = need
+        if account.is_bucket and amount <= account.capacity:
+            return (account.rate / SECOND + account.available / max(1, horizon)) / amount
+        return account.capacity // amount / max(1, service)
+
+    limits: dict[Resource, _Limit] = {}
+    for demand in islice(demands, DEMANDS_MAX):
+        if demand.waiting:
+            tightest = min(demand.needs, key=rate_of)
+            limit = limits.setdefault(tightest[0], _Limit())
+            limit.rate = max(limit.rate, rate_of(tightest))
+            limit.waiting += demand.waiting
+            limit.arrived += demand.arrived
+        demand.arrived = 0
+    return limits.values()

@@ -171,6 +171,7 @@ def sample_pools(draft: Draft) -> None:
             settings.default_duration if pool.mean is None else pool.mean,
             pool.bookings.most(now.wall, horizon),
             now.mono,
+            draft.state.placement.demands(name),
         )
         if changed:
             draft.effects.append(Scaled(name, autoscaler.desired))

@@ -65,6 +65,7 @@ class Draft:
         "events",
         "inserted",
         "lease_now",
+        "may_dispatch",
         "newly_ready",
         "now",
         "others",
@@ -105,6 +106,7 @@ class Draft:
         self.overdue: list[int] = []
         self.regrant: dict[str, Pool] = {}
         self.room_made = False
+        self.may_dispatch = True
 
     def transition(self, task: Task, cause: Cause) -> None:
         """Moves a task along the lifecycle table and keeps the counts."""

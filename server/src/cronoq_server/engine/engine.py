@@ -151,7 +151,7 @@ class Engine:
         state = self._state
         self._keep_time(now)
         draft = Draft(state, now)
-        readiness.wake(draft)
+        draft.may_dispatch = readiness.wake(draft)
         schedules.fire_due(draft)
         handlers = self._handlers
         for event in happened:
@@ -218,6 +218,8 @@ class Engine:
 
     def _wake_at(self, draft: Draft) -> Now:
         state = self._state
+        if not draft.may_dispatch or schedules.has_backlog(state):
+            return draft.now
         mono = state.mono_timers.next()
         for leases in state.lease_lists.values():
             due = leases.next()

@@ -113,6 +113,9 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
             chain.
         chain_broken: Whether its chain broke (overlap `queue_on_success`).
         skipped: How many occurrences were passed over, ever.
+        paused_by_put: Whether the pause came with a put; only then does another put end it.
+        latest_at: The latest instant it created. A clock that passes it again creates nothing,
+            even if the key is forgotten.
     """
 
     spec: ScheduleSpec
@@ -124,6 +127,8 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     first_task: int = 0
     chain_broken: bool = False
     skipped: int = 0
+    paused_by_put: bool = False
+    latest_at: Instant = 0
 
 
 class ScheduleSaved(msgspec.Struct, frozen=True, gc=False):

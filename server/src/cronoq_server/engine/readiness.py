@@ -9,7 +9,7 @@ they became ready: what joins a line must never be older than what joined before
 
 from __future__ import annotations
 
-from itertools import pairwise
+from itertools import islice, pairwise
 
 from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Results
@@ -19,6 +19,9 @@ from cronoq_server.engine.model import Now, Status
 from cronoq_server.engine.records import Task, TimerKind
 from cronoq_server.engine.starts import hold, start_missed, watch_start
 from cronoq_server.engine.state import State
+
+STEP_TIMERS_MAX = 2000
+"""Timers of each clock that one step handles; the rest wait for the next."""
 
 _BECAME_READY = Cause.BECAME_READY
 
@@ -96,10 +99,14 @@ def _line_order(task: Task) -> tuple[int, int]:
     return task.since, task.id
 
 
-def wake(draft: Draft) -> None:
-    """Handles everything that is due by now, but for leases and timeouts."""
+def wake(draft: Draft) -> bool:
+    """Handles what is due by now, but for leases and timeouts.
+
+    Returns:
+        False if wall timers are left over. Nothing may start then: it might have expired.
+    """
     now, state = draft.now, draft.state
-    for at, kind, task in state.wall_timers.due(now.wall):
+    for at, kind, task in islice(state.wall_timers.due(now.wall), STEP_TIMERS_MAX):
         if isinstance(task, str):
             draft.due_schedules.append(task)
         elif kind == TimerKind.DUE:
@@ -112,7 +119,7 @@ def wake(draft: Draft) -> None:
             hold(draft, task)
         else:
             finish(draft, task, Cause.MISSED, "expired: it had not started in time")
-    for at, kind, owner in state.mono_timers.due(now.mono):
+    for at, kind, owner in islice(state.mono_timers.due(now.mono), STEP_TIMERS_MAX):
         if isinstance(owner, int):
             if kind == TimerKind.PARK:
                 draft.overdue.append(owner)
@@ -129,6 +136,7 @@ def wake(draft: Draft) -> None:
             finish(draft, owner, Cause.PARENT_IMPOSSIBLE, message)
         elif owner.status == Status.READY:
             state.placement.forgive(owner, owner.avoids(now.mono))
+    return state.wall_timers.next() > now.wall
 
 
 def _wait_over(draft: Draft, call: int) -> None:

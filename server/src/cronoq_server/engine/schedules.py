@@ -12,7 +12,8 @@ Overlap is judged against every live task of the schedule, also across a failove
   breaks the chain, and all later ones are skipped until the schedule is put again.
 
 A trigger by hand runs whatever lives, for that is what the hand wants; under a chain it queues
-like any other. A backfill creates its occurrences one behind the other, unless overlap is allowed.
+like any other. A backfill and `catch_up = all` create their occurrences one behind the other,
+unless overlap is allowed.
 """
 
 from __future__ import annotations
@@ -49,12 +50,14 @@ from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.judging import resources_refusal
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
+    SECOND,
     Dependency,
     EdgeCondition,
     ErrorReason,
     Instant,
     MissPolicy,
     Overlap,
+    ScheduleSpec,
     TaskSpec,
 )
 from cronoq_server.engine.mutations import RecoveredChunk, ScheduleRemoved, StoredSchedule
@@ -65,6 +68,12 @@ from cronoq_server.engine.state import State
 
 LEGACY_TAG = "cronoq.recurring"
 """The tag under which servers of version 0.2 named the schedule."""
+
+STEP_OCCURRENCES_MAX = 500
+"""A step takes up no further schedule after this many occurrences, so calls are served between."""
+
+CLOCK_SKEW_MAX = 5 * SECOND
+"""A predecessor's clock that was ahead by no more than this is simply waited for."""
 
 _CHAINS = {
     Overlap.QUEUE: EdgeCondition.ON_COMPLETE,
@@ -98,13 +107,29 @@ def put(draft: Draft, event: PutSchedule) -> None:
         spec,
         put_at=wall,
         paused=event.paused,
+        paused_by_put=event.paused,
         processed_at=wall,
         next_at=following,
-        last_task=old.stored.last_task if old is not None else 0,
-        skipped=old.stored.skipped if old is not None else 0,
     )
+    if old is not None:
+        stored = _carry_over(old.stored, stored)
     _save(draft, Schedule(stored, event.calendar))
     draft.reply(event.call, Done(True))
+
+
+def _carry_over(old: StoredSchedule, new: StoredSchedule) -> StoredSchedule:
+    """Keeps what a put must not undo: applications put their schedules at every start."""
+    new = replace(new, last_task=old.last_task, skipped=old.skipped, latest_at=old.latest_at)
+    if old.paused and not old.paused_by_put:
+        new = replace(new, paused=True, paused_by_put=False)
+    is_behind = old.next_at is not None and old.next_at <= new.put_at
+    if is_behind and _timing(old) == _timing(new):
+        new = replace(new, processed_at=old.processed_at, next_at=old.next_at)
+    return new
+
+
+def _timing(stored: StoredSchedule) -> tuple[str, str, int, int]:
+    return stored.spec.cron, stored.spec.zone, stored.spec.gap, stored.spec.fold
 
 
 def _save(draft: Draft, schedule: Schedule) -> None:
@@ -165,18 +190,13 @@ def list_all(draft: Draft, event: ListSchedules) -> None:
 
 
 def pause(draft: Draft, event: PauseSchedule) -> None:
-    """Pauses or resumes; what was due during a pause is not caught up."""
+    """Pauses or resumes; what was due during a pause is missed, and `catch_up` decides."""
     schedule = _find(draft, event.call, event.name, event.scope)
     if schedule is None:
         return
     stored = schedule.stored
-    if stored.paused != event.paused:
-        changed = replace(stored, paused=event.paused)
-        if not event.paused and schedule.calendar is not None:
-            wall = draft.now.wall
-            changed = replace(
-                changed, processed_at=wall, next_at=schedule.calendar.next_after(wall)
-            )
+    if stored.paused != event.paused or stored.paused_by_put:
+        changed = replace(stored, paused=event.paused, paused_by_put=False)
         _save(draft, Schedule(changed, schedule.calendar))
     draft.reply(event.call, Done(True))
 
@@ -234,38 +254,67 @@ def backfill_keys(state: State, event: BackfillSchedule) -> list[str]:
 
 
 def fire_due(draft: Draft) -> None:
-    """Creates what is due of the schedules whose timers went off in this step.
+    """Creates what is due, as much as fits into one step; punctual schedules go first.
 
     Not once the server shuts down: what comes due then is the next leader's to catch up.
     """
-    for name in draft.due_schedules if draft.state.dispatching else ():
-        schedule = draft.state.schedules.get(name)
-        if schedule is not None and schedule.calendar is not None:
-            _fire(draft, schedule, schedule.calendar)
+    state, wall = draft.state, draft.now.wall
+    for name in dict.fromkeys(draft.due_schedules):
+        stored = state.schedules[name].stored
+        is_late = wall > (stored.next_at or 0) + tolerance_of(stored.spec.template)
+        if is_late:
+            state.late_schedules.append(name)
+        else:
+            state.due_schedules.append((name, wall))
     draft.due_schedules.clear()
+    budget = STEP_OCCURRENCES_MAX
+    while budget > 0 and has_backlog(state):
+        if state.due_schedules:
+            # Decided as of when it came due: waiting for its turn does not make it missed.
+            name, seen_at = state.due_schedules.popleft()
+        else:
+            name, seen_at = state.late_schedules.popleft(), wall
+        schedule = state.schedules.get(name)
+        if schedule is None or schedule.calendar is None or schedule.due_at is None:
+            continue
+        as_of = min(seen_at, wall)
+        if schedule.due_at <= as_of:
+            budget -= 1 + _fire(draft, schedule, schedule.calendar, as_of)
+        else:
+            arm(state, schedule)  # the clock was set back, or it was put anew
 
 
-def _fire(draft: Draft, schedule: Schedule, calendar: Calendar) -> None:
+def has_backlog(state: State) -> bool:
+    """Whether schedules that are due wait for another step."""
+    return state.dispatching and bool(state.due_schedules or state.late_schedules)
+
+
+def _fire(draft: Draft, schedule: Schedule, calendar: Calendar, as_of: Instant) -> int:
+    """Creates the occurrences due at `as_of`; returns how many instants it looked at."""
     settings, stored = draft.state.settings, schedule.stored
     spec = stored.spec
     due = decide_due(
         calendar,
         stored.processed_at,
-        draft.now.wall,
+        as_of,
         tolerance_of(spec.template),
         CatchUp(spec.catch_up),
         settings.catch_up_max,
         settings.catch_up_window,
     )
-    skipped = due.skipped
+    skipped, latest_at = due.skipped, stored.latest_at
+    skips, behind = spec.overlap == Overlap.SKIP, None
+    if skips and spec.catch_up == CatchUp.ALL and (due.late or _is_catching_up(draft.state, spec)):
+        skips, behind = False, EdgeCondition.ON_COMPLETE
     for instant in (*due.late, *due.on_time):
         key = occurrence_key(_key_base(schedule), instant)
-        if key in draft.state.keys or not draft.state.ids.left():
+        if key in draft.state.keys or instant == latest_at or not draft.state.ids.left():
             continue
-        if spec.overlap == Overlap.SKIP and draft.state.occurrences.get(spec.name):
+        if skips and draft.state.occurrences.get(spec.name):
             skipped += 1
             continue
-        _create(draft, schedule, key, instant)
+        _create(draft, schedule, key, instant, behind)
+        latest_at = max(latest_at, instant)
         lag = max(0, draft.now.wall - instant)
         draft.state.pools[spec.template.pool].quality.lagged.count(lag)
     stored = schedule.stored
@@ -274,8 +323,20 @@ def _fire(draft: Draft, schedule: Schedule, calendar: Calendar) -> None:
         processed_at=due.processed,
         next_at=due.next_at,
         skipped=stored.skipped + skipped,
+        latest_at=latest_at,
     )
     _save(draft, schedule)
+    return len(due.late) + len(due.on_time)
+
+
+def _is_catching_up(state: State, spec: ScheduleSpec) -> bool:
+    """Whether the oldest live occurrence is one that had been missed."""
+    alive = state.occurrences.get(spec.name)
+    if not alive:
+        return False
+    oldest = state.tasks[next(iter(alive))]
+    start = oldest.spec.start_at
+    return start is not None and oldest.created_at > start + tolerance_of(oldest.spec)
 
 
 def _key_base(schedule: Schedule) -> str:
@@ -392,12 +453,12 @@ def _skip(draft: Draft, task: Task, why: str) -> None:
     finish(draft, task, Cause.PARENT_IMPOSSIBLE, why)
 
 
-def clock_set(draft: Draft) -> None:
+def clock_set(draft: Draft, skew: int = 0) -> None:
     """The wall clock was set back: schedules go on with their first occurrence after now."""
     wall = draft.now.wall
     for schedule in list(draft.state.schedules.values()):
         calendar = schedule.calendar
-        if calendar is not None and schedule.stored.processed_at > wall:
+        if calendar is not None and schedule.stored.processed_at > wall + skew:
             following = calendar.next_after(wall)
             changed = replace(schedule.stored, processed_at=wall, next_at=following)
             _save(draft, Schedule(changed, calendar))
@@ -414,3 +475,4 @@ def restore_schedules(draft: Draft, chunks: Iterable[RecoveredChunk]) -> None:
             draft.state.schedules[spec.name] = schedule
             draft.state.keep_orphan(spec.template)
             arm(draft.state, schedule)
+    clock_set(draft, CLOCK_SKEW_MAX)

@@ -99,6 +99,8 @@ class State:
         self.tokens: dict[bytes, int] = {}
         self.unreleased: deque[tuple[int, list[Attempt]]] = deque()
         self.schedules: dict[str, Schedule] = {}
+        self.due_schedules: deque[tuple[str, int]] = deque()  # with the wall instant of noticing
+        self.late_schedules: deque[str] = deque()
         self.occurrences: dict[str, dict[int, None]] = {}
         self.overrides: dict[str, ResourceResized] = {}
         self.orphans: dict[str, None] = {}  # resources that are no longer configured

@@ -241,7 +241,7 @@ export interface RecurringRequest {
   fold: Fold;
   /** Occurrences that were missed. Unspecified: latest. */
   catchUp: CatchUp;
-  /** Whether it is put paused. */
+  /** Whether it is put paused. False does not end a pause that PauseSchedule began. */
   paused: boolean;
 }
 

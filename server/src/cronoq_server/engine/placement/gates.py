@@ -49,8 +49,9 @@ class Demand:
     the session that holds a slot for the task may have it.
     """
 
-    __slots__ = ("avoid", "fits", "gate", "is_possible", "key", "kind", "labels", "needs", "pool",
-                 "private", "refs", "shut_accounts", "tenant")  # fmt: skip
+    __slots__ = ("arrived", "avoid", "fits", "gate", "is_possible", "key", "kind", "labels",
+                 "needs", "pool", "private", "refs", "shut_accounts", "tenant",
+                 "waiting")  # fmt: skip
 
     gate: Gate
 
@@ -64,6 +65,9 @@ class Demand:
         self.needs = needs
         self.fits = 0
         self.refs = 0
+        # Counted for the autoscaler, and only if it wants resources:
+        self.waiting = 0
+        self.arrived = 0  # since the last sample
         self.is_possible = True
         self.private = tuple(account for account, _ in needs if account.template is not None)
         self.shut_accounts = sum(account.closed for account in self.private)

@@ -103,6 +103,8 @@ class Hall:
             self.queues[task.priority].push(task)
         if demand.needs:
             self.has_patients = True
+            demand.waiting += 1
+            demand.arrived += 1
             self.patients[task.priority].push(task)
             for account, _ in demand.needs:
                 account.waiting += 1
@@ -113,6 +115,7 @@ class Hall:
         needs = task.demand.needs
         if needs:
             self.patients[task.priority].remove(task)
+            task.demand.waiting -= 1
             for account, _ in needs:
                 account.waiting -= 1
         via = task.p_real or task.p_via

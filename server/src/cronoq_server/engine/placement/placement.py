@@ -259,6 +259,10 @@ class Placement:
         if needs:
             self.resources.give(needs)
 
+    def settle(self, task: Waiting, used_ns: int) -> None:
+        """Charges the tenant of an ended attempt in a fair pool for the slot time it used."""
+        self._halls[task.demand.pool].turns[task.priority].settle(task, used_ns)
+
     def run(self, now_wall: int, now_mono: int) -> list[tuple[Waiting, int]]:
         """Starts what can start now.
 
@@ -315,6 +319,10 @@ class Placement:
         """Returns how many tasks wait in each class, critical first."""
         queues = self._by_name[pool].queues
         return len(queues[1]), len(queues[2]), len(queues[3]), len(queues[4])
+
+    def demands(self, pool: str) -> Iterable[Demand]:
+        """Returns what the tasks of a pool ask for."""
+        return self._by_name[pool].gates
 
     def newest_of_lowest_class(self, pool: str, above: int) -> Waiting | None:
         """Returns the newest waiting task of the lowest class below class `above`."""

@@ -5,6 +5,9 @@ that may run is next; a start sets the virtual time to its tag (lifted to the vi
 and moves the tag on by cost / weight. So tenants get shares by weight, and neither an idle nor a
 long blocked tenant has saved up credit.
 
+The cost at the start is an estimate. When the attempt ends it is replaced by the slot time really
+used, so a wrong `duration_hint` gains nothing.
+
 Rules a change must keep:
 
 - Tenants with waiting tasks are *seated*: sorted by (tag, order of first appearance) in blocks,
@@ -27,6 +30,7 @@ from cronoq_server.engine.placement.waiting import Waiting
 BLOCK_MAX = 32
 IDLE_MAX = 1024  # tenants without tasks whose tags are remembered
 COST_MIN = 1_000_000  # ns; nobody runs for free
+REFUND_MAX = 4  # in mean attempts of the tenant: a huge estimate must not turn into credit
 _FINENESS = 20  # bits of virtual time below a nanosecond
 
 _Key: TypeAlias = tuple[int, int]
@@ -35,7 +39,7 @@ _Key: TypeAlias = tuple[int, int]
 class _Seat:
     """A tenant; `key` is (tag, number by first appearance), `block` None without waiting tasks."""
 
-    __slots__ = ("block", "is_listed", "key", "line", "tenant", "weight")
+    __slots__ = ("block", "is_listed", "key", "line", "mean", "refund", "tenant", "weight")
 
     def __init__(self, tenant: str, key: _Key, weight: int, line: Line) -> None:
         self.tenant = tenant
@@ -44,6 +48,8 @@ class _Seat:
         self.line = line
         self.block: _Block | None = None
         self.is_listed = False  # among the idle ones, with this very key
+        self.mean = 0  # slot time of its recent attempts; 0 = none has ended
+        self.refund = 0  # overcharge that would put its tag behind the virtual time
 
 
 class _Block:
@@ -146,26 +152,47 @@ class Turns:
     def charge(self, task: Waiting) -> None:
         """Moves the tag of a tenant on, whose task is about to start."""
         seat = self._seats[task.demand.tenant]
-        tag, number = seat.key
-        now = self._time
-        if tag > now:
-            now = self._time = tag
-        expected = task.p_cost
-        cost = ((expected if expected > COST_MIN else COST_MIN) << _FINENESS) // seat.weight
-        key = (now + (cost or 1), number)
-        if len(self._lasts) == 1 and len(self._blocks[0].keys) == 1:
-            seat.key = self._lasts[0] = self._blocks[0].keys[0] = key
-        else:
-            self._unseat(seat)
-            seat.key = key
-            self._sit(seat)
-        seat.is_listed = False
+        now = self._time = max(self._time, seat.key[0])
+        estimate = task.p_cost = seat.mean or max(task.p_cost, COST_MIN)
+        cost = (estimate << _FINENESS) // seat.weight or 1
+        if seat.refund:
+            refunded = min(cost, seat.refund)
+            seat.refund -= refunded
+            cost -= refunded
+        self._retag(seat, now + cost)
         while self._idle and self._idle[0][0][0] <= now:
             key, tenant = heappop(self._idle)
             idle = self._seats.get(tenant)
             if idle is not None and idle.key == key:
                 idle.is_listed = False
                 self._retire(idle)
+
+    def settle(self, task: Waiting, used: int) -> None:
+        """Replaces what a task was charged at its start by the nanoseconds it held its slot."""
+        used = max(used, COST_MIN)
+        seat = self._seat_of(task.demand.tenant)
+        seat.mean = (3 * seat.mean + used) // 4 if seat.mean else used
+        tag = seat.key[0] + ((used - task.p_cost) << _FINENESS) // seat.weight
+        floor = min(self._time, seat.key[0])
+        if tag < floor:
+            most = (REFUND_MAX * seat.mean << _FINENESS) // seat.weight
+            seat.refund = min(seat.refund + floor - tag, most)
+            tag = floor
+        if tag != seat.key[0]:
+            self._retag(seat, tag)
+        self._retire(seat)
+
+    def _retag(self, seat: _Seat, tag: int) -> None:
+        key = (tag, seat.key[1])
+        if seat.block is None:
+            seat.key = key
+        elif len(self._lasts) == 1 and len(self._blocks[0].keys) == 1:
+            seat.key = self._lasts[0] = self._blocks[0].keys[0] = key
+        else:
+            self._unseat(seat)
+            seat.key = key
+            self._sit(seat)
+        seat.is_listed = False
 
     def newest(self) -> Waiting | None:
         """Returns the task of any tenant that became ready last."""

@@ -1,0 +1,107 @@
+"""Schedules after pauses, outages and wrong clocks, and the bounds of a step."""
+
+import pytest
+
+from cronoq_server.engine.cron import CatchUp
+from cronoq_server.engine.events import PauseSchedule
+from cronoq_server.engine.model import SECOND, Overlap, Status
+from cronoq_server.engine.readiness import STEP_TIMERS_MAX
+from cronoq_server.engine.schedules import STEP_OCCURRENCES_MAX
+from tests.engine.harness import World, spec
+from tests.engine.test_schedules import HOUR, MINUTE, TO_MINUTE, occurrences, put, stored
+
+
+@pytest.mark.parametrize(
+    ("catch_up", "made"), [(CatchUp.NONE, 0), (CatchUp.LATEST, 1), (CatchUp.ALL, 10)]
+)
+def test_pause_survives_deploys_and_is_caught_up(catch_up: CatchUp, made: int) -> None:
+    """EN-124: neither a failover nor a put ends the pause or forgets what it missed."""
+    world = World()
+    put(world, catch_up=catch_up)
+    world.ask(PauseSchedule(world.call(), "s", True))
+    world.crash(gap=TO_MINUTE + 9 * MINUTE + 30 * SECOND)
+    put(world, catch_up=catch_up)
+    assert stored(world).paused
+    assert not occurrences(world)
+    world.ask(PauseSchedule(world.call(), "s", False))
+    world.advance(SECOND)
+    assert (len(occurrences(world)), stored(world).skipped) == (made, 10 - made)
+
+
+def test_put_ends_the_pause_that_a_put_began() -> None:
+    """EN-124: unless an operator has paused it as well."""
+    world = World()
+    put(world, paused=True)
+    put(world)
+    assert not stored(world).paused
+    put(world, paused=True)
+    world.ask(PauseSchedule(world.call(), "s", True))
+    put(world)
+    assert stored(world).paused
+
+
+def test_all_missed_occurrences_run_one_after_the_other() -> None:
+    """SC-49: with the default overlap, through a failover and despite failures."""
+    world = World()
+    put(world, catch_up=CatchUp.ALL)
+    world.crash(gap=TO_MINUTE + 4 * MINUTE + 30 * SECOND)
+    world.advance(MINUTE)
+    world.crash()
+    session = world.join(slots=9)
+    keys = []
+    while world.out.get(session):
+        keys.append(world.lease(session).spec.key)
+        world.fail(session, permanent=True)
+    assert keys == sorted(set(keys))
+    assert (len(keys), stored(world).skipped) == (6, 0)
+
+
+def test_schedule_goes_on_after_a_leader_whose_clock_was_ahead() -> None:
+    """EN-123: it is not silent until the true time has caught up."""
+    world = World()
+    put(world, overlap=Overlap.ALLOW)
+    world.jump_wall(24 * HOUR)
+    before = len(occurrences(world))
+    world.crash(gap=-24 * HOUR)
+    world.advance(3 * MINUTE)
+    assert len(occurrences(world)) == before + 3
+
+
+def test_occurrence_made_early_is_not_repeated_when_its_key_is_forgotten() -> None:
+    """EN-123: a nightly job runs once, though the clock passes its instant twice."""
+    world = World(key_retention=SECOND)
+    put(world, cron="0 0 * * *")
+    world.jump_wall(stored(world).next_at - world.wall)
+    world.complete(world.join())
+    world.crash(gap=-HOUR)
+    world.leap(MINUTE)
+    world.advance(2 * HOUR)
+    assert len(occurrences(world)) == 1
+
+
+def test_catching_up_is_spread_over_steps() -> None:
+    """SC-50: a punctual schedule does not wait for it, and a failover in the middle loses none."""
+    world = World(checks=False)
+    for number in range(20):
+        put(world, f"s{number}", catch_up=CatchUp.ALL)
+    world.crash(gap=TO_MINUTE + 179 * MINUTE + 30 * SECOND)
+    put(world, "punctual", cron="* * * * * *")
+    world.leap(SECOND)
+    assert any(made.key.startswith("punctual") for made in occurrences(world))
+    assert len(occurrences(world)) < 10 * 180
+    world.crash()
+    world.advance(SECOND // 2)
+    assert len(occurrences(world)) == 20 * 180 + 1
+    assert max(len(each.step.mutations) for each in world.taken) < STEP_OCCURRENCES_MAX + 200
+
+
+def test_expiries_are_spread_over_steps_and_nothing_expired_starts() -> None:
+    """EN-06: a worker that joins in the middle gets only the task that is still wanted."""
+    world = World(checks=False)
+    expiring = world.add(*[spec(expires_in=SECOND)] * (2 * STEP_TIMERS_MAX + 5))
+    wanted = world.add(spec())
+    assert len(world.leap(MINUTE).mutations) == STEP_TIMERS_MAX
+    session = world.join(slots=9)
+    world.advance(SECOND)
+    assert world.lease(session).task_id == wanted
+    assert world.status(expiring[-1]) == Status.MISSED
