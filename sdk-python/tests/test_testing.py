@@ -49,7 +49,7 @@ def test_a_program_that_is_nowhere_is_said_to_be_missing(
     assert find_server() == COMMAND
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(FileNotFoundError, match="pip install cronoq-server"):
+    with pytest.raises(FileNotFoundError, match=r"pip install \./server"):
         find_server()
     monkeypatch.setenv("CRONOQ_SERVER", "/opt/cronoq-server")
     assert find_server() == "/opt/cronoq-server"

@@ -87,6 +87,8 @@ class Behaviours:
                 return await self._act(ending, payload, attempt)
             case "parent_outputs":
                 return [await attempt.output(parent) for parent in attempt.parents]
+            case "parent_statuses":
+                return [told((await attempt.parent_result(p)).status) for p in attempt.parents]
             case _:
                 following = follow(behaviour, attempt)
                 if following is not None:
@@ -101,6 +103,8 @@ class Behaviours:
                 return self._act_blocking(ending, payload, attempt)
             case "parent_outputs":
                 return [attempt.output_blocking(parent) for parent in attempt.parents]
+            case "parent_statuses":
+                return [told(attempt.parent_result_blocking(p).status) for p in attempt.parents]
             case _:
                 following = follow(behaviour, attempt)
                 if following is not None:

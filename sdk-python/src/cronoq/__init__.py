@@ -15,7 +15,15 @@ from ._version import __version__
 from .app import App, AppHandle, BlockingApp, Cron, TaskFunction
 from .attempt import Attempt, Cancel, Interceptor, Permanent, Reject, Retryable
 from .client import Client, TaskHandle, TaskOptions
-from .errors import CronoqError, ErrorReason, GaveUpError, PayloadError, TaskFailedError
+from .errors import (
+    CronoqError,
+    ErrorReason,
+    GaveUpError,
+    PayloadError,
+    TaskFailedError,
+    TaskUnknownError,
+    WaitTimeoutError,
+)
 from .options import (
     Backoff,
     ClientOptions,
@@ -48,6 +56,7 @@ from .views import (
     AttemptRecord,
     BulkOutcome,
     ParentRecord,
+    ParentResult,
     Progress,
     StatusEvent,
     TaskDetail,
@@ -57,11 +66,6 @@ from .views import (
 from .worker import Worker
 
 __all__ = [
-    "ScheduleSpec",
-    "Overlap",
-    "Gap",
-    "Fold",
-    "CatchUp",
     "NO_PAYLOAD",
     "App",
     "AppHandle",
@@ -72,6 +76,7 @@ __all__ = [
     "BulkAction",
     "BulkOutcome",
     "Cancel",
+    "CatchUp",
     "Client",
     "ClientOptions",
     "Codec",
@@ -81,15 +86,18 @@ __all__ = [
     "EdgeCond",
     "EndpointError",
     "ErrorReason",
+    "Fold",
+    "Gap",
     "GaveUpError",
     "Interceptor",
-    "OnSubmit",
-    "Submission",
     "JsonCodec",
     "Keepalive",
     "MissPolicy",
     "MsgpackCodec",
+    "OnSubmit",
+    "Overlap",
     "ParentRecord",
+    "ParentResult",
     "PayloadError",
     "Permanent",
     "Priority",
@@ -97,8 +105,10 @@ __all__ = [
     "Reject",
     "RetryPolicy",
     "Retryable",
+    "ScheduleSpec",
     "Seconds",
     "StatusEvent",
+    "Submission",
     "TaskDetail",
     "TaskFailedError",
     "TaskFilter",
@@ -110,9 +120,11 @@ __all__ = [
     "TaskResult",
     "TaskSpec",
     "TaskStatus",
+    "TaskUnknownError",
     "TlsOptions",
     "Transform",
     "TransformingCodec",
+    "WaitTimeoutError",
     "Worker",
     "WorkerOptions",
     "ZlibTransform",

@@ -25,14 +25,21 @@ logger = logging.getLogger("cronoq.worker")
 
 AnyHandler = Callable[..., Any]
 
+# Exceptions that one failure message names.
+CAUSES_MAX = 8
+
 
 class Handler:
     """A function of the user, and how to call it."""
 
     def __init__(
-        self, function: AnyHandler, codec: Codec, interceptors: Sequence[Interceptor]
+        self,
+        function: AnyHandler,
+        codec: Codec,
+        interceptors: Sequence[Interceptor],
+        signature: tuple[tuple[str, ...], Any] | None = None,
     ) -> None:
-        """Reads the signature.
+        """Reads the signature, unless `signature` gives the parameters' roles and payload type.
 
         Raises:
             TypeError: The signature is none that a worker can call.
@@ -41,7 +48,7 @@ class Handler:
         self._function = function
         self._codec = codec
         self._interceptors = tuple(interceptors)
-        self._roles, self._payload_type = _read_signature(function)
+        self._roles, self._payload_type = signature or _read_signature(function)
 
     def _arguments(self, attempt: Attempt) -> list[Any]:
         arguments: list[Any] = []
@@ -59,16 +66,18 @@ class Handler:
         try:
             return self._arguments(attempt)
         except PayloadError as error:
+            logger.warning("task %d: %s", attempt.task_id, error)
             return Failed(str(error), permanent=True)
         # A codec is the user's, and so are the types that it makes.
         except Exception as error:
             logger.exception("the codec failed")
             return Failed(f"payload not decodable: {_describe(error)}", permanent=True)
 
-    def _completed(self, value: Any) -> Outcome:
+    def _completed(self, task_id: int, value: Any) -> Outcome:
         try:
             output, content_type = self._codec.encode(value)
         except PayloadError as error:
+            logger.warning("task %d: output not encodable: %s", task_id, error)
             return Failed(f"output not encodable: {error}", permanent=True)
         # A codec is the user's: to run the handler again would do its work twice for no other end.
         except Exception as error:
@@ -97,7 +106,7 @@ class Handler:
         # Whatever a handler raises is its attempt's end, never the worker's.
         except (Exception, SystemExit) as error:  # noqa: BLE001
             return _outcome_of(error, run)
-        return self._completed(value)
+        return self._completed(run.task_id, value)
 
     def run_blocking(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
         """Runs a sync handler to its end, on the calling thread."""
@@ -111,7 +120,7 @@ class Handler:
         # Whatever a handler raises is its attempt's end, never the thread's.
         except BaseException as error:  # noqa: BLE001
             return _outcome_of(error, run)
-        return self._completed(value)
+        return self._completed(run.task_id, value)
 
 
 class Handlers:
@@ -165,7 +174,13 @@ def _outcome_of(error: BaseException, run: RunningAttempt) -> Outcome:
 def _meant(error: BaseException, run: RunningAttempt) -> Outcome:
     if run.stop is Stop.EXPIRED:
         # WP-24: the task may be another worker's by now; only success counts.
-        return Failed(run.stop.value)
+        return run.stop.failure
+    if run.stop is Stop.STOPPED and not isinstance(error, Permanent | Cancel | Reject):
+        # WP-42: libraries turn the cancellation into exceptions of their own.
+        return run.stop.failure
+    if isinstance(error, Retryable | Permanent) and error.__cause__ is not None:
+        # The task gets the handler's own message, so the log has to keep the cause.
+        logger.warning("handler of task %d failed", run.task_id, exc_info=error)
     match error:
         case Retryable():
             after = error.retry_after_s
@@ -185,6 +200,22 @@ def _meant(error: BaseException, run: RunningAttempt) -> Outcome:
 
 
 def _describe(error: BaseException) -> str:
+    """An exception with its explicit causes and, for a group, its members."""
+    chain: list[BaseException] = []
+    pending = [error]
+    while pending and len(chain) < CAUSES_MAX:
+        current = pending.pop()
+        if any(current is seen for seen in chain):
+            continue
+        chain.append(current)
+        if current.__cause__ is not None:
+            pending.append(current.__cause__)
+        if isinstance(current, BaseExceptionGroup):
+            pending.extend(reversed(current.exceptions))
+    return "; caused by ".join(map(_describe_one, chain))
+
+
+def _describe_one(error: BaseException) -> str:
     name = type(error).__name__
     try:
         text = str(error)
@@ -202,7 +233,7 @@ def _stopped(run: RunningAttempt) -> Outcome:
         case Stop.ABORTED:
             return Cancelled()
         case _:
-            return Failed(run.stop.value)
+            return run.stop.failure
 
 
 def is_async(function: AnyHandler) -> bool:

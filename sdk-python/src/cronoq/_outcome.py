@@ -16,11 +16,15 @@ class Completed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Failed(msgspec.Struct, frozen=True, gc=False):
-    """The attempt failed; `permanent` means that no other attempt shall follow."""
+    """The attempt failed; `permanent` means that no other attempt shall follow.
+
+    `interrupted` means that the worker's own stop ended it, so it uses none of the task's attempts.
+    """
 
     message: str
     permanent: bool = False
     retry_after_s: float | None = None
+    interrupted: bool = False
 
 
 class Nacked(msgspec.Struct, frozen=True, gc=False):

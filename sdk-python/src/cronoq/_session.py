@@ -46,6 +46,11 @@ class Stop(enum.Enum):
     LOST = "lease lost: the server no longer holds it for this worker"
     STOPPED = "worker stopped"
 
+    @property
+    def failure(self) -> Failed:
+        """The outcome of an attempt that ended for this reason."""
+        return Failed(self.value, interrupted=self is Stop.STOPPED)
+
 
 class RunningAttempt:
     """One lease in this process, from its arrival until its report is written."""
@@ -509,6 +514,7 @@ def fill_report(report: workers_pb2.Report, lease: int, outcome: Outcome) -> Non
             fail.lease = lease
             fail.message = clean_message(outcome.message)
             fail.permanent = outcome.permanent
+            fail.interrupted = outcome.interrupted
             if outcome.retry_after_s is not None:
                 fail.retry_after_s = outcome.retry_after_s
         case Nacked():

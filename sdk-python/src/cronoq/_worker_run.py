@@ -210,7 +210,7 @@ class WorkerRun:
             if run.stop is None:
                 outcome = await handler.run_async(attempt, run)
             else:
-                outcome = Failed(run.stop.value)
+                outcome = run.stop.failure
         finally:
             self._end(run, outcome)
 
@@ -329,7 +329,7 @@ class WorkerRun:
         rest = self.session.open_runs()
         if rest:
             warn_of("handlers of tasks %s do not end", [run.task_id for run in rest])
-            outcome = Failed(Stop.STOPPED.value)
+            outcome = Stop.STOPPED.failure
             self.session.report([(run, outcome) for run in rest], time.monotonic())
 
     async def _close_connection(self) -> None:

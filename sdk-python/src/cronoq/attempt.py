@@ -11,13 +11,13 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Protocol
 
-from ._convert import instant_of, read_progress
+from ._convert import instant_of, read_progress, read_status
 from ._payload import Codec
 from ._proto import workers_pb2
 from ._session import PROGRESS_BYTES_MAX, RunningAttempt
 from .options import Seconds, seconds
-from .spec import Priority
-from .views import Progress
+from .spec import Priority, TaskStatus
+from .views import ParentResult, Progress
 
 
 class Retryable(Exception):
@@ -25,6 +25,7 @@ class Retryable(Exception):
 
     # Of the class, for subclasses whose constructor does not call this one's.
     message: str = ""
+    retry_after: Seconds | None = None
     retry_after_s: float | None = None
 
     def __init__(self, message: str = "", *, retry_after: Seconds | None = None) -> None:
@@ -39,6 +40,7 @@ class Retryable(Exception):
         """
         super().__init__(message)
         self.message = message
+        self.retry_after = retry_after
         self.retry_after_s = None if retry_after is None else seconds(retry_after)
         if self.retry_after_s is not None and not 0 <= self.retry_after_s < math.inf:
             raise ValueError(f"retry_after: {retry_after!r} is no time to wait")
@@ -49,9 +51,9 @@ class Permanent(Exception):
 
     message: str = ""
 
-    def __init__(self, message: str = "") -> None:
+    def __init__(self, message: str = "", *args: object) -> None:
         """Ends the task as failed, with a `message` for people."""
-        super().__init__(message)
+        super().__init__(message, *args)
         self.message = message
 
 
@@ -60,9 +62,9 @@ class Cancel(Exception):
 
     reason: str = ""
 
-    def __init__(self, reason: str = "") -> None:
+    def __init__(self, reason: str = "", *args: object) -> None:
         """Ends the task as cancelled; the `reason` is logged."""
-        super().__init__(reason)
+        super().__init__(reason, *args)
         self.reason = reason
 
 
@@ -205,23 +207,29 @@ class Attempt:
         stop = self._run.stop
         return "" if stop is None else self._run.stop_reason or stop.value
 
-    def progress(self, data: bytes | str = b"", *, fraction: float | None = None) -> None:
+    def progress(self, data: bytes | str | int = b"", *, fraction: float | None = None) -> None:
         """Says how far the handler is; only the last word counts, and it goes out soon.
 
         Args:
-            data: Anything, at most 1024 bytes; handed to the next attempt.
+            data: At most 1024 bytes, handed to the next attempt; an integer goes as its digits.
             fraction: Done part, 0 to 1.
 
         Raises:
             ValueError: The data is too long or the fraction outside its range.
+            TypeError: The data is a float, which belongs in `fraction`.
         """
+        if isinstance(data, float):
+            raise TypeError(f"progress: data is bytes or text; did you mean fraction={data}?")
+        if isinstance(data, int):
+            data = str(data)
         raw = data.encode() if isinstance(data, str) else bytes(data)
         if len(raw) > PROGRESS_BYTES_MAX:
             raise ValueError(f"progress: {len(raw)} bytes, at most {PROGRESS_BYTES_MAX}")
         if fraction is not None and not 0.0 <= fraction <= 1.0:
             raise ValueError(f"progress: fraction {fraction} is outside 0 to 1")
         run = self._run
-        run.progress = (raw, fraction)
+        # Converted here, so that a wrong type fails the handler and not the heartbeat.
+        run.progress = (raw, None if fraction is None else float(fraction))
         run.progress_is_new = True
         self._host.note_progress()
 
@@ -241,6 +249,20 @@ class Attempt:
     def output_blocking(self, parent: int, as_type: Any = Any) -> Any:
         """Returns the output of a parent, decoded; for handlers that run in threads."""
         return self._read(self._host.fetch_output_blocking(self._run.lease, parent), as_type)
+
+    async def parent_result(self, parent: int, as_type: Any = Any) -> ParentResult:
+        """Returns how a parent ended and, if it succeeded, its decoded output; see `output`."""
+        return self._read_result(await self._host.fetch_output(self._run.lease, parent), as_type)
+
+    def parent_result_blocking(self, parent: int, as_type: Any = Any) -> ParentResult:
+        """Returns how a parent ended; for handlers that run in threads."""
+        return self._read_result(self._host.fetch_output_blocking(self._run.lease, parent), as_type)
+
+    def _read_result(self, answer: workers_pb2.Output, as_type: Any) -> ParentResult:
+        status = read_status(answer.status)
+        if status is not TaskStatus.SUCCEEDED or not answer.HasField("output"):
+            return ParentResult(status)
+        return ParentResult(status, self._read(answer, as_type), output_available=True)
 
     def _read(self, answer: workers_pb2.Output, as_type: Any) -> Any:
         return self._host.codec.decode(answer.output, answer.content_type, as_type)

@@ -109,7 +109,7 @@ __all__ = [
 ]
 
 
-class ErrorReason(enum.Enum):
+class ErrorReason(str, enum.Enum):  # noqa: UP042 - StrEnum would change what str() gives
     """Why a server refused, one word for all languages. The values are the words of the wire."""
 
     INVALID_FIELD = "invalid_field"

@@ -28,8 +28,8 @@ from ._session import RunningAttempt
 from ._transport import Connection, Method
 from .attempt import Attempt
 from .options import ClientOptions, Seconds, seconds
-from .spec import NO_PAYLOAD
-from .views import Progress
+from .spec import NO_PAYLOAD, TaskStatus
+from .views import ParentResult, Progress
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +88,13 @@ class _Host:
         return self.fetch_output_blocking(lease, task_id)
 
     def fetch_output_blocking(self, _lease: int, task_id: int) -> workers_pb2.Output:
-        output, content_type = self.codec.encode(self._outputs[task_id])
-        return workers_pb2.Output(output=output, content_type=content_type)
+        parent = self._outputs[task_id]
+        if not isinstance(parent, ParentResult):
+            parent = ParentResult(TaskStatus.SUCCEEDED, parent)
+        answer = workers_pb2.Output(status=parent.status)
+        if parent.status is TaskStatus.SUCCEEDED:
+            answer.output, answer.content_type = self.codec.encode(parent.output)
+        return answer
 
 
 def _prepare(
@@ -140,7 +145,7 @@ async def run_handler(
         handler: The function.
         payload: What a client would submit.
         codec: JSON when None.
-        outputs: Values of parents by task id.
+        outputs: Outputs of parents by task id; a `ParentResult` for one that did not succeed.
         on_progress: Called with each progress the handler tells.
         fields: What the attempt tells: `task_id`, `number`, `kind`, `key`, `tags` and so on.
     """
@@ -235,7 +240,7 @@ def find_server() -> str:
     found = shutil.which("cronoq-server", path=path)
     if found is None:
         raise FileNotFoundError(
-            "there is no program cronoq-server: `pip install cronoq-server` into this environment, "
+            "there is no program cronoq-server: in a clone of cronoq, run pip install ./server, "
             "or name one in CRONOQ_SERVER"
         )
     return found

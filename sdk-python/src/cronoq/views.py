@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from typing import Any
 
 import msgspec
 
@@ -89,6 +90,20 @@ class ParentRecord(msgspec.Struct, frozen=True, kw_only=True):
     status: TaskStatus | None
 
 
+class ParentResult(msgspec.Struct, frozen=True):
+    """How a parent of the running task ended.
+
+    Attributes:
+        status: Its terminal status.
+        output: Its decoded output; None unless `output_available`.
+        output_available: False if it did not succeed, or its output is no longer kept.
+    """
+
+    status: TaskStatus
+    output: Any = None
+    output_available: bool = False
+
+
 class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
     """All that the server knows about a task. The payload in `spec` is its bytes."""
 
@@ -138,6 +153,7 @@ __all__ = [
     "BulkOutcome",
     "Dep",
     "ParentRecord",
+    "ParentResult",
     "Progress",
     "StatusEvent",
     "TaskDetail",

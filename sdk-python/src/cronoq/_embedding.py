@@ -1,0 +1,30 @@
+"""The internals that the server's embedded scheduler uses to run handlers as a worker does.
+
+Another package imports these names: keep them working.
+"""
+
+from ._convert import fill_ref, fill_spec
+from ._handlers import Handler, type_hints
+from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome
+from ._proto import task_pb2, workers_pb2
+from ._session import RunningAttempt, Stop
+from ._threads import HandlerThreads
+from .options import seconds
+
+__all__ = [
+    "Cancelled",
+    "Completed",
+    "Failed",
+    "Handler",
+    "HandlerThreads",
+    "Nacked",
+    "Outcome",
+    "RunningAttempt",
+    "Stop",
+    "fill_ref",
+    "fill_spec",
+    "seconds",
+    "task_pb2",
+    "type_hints",
+    "workers_pb2",
+]
