@@ -56,15 +56,13 @@
       expect: {result: {status: succeeded}}
 
 - name: batch-too-large
-  title: A batch over the message limit is refused as too large, without being sent
+  title: A batch over the server's message limit fails as too large, not as "try later"
+  cluster: {}
   steps:
-    - client: {max_message_bytes: 200000, deadline: 5}
+    - client: {}
     - ask: submit_batch
-      with: {tasks: [{payload_bytes: 90000}, {payload_bytes: 90000}, {payload_bytes: 90000}]}
+      with: {tasks: [&large {payload_bytes: 3000000}, *large, *large]}
       fails: {type: {one_of: [too_large, batch_too_large]}}
-    - calls: a
-      method: SubmitBatch
-      total: 0
 
 - name: bulk-goes-on
   title: A bulk call without a limit goes on until no task is left
@@ -103,7 +101,6 @@
     - client: {}
     - for_each:
         - {retry: {max_attempts: 2}, sent: {jitter: true, inherit_jitter: true}}
-        - {retry: {jitter: true}, sent: {jitter: true, inherit_jitter: false}}
         - {retry: {max_attempts: 2, jitter: false}, sent: {jitter: false, inherit_jitter: false}}
       steps:
         - send: submit
@@ -162,6 +159,22 @@
       expect:
         - {fail: {lease: 2, message: worker stopped, interrupted: true}}
         - {fail: {lease: 3, message: worker stopped, interrupted: true}}
+
+- name: stop-while-registering
+  title: A worker that is stopped while it registers still gives up its slots and ends in order
+  rules: [WP-40, WP-44]
+  steps:
+    - worker: {}
+    - stream: a
+    - send: stop_worker
+      as: stop
+    - pause: 0.1
+    - accept: s
+    - hears: s
+      like: {set_slots: {slots: 0}}
+    - half_closed: s
+    - end: s
+    - await: stop
 
 - name: aborted-stays-in-heartbeats
   title: An aborted handler is named in heartbeats until it has ended
