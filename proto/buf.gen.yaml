@@ -32,6 +32,8 @@ plugins:
       # Values that are newer than this code stay what they are.
       - unrecognizedEnum=false
       - removeEnumPrefix=true
+      # The type that this would add does not compile with TypeScript 7.
+      - useExactTypes=false
       # Nothing here speaks protobuf's JSON.
       - outputJsonMethods=false
 

@@ -807,10 +807,10 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<PoolSnapshot>, I>>(base?: I): PoolSnapshot {
-    return PoolSnapshot.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<PoolSnapshot>): PoolSnapshot {
+    return PoolSnapshot.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<PoolSnapshot>, I>>(object: I): PoolSnapshot {
+  fromPartial(object: DeepPartial<PoolSnapshot>): PoolSnapshot {
     const message = createBasePoolSnapshot();
     message.name = object.name ?? "";
     message.capacity = object.capacity ?? 0;
@@ -914,10 +914,10 @@ export const WorkerGroup: MessageFns<WorkerGroup> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WorkerGroup>, I>>(base?: I): WorkerGroup {
-    return WorkerGroup.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WorkerGroup>): WorkerGroup {
+    return WorkerGroup.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WorkerGroup>, I>>(object: I): WorkerGroup {
+  fromPartial(object: DeepPartial<WorkerGroup>): WorkerGroup {
     const message = createBaseWorkerGroup();
     message.labels = (() => {
       const m = new Map();
@@ -990,10 +990,10 @@ export const WorkerGroup_LabelsEntry: MessageFns<WorkerGroup_LabelsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WorkerGroup_LabelsEntry>, I>>(base?: I): WorkerGroup_LabelsEntry {
-    return WorkerGroup_LabelsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WorkerGroup_LabelsEntry>): WorkerGroup_LabelsEntry {
+    return WorkerGroup_LabelsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WorkerGroup_LabelsEntry>, I>>(object: I): WorkerGroup_LabelsEntry {
+  fromPartial(object: DeepPartial<WorkerGroup_LabelsEntry>): WorkerGroup_LabelsEntry {
     const message = createBaseWorkerGroup_LabelsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -1231,10 +1231,10 @@ export const Totals: MessageFns<Totals> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Totals>, I>>(base?: I): Totals {
-    return Totals.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Totals>): Totals {
+    return Totals.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Totals>, I>>(object: I): Totals {
+  fromPartial(object: DeepPartial<Totals>): Totals {
     const message = createBaseTotals();
     message.submitted = (object.submitted !== undefined && object.submitted !== null) ? BigInt(object.submitted) : 0n;
     message.dispatched = (object.dispatched !== undefined && object.dispatched !== null)
@@ -1404,10 +1404,10 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SnapshotResponse>, I>>(base?: I): SnapshotResponse {
-    return SnapshotResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SnapshotResponse>): SnapshotResponse {
+    return SnapshotResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SnapshotResponse>, I>>(object: I): SnapshotResponse {
+  fromPartial(object: DeepPartial<SnapshotResponse>): SnapshotResponse {
     const message = createBaseSnapshotResponse();
     message.pools = object.pools?.map((e) => PoolSnapshot.fromPartial(e)) || [];
     message.liveTasks = (object.liveTasks !== undefined && object.liveTasks !== null) ? BigInt(object.liveTasks) : 0n;
@@ -1586,10 +1586,10 @@ export const Resource: MessageFns<Resource> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Resource>, I>>(base?: I): Resource {
-    return Resource.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Resource>): Resource {
+    return Resource.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Resource>, I>>(object: I): Resource {
+  fromPartial(object: DeepPartial<Resource>): Resource {
     const message = createBaseResource();
     message.name = object.name ?? "";
     message.kind = object.kind ?? "";
@@ -1738,10 +1738,10 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<RecurringRequest>, I>>(base?: I): RecurringRequest {
-    return RecurringRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<RecurringRequest>): RecurringRequest {
+    return RecurringRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<RecurringRequest>, I>>(object: I): RecurringRequest {
+  fromPartial(object: DeepPartial<RecurringRequest>): RecurringRequest {
     const message = createBaseRecurringRequest();
     message.name = object.name ?? "";
     message.cron = object.cron ?? "";
@@ -1814,10 +1814,10 @@ export const RemoveRecurringRequest: MessageFns<RemoveRecurringRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<RemoveRecurringRequest>, I>>(base?: I): RemoveRecurringRequest {
-    return RemoveRecurringRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<RemoveRecurringRequest>): RemoveRecurringRequest {
+    return RemoveRecurringRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<RemoveRecurringRequest>, I>>(object: I): RemoveRecurringRequest {
+  fromPartial(object: DeepPartial<RemoveRecurringRequest>): RemoveRecurringRequest {
     const message = createBaseRemoveRecurringRequest();
     message.name = object.name ?? "";
     message.pool = object.pool ?? undefined;
@@ -1870,10 +1870,10 @@ export const RemoveRecurringResponse: MessageFns<RemoveRecurringResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<RemoveRecurringResponse>, I>>(base?: I): RemoveRecurringResponse {
-    return RemoveRecurringResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<RemoveRecurringResponse>): RemoveRecurringResponse {
+    return RemoveRecurringResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<RemoveRecurringResponse>, I>>(object: I): RemoveRecurringResponse {
+  fromPartial(object: DeepPartial<RemoveRecurringResponse>): RemoveRecurringResponse {
     const message = createBaseRemoveRecurringResponse();
     message.removed = object.removed ?? false;
     return message;
@@ -1936,10 +1936,10 @@ export const GetRecurringRequest: MessageFns<GetRecurringRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<GetRecurringRequest>, I>>(base?: I): GetRecurringRequest {
-    return GetRecurringRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<GetRecurringRequest>): GetRecurringRequest {
+    return GetRecurringRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<GetRecurringRequest>, I>>(object: I): GetRecurringRequest {
+  fromPartial(object: DeepPartial<GetRecurringRequest>): GetRecurringRequest {
     const message = createBaseGetRecurringRequest();
     message.name = object.name ?? "";
     message.pool = object.pool ?? undefined;
@@ -2028,10 +2028,10 @@ export const RecurringDetail: MessageFns<RecurringDetail> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<RecurringDetail>, I>>(base?: I): RecurringDetail {
-    return RecurringDetail.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<RecurringDetail>): RecurringDetail {
+    return RecurringDetail.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<RecurringDetail>, I>>(object: I): RecurringDetail {
+  fromPartial(object: DeepPartial<RecurringDetail>): RecurringDetail {
     const message = createBaseRecurringDetail();
     message.info = (object.info !== undefined && object.info !== null)
       ? RecurringInfo.fromPartial(object.info)
@@ -2112,10 +2112,10 @@ export const PauseRecurringRequest: MessageFns<PauseRecurringRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<PauseRecurringRequest>, I>>(base?: I): PauseRecurringRequest {
-    return PauseRecurringRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<PauseRecurringRequest>): PauseRecurringRequest {
+    return PauseRecurringRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<PauseRecurringRequest>, I>>(object: I): PauseRecurringRequest {
+  fromPartial(object: DeepPartial<PauseRecurringRequest>): PauseRecurringRequest {
     const message = createBasePauseRecurringRequest();
     message.name = object.name ?? "";
     message.paused = object.paused ?? false;
@@ -2180,10 +2180,10 @@ export const TriggerRecurringRequest: MessageFns<TriggerRecurringRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TriggerRecurringRequest>, I>>(base?: I): TriggerRecurringRequest {
-    return TriggerRecurringRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TriggerRecurringRequest>): TriggerRecurringRequest {
+    return TriggerRecurringRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TriggerRecurringRequest>, I>>(object: I): TriggerRecurringRequest {
+  fromPartial(object: DeepPartial<TriggerRecurringRequest>): TriggerRecurringRequest {
     const message = createBaseTriggerRecurringRequest();
     message.name = object.name ?? "";
     message.pool = object.pool ?? undefined;
@@ -2239,10 +2239,10 @@ export const TriggerRecurringResponse: MessageFns<TriggerRecurringResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TriggerRecurringResponse>, I>>(base?: I): TriggerRecurringResponse {
-    return TriggerRecurringResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TriggerRecurringResponse>): TriggerRecurringResponse {
+    return TriggerRecurringResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TriggerRecurringResponse>, I>>(object: I): TriggerRecurringResponse {
+  fromPartial(object: DeepPartial<TriggerRecurringResponse>): TriggerRecurringResponse {
     const message = createBaseTriggerRecurringResponse();
     message.taskId = (object.taskId !== undefined && object.taskId !== null) ? BigInt(object.taskId) : 0n;
     return message;
@@ -2344,10 +2344,10 @@ export const BackfillRecurringRequest: MessageFns<BackfillRecurringRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<BackfillRecurringRequest>, I>>(base?: I): BackfillRecurringRequest {
-    return BackfillRecurringRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<BackfillRecurringRequest>): BackfillRecurringRequest {
+    return BackfillRecurringRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<BackfillRecurringRequest>, I>>(object: I): BackfillRecurringRequest {
+  fromPartial(object: DeepPartial<BackfillRecurringRequest>): BackfillRecurringRequest {
     const message = createBaseBackfillRecurringRequest();
     message.name = object.name ?? "";
     message.fromUnixNs = (object.fromUnixNs !== undefined && object.fromUnixNs !== null)
@@ -2422,10 +2422,10 @@ export const BackfillRecurringResponse: MessageFns<BackfillRecurringResponse> = 
     }
   },
 
-  create<I extends Exact<DeepPartial<BackfillRecurringResponse>, I>>(base?: I): BackfillRecurringResponse {
-    return BackfillRecurringResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<BackfillRecurringResponse>): BackfillRecurringResponse {
+    return BackfillRecurringResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<BackfillRecurringResponse>, I>>(object: I): BackfillRecurringResponse {
+  fromPartial(object: DeepPartial<BackfillRecurringResponse>): BackfillRecurringResponse {
     const message = createBaseBackfillRecurringResponse();
     message.created = (object.created !== undefined && object.created !== null) ? BigInt(object.created) : 0n;
     message.nextUnixNs = (object.nextUnixNs !== undefined && object.nextUnixNs !== null)
@@ -2515,10 +2515,10 @@ export const PreviewRecurringRequest: MessageFns<PreviewRecurringRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<PreviewRecurringRequest>, I>>(base?: I): PreviewRecurringRequest {
-    return PreviewRecurringRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<PreviewRecurringRequest>): PreviewRecurringRequest {
+    return PreviewRecurringRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<PreviewRecurringRequest>, I>>(object: I): PreviewRecurringRequest {
+  fromPartial(object: DeepPartial<PreviewRecurringRequest>): PreviewRecurringRequest {
     const message = createBasePreviewRecurringRequest();
     switch (object.schedule?.$case) {
       case "name": {
@@ -2602,10 +2602,10 @@ export const PreviewRecurringResponse: MessageFns<PreviewRecurringResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<PreviewRecurringResponse>, I>>(base?: I): PreviewRecurringResponse {
-    return PreviewRecurringResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<PreviewRecurringResponse>): PreviewRecurringResponse {
+    return PreviewRecurringResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<PreviewRecurringResponse>, I>>(object: I): PreviewRecurringResponse {
+  fromPartial(object: DeepPartial<PreviewRecurringResponse>): PreviewRecurringResponse {
     const message = createBasePreviewRecurringResponse();
     message.atUnixNs = object.atUnixNs?.map((e) => BigInt(e)) || [];
     return message;
@@ -2657,10 +2657,10 @@ export const PausePoolRequest: MessageFns<PausePoolRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<PausePoolRequest>, I>>(base?: I): PausePoolRequest {
-    return PausePoolRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<PausePoolRequest>): PausePoolRequest {
+    return PausePoolRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<PausePoolRequest>, I>>(object: I): PausePoolRequest {
+  fromPartial(object: DeepPartial<PausePoolRequest>): PausePoolRequest {
     const message = createBasePausePoolRequest();
     message.pool = object.pool ?? "";
     return message;
@@ -2712,10 +2712,10 @@ export const ResumePoolRequest: MessageFns<ResumePoolRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<ResumePoolRequest>, I>>(base?: I): ResumePoolRequest {
-    return ResumePoolRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ResumePoolRequest>): ResumePoolRequest {
+    return ResumePoolRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ResumePoolRequest>, I>>(object: I): ResumePoolRequest {
+  fromPartial(object: DeepPartial<ResumePoolRequest>): ResumePoolRequest {
     const message = createBaseResumePoolRequest();
     message.pool = object.pool ?? "";
     return message;
@@ -2800,10 +2800,10 @@ export const SetResourceRequest: MessageFns<SetResourceRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SetResourceRequest>, I>>(base?: I): SetResourceRequest {
-    return SetResourceRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SetResourceRequest>): SetResourceRequest {
+    return SetResourceRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SetResourceRequest>, I>>(object: I): SetResourceRequest {
+  fromPartial(object: DeepPartial<SetResourceRequest>): SetResourceRequest {
     const message = createBaseSetResourceRequest();
     message.name = object.name ?? "";
     message.permits = object.permits ?? undefined;
@@ -2869,10 +2869,10 @@ export const ListPoolsResponse: MessageFns<ListPoolsResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<ListPoolsResponse>, I>>(base?: I): ListPoolsResponse {
-    return ListPoolsResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ListPoolsResponse>): ListPoolsResponse {
+    return ListPoolsResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ListPoolsResponse>, I>>(object: I): ListPoolsResponse {
+  fromPartial(object: DeepPartial<ListPoolsResponse>): ListPoolsResponse {
     const message = createBaseListPoolsResponse();
     message.pools = object.pools?.map((e) => PoolSnapshot.fromPartial(e)) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
@@ -2936,10 +2936,10 @@ export const ListResourcesResponse: MessageFns<ListResourcesResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<ListResourcesResponse>, I>>(base?: I): ListResourcesResponse {
-    return ListResourcesResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ListResourcesResponse>): ListResourcesResponse {
+    return ListResourcesResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ListResourcesResponse>, I>>(object: I): ListResourcesResponse {
+  fromPartial(object: DeepPartial<ListResourcesResponse>): ListResourcesResponse {
     const message = createBaseListResourcesResponse();
     message.resources = object.resources?.map((e) => Resource.fromPartial(e)) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
@@ -3089,10 +3089,10 @@ export const WorkerInfo: MessageFns<WorkerInfo> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WorkerInfo>, I>>(base?: I): WorkerInfo {
-    return WorkerInfo.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WorkerInfo>): WorkerInfo {
+    return WorkerInfo.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WorkerInfo>, I>>(object: I): WorkerInfo {
+  fromPartial(object: DeepPartial<WorkerInfo>): WorkerInfo {
     const message = createBaseWorkerInfo();
     message.id = (object.id !== undefined && object.id !== null) ? BigInt(object.id) : 0n;
     message.name = object.name ?? "";
@@ -3173,10 +3173,10 @@ export const WorkerInfo_LabelsEntry: MessageFns<WorkerInfo_LabelsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WorkerInfo_LabelsEntry>, I>>(base?: I): WorkerInfo_LabelsEntry {
-    return WorkerInfo_LabelsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WorkerInfo_LabelsEntry>): WorkerInfo_LabelsEntry {
+    return WorkerInfo_LabelsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WorkerInfo_LabelsEntry>, I>>(object: I): WorkerInfo_LabelsEntry {
+  fromPartial(object: DeepPartial<WorkerInfo_LabelsEntry>): WorkerInfo_LabelsEntry {
     const message = createBaseWorkerInfo_LabelsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -3240,10 +3240,10 @@ export const ListWorkersResponse: MessageFns<ListWorkersResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<ListWorkersResponse>, I>>(base?: I): ListWorkersResponse {
-    return ListWorkersResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ListWorkersResponse>): ListWorkersResponse {
+    return ListWorkersResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ListWorkersResponse>, I>>(object: I): ListWorkersResponse {
+  fromPartial(object: DeepPartial<ListWorkersResponse>): ListWorkersResponse {
     const message = createBaseListWorkersResponse();
     message.workers = object.workers?.map((e) => WorkerInfo.fromPartial(e)) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
@@ -3436,10 +3436,10 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<RecurringInfo>, I>>(base?: I): RecurringInfo {
-    return RecurringInfo.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<RecurringInfo>): RecurringInfo {
+    return RecurringInfo.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<RecurringInfo>, I>>(object: I): RecurringInfo {
+  fromPartial(object: DeepPartial<RecurringInfo>): RecurringInfo {
     const message = createBaseRecurringInfo();
     message.name = object.name ?? "";
     message.cron = object.cron ?? "";
@@ -3517,10 +3517,10 @@ export const ListRecurringResponse: MessageFns<ListRecurringResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<ListRecurringResponse>, I>>(base?: I): ListRecurringResponse {
-    return ListRecurringResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ListRecurringResponse>): ListRecurringResponse {
+    return ListRecurringResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ListRecurringResponse>, I>>(object: I): ListRecurringResponse {
+  fromPartial(object: DeepPartial<ListRecurringResponse>): ListRecurringResponse {
     const message = createBaseListRecurringResponse();
     message.schedules = object.schedules?.map((e) => RecurringInfo.fromPartial(e)) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
@@ -3982,13 +3982,9 @@ export type DeepPartial<T> = T extends bigint ? string | number | bigint
   : T extends {} ? { [K in keyof T]?: DeepPartial<T[K]> }
   : Partial<T>;
 
-type KeysOfUnion<T> = T extends T ? keyof T : never;
-export type Exact<P, I extends P> = P extends Builtin ? P
-  : P & { [K in keyof P]: Exact<P[K], I[K]> } & { [K in Exclude<keyof I, KeysOfUnion<P>>]: never };
-
 export interface MessageFns<T> {
   encode(message: T, writer?: BinaryWriter): BinaryWriter;
   decode(input: BinaryReader | Uint8Array, length?: number): T;
-  create<I extends Exact<DeepPartial<T>, I>>(base?: I): T;
-  fromPartial<I extends Exact<DeepPartial<T>, I>>(object: I): T;
+  create(base?: DeepPartial<T>): T;
+  fromPartial(object: DeepPartial<T>): T;
 }

@@ -506,10 +506,10 @@ export const TaskRef: MessageFns<TaskRef> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskRef>, I>>(base?: I): TaskRef {
-    return TaskRef.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskRef>): TaskRef {
+    return TaskRef.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskRef>, I>>(object: I): TaskRef {
+  fromPartial(object: DeepPartial<TaskRef>): TaskRef {
     const message = createBaseTaskRef();
     switch (object.ref?.$case) {
       case "id": {
@@ -585,10 +585,10 @@ export const Dep: MessageFns<Dep> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Dep>, I>>(base?: I): Dep {
-    return Dep.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Dep>): Dep {
+    return Dep.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Dep>, I>>(object: I): Dep {
+  fromPartial(object: DeepPartial<Dep>): Dep {
     const message = createBaseDep();
     message.target = (object.target !== undefined && object.target !== null)
       ? TaskRef.fromPartial(object.target)
@@ -698,10 +698,10 @@ export const RetryPolicy: MessageFns<RetryPolicy> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<RetryPolicy>, I>>(base?: I): RetryPolicy {
-    return RetryPolicy.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<RetryPolicy>): RetryPolicy {
+    return RetryPolicy.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<RetryPolicy>, I>>(object: I): RetryPolicy {
+  fromPartial(object: DeepPartial<RetryPolicy>): RetryPolicy {
     const message = createBaseRetryPolicy();
     message.maxAttempts = object.maxAttempts ?? 0;
     message.initialBackoffS = object.initialBackoffS ?? 0;
@@ -1057,10 +1057,10 @@ export const TaskSpec: MessageFns<TaskSpec> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskSpec>, I>>(base?: I): TaskSpec {
-    return TaskSpec.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskSpec>): TaskSpec {
+    return TaskSpec.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskSpec>, I>>(object: I): TaskSpec {
+  fromPartial(object: DeepPartial<TaskSpec>): TaskSpec {
     const message = createBaseTaskSpec();
     message.payload = object.payload ?? new Uint8Array(0);
     message.contentType = object.contentType ?? "";
@@ -1186,10 +1186,10 @@ export const TaskSpec_ResourcesEntry: MessageFns<TaskSpec_ResourcesEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskSpec_ResourcesEntry>, I>>(base?: I): TaskSpec_ResourcesEntry {
-    return TaskSpec_ResourcesEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskSpec_ResourcesEntry>): TaskSpec_ResourcesEntry {
+    return TaskSpec_ResourcesEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskSpec_ResourcesEntry>, I>>(object: I): TaskSpec_ResourcesEntry {
+  fromPartial(object: DeepPartial<TaskSpec_ResourcesEntry>): TaskSpec_ResourcesEntry {
     const message = createBaseTaskSpec_ResourcesEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? 0;
@@ -1253,10 +1253,10 @@ export const TaskSpec_TagsEntry: MessageFns<TaskSpec_TagsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskSpec_TagsEntry>, I>>(base?: I): TaskSpec_TagsEntry {
-    return TaskSpec_TagsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskSpec_TagsEntry>): TaskSpec_TagsEntry {
+    return TaskSpec_TagsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskSpec_TagsEntry>, I>>(object: I): TaskSpec_TagsEntry {
+  fromPartial(object: DeepPartial<TaskSpec_TagsEntry>): TaskSpec_TagsEntry {
     const message = createBaseTaskSpec_TagsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -1320,10 +1320,10 @@ export const TaskSpec_LabelsEntry: MessageFns<TaskSpec_LabelsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskSpec_LabelsEntry>, I>>(base?: I): TaskSpec_LabelsEntry {
-    return TaskSpec_LabelsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskSpec_LabelsEntry>): TaskSpec_LabelsEntry {
+    return TaskSpec_LabelsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskSpec_LabelsEntry>, I>>(object: I): TaskSpec_LabelsEntry {
+  fromPartial(object: DeepPartial<TaskSpec_LabelsEntry>): TaskSpec_LabelsEntry {
     const message = createBaseTaskSpec_LabelsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -1387,10 +1387,10 @@ export const TaskSpec_TraceContextEntry: MessageFns<TaskSpec_TraceContextEntry> 
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskSpec_TraceContextEntry>, I>>(base?: I): TaskSpec_TraceContextEntry {
-    return TaskSpec_TraceContextEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskSpec_TraceContextEntry>): TaskSpec_TraceContextEntry {
+    return TaskSpec_TraceContextEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskSpec_TraceContextEntry>, I>>(object: I): TaskSpec_TraceContextEntry {
+  fromPartial(object: DeepPartial<TaskSpec_TraceContextEntry>): TaskSpec_TraceContextEntry {
     const message = createBaseTaskSpec_TraceContextEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -1454,10 +1454,10 @@ export const Progress: MessageFns<Progress> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Progress>, I>>(base?: I): Progress {
-    return Progress.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Progress>): Progress {
+    return Progress.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Progress>, I>>(object: I): Progress {
+  fromPartial(object: DeepPartial<Progress>): Progress {
     const message = createBaseProgress();
     message.data = object.data ?? new Uint8Array(0);
     message.fraction = object.fraction ?? undefined;
@@ -1761,10 +1761,10 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskInfo>, I>>(base?: I): TaskInfo {
-    return TaskInfo.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskInfo>): TaskInfo {
+    return TaskInfo.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskInfo>, I>>(object: I): TaskInfo {
+  fromPartial(object: DeepPartial<TaskInfo>): TaskInfo {
     const message = createBaseTaskInfo();
     message.id = (object.id !== undefined && object.id !== null) ? BigInt(object.id) : 0n;
     message.status = object.status ?? 0;
@@ -1872,10 +1872,10 @@ export const TaskInfo_TagsEntry: MessageFns<TaskInfo_TagsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskInfo_TagsEntry>, I>>(base?: I): TaskInfo_TagsEntry {
-    return TaskInfo_TagsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskInfo_TagsEntry>): TaskInfo_TagsEntry {
+    return TaskInfo_TagsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskInfo_TagsEntry>, I>>(object: I): TaskInfo_TagsEntry {
+  fromPartial(object: DeepPartial<TaskInfo_TagsEntry>): TaskInfo_TagsEntry {
     const message = createBaseTaskInfo_TagsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -1939,10 +1939,10 @@ export const TaskInfo_LabelsEntry: MessageFns<TaskInfo_LabelsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskInfo_LabelsEntry>, I>>(base?: I): TaskInfo_LabelsEntry {
-    return TaskInfo_LabelsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskInfo_LabelsEntry>): TaskInfo_LabelsEntry {
+    return TaskInfo_LabelsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskInfo_LabelsEntry>, I>>(object: I): TaskInfo_LabelsEntry {
+  fromPartial(object: DeepPartial<TaskInfo_LabelsEntry>): TaskInfo_LabelsEntry {
     const message = createBaseTaskInfo_LabelsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -2053,10 +2053,10 @@ export const TaskResult: MessageFns<TaskResult> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskResult>, I>>(base?: I): TaskResult {
-    return TaskResult.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskResult>): TaskResult {
+    return TaskResult.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskResult>, I>>(object: I): TaskResult {
+  fromPartial(object: DeepPartial<TaskResult>): TaskResult {
     const message = createBaseTaskResult();
     message.id = (object.id !== undefined && object.id !== null) ? BigInt(object.id) : 0n;
     message.status = object.status ?? 0;
@@ -2217,10 +2217,10 @@ export const StatusEvent: MessageFns<StatusEvent> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<StatusEvent>, I>>(base?: I): StatusEvent {
-    return StatusEvent.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<StatusEvent>): StatusEvent {
+    return StatusEvent.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<StatusEvent>, I>>(object: I): StatusEvent {
+  fromPartial(object: DeepPartial<StatusEvent>): StatusEvent {
     const message = createBaseStatusEvent();
     message.id = (object.id !== undefined && object.id !== null) ? BigInt(object.id) : 0n;
     message.pool = object.pool ?? "";
@@ -2343,10 +2343,10 @@ export const Attempt: MessageFns<Attempt> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Attempt>, I>>(base?: I): Attempt {
-    return Attempt.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Attempt>): Attempt {
+    return Attempt.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Attempt>, I>>(object: I): Attempt {
+  fromPartial(object: DeepPartial<Attempt>): Attempt {
     const message = createBaseAttempt();
     message.number = object.number ?? 0;
     message.worker = object.worker ?? "";
@@ -2429,10 +2429,10 @@ export const Parent: MessageFns<Parent> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Parent>, I>>(base?: I): Parent {
-    return Parent.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Parent>): Parent {
+    return Parent.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Parent>, I>>(object: I): Parent {
+  fromPartial(object: DeepPartial<Parent>): Parent {
     const message = createBaseParent();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
     message.cond = object.cond ?? 0;
@@ -2547,10 +2547,10 @@ export const TaskDetail: MessageFns<TaskDetail> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskDetail>, I>>(base?: I): TaskDetail {
-    return TaskDetail.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskDetail>): TaskDetail {
+    return TaskDetail.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskDetail>, I>>(object: I): TaskDetail {
+  fromPartial(object: DeepPartial<TaskDetail>): TaskDetail {
     const message = createBaseTaskDetail();
     message.info = (object.info !== undefined && object.info !== null) ? TaskInfo.fromPartial(object.info) : undefined;
     message.spec = (object.spec !== undefined && object.spec !== null) ? TaskSpec.fromPartial(object.spec) : undefined;
@@ -2595,10 +2595,10 @@ export const Empty: MessageFns<Empty> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Empty>, I>>(base?: I): Empty {
-    return Empty.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Empty>): Empty {
+    return Empty.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Empty>, I>>(_: I): Empty {
+  fromPartial(_: DeepPartial<Empty>): Empty {
     const message = createBaseEmpty();
     return message;
   },
@@ -2613,13 +2613,9 @@ export type DeepPartial<T> = T extends bigint ? string | number | bigint
   : T extends {} ? { [K in keyof T]?: DeepPartial<T[K]> }
   : Partial<T>;
 
-type KeysOfUnion<T> = T extends T ? keyof T : never;
-export type Exact<P, I extends P> = P extends Builtin ? P
-  : P & { [K in keyof P]: Exact<P[K], I[K]> } & { [K in Exclude<keyof I, KeysOfUnion<P>>]: never };
-
 export interface MessageFns<T> {
   encode(message: T, writer?: BinaryWriter): BinaryWriter;
   decode(input: BinaryReader | Uint8Array, length?: number): T;
-  create<I extends Exact<DeepPartial<T>, I>>(base?: I): T;
-  fromPartial<I extends Exact<DeepPartial<T>, I>>(object: I): T;
+  create(base?: DeepPartial<T>): T;
+  fromPartial(object: DeepPartial<T>): T;
 }

@@ -395,10 +395,10 @@ export const SubmitRequest: MessageFns<SubmitRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SubmitRequest>, I>>(base?: I): SubmitRequest {
-    return SubmitRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SubmitRequest>): SubmitRequest {
+    return SubmitRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SubmitRequest>, I>>(object: I): SubmitRequest {
+  fromPartial(object: DeepPartial<SubmitRequest>): SubmitRequest {
     const message = createBaseSubmitRequest();
     message.task = (object.task !== undefined && object.task !== null) ? TaskSpec.fromPartial(object.task) : undefined;
     message.wait = object.wait ?? false;
@@ -477,10 +477,10 @@ export const SubmitResponse: MessageFns<SubmitResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SubmitResponse>, I>>(base?: I): SubmitResponse {
-    return SubmitResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SubmitResponse>): SubmitResponse {
+    return SubmitResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SubmitResponse>, I>>(object: I): SubmitResponse {
+  fromPartial(object: DeepPartial<SubmitResponse>): SubmitResponse {
     const message = createBaseSubmitResponse();
     message.id = (object.id !== undefined && object.id !== null) ? BigInt(object.id) : 0n;
     message.duplicate = object.duplicate ?? false;
@@ -536,10 +536,10 @@ export const SubmitBatchRequest: MessageFns<SubmitBatchRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SubmitBatchRequest>, I>>(base?: I): SubmitBatchRequest {
-    return SubmitBatchRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SubmitBatchRequest>): SubmitBatchRequest {
+    return SubmitBatchRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SubmitBatchRequest>, I>>(object: I): SubmitBatchRequest {
+  fromPartial(object: DeepPartial<SubmitBatchRequest>): SubmitBatchRequest {
     const message = createBaseSubmitBatchRequest();
     message.tasks = object.tasks?.map((e) => TaskSpec.fromPartial(e)) || [];
     return message;
@@ -591,10 +591,10 @@ export const SubmitBatchResponse: MessageFns<SubmitBatchResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SubmitBatchResponse>, I>>(base?: I): SubmitBatchResponse {
-    return SubmitBatchResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SubmitBatchResponse>): SubmitBatchResponse {
+    return SubmitBatchResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SubmitBatchResponse>, I>>(object: I): SubmitBatchResponse {
+  fromPartial(object: DeepPartial<SubmitBatchResponse>): SubmitBatchResponse {
     const message = createBaseSubmitBatchResponse();
     message.tasks = object.tasks?.map((e) => SubmitResponse.fromPartial(e)) || [];
     return message;
@@ -646,10 +646,10 @@ export const SubmitManyRequest: MessageFns<SubmitManyRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SubmitManyRequest>, I>>(base?: I): SubmitManyRequest {
-    return SubmitManyRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SubmitManyRequest>): SubmitManyRequest {
+    return SubmitManyRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SubmitManyRequest>, I>>(object: I): SubmitManyRequest {
+  fromPartial(object: DeepPartial<SubmitManyRequest>): SubmitManyRequest {
     const message = createBaseSubmitManyRequest();
     message.tasks = object.tasks?.map((e) => TaskSpec.fromPartial(e)) || [];
     return message;
@@ -701,10 +701,10 @@ export const SubmitManyResponse: MessageFns<SubmitManyResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SubmitManyResponse>, I>>(base?: I): SubmitManyResponse {
-    return SubmitManyResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SubmitManyResponse>): SubmitManyResponse {
+    return SubmitManyResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SubmitManyResponse>, I>>(object: I): SubmitManyResponse {
+  fromPartial(object: DeepPartial<SubmitManyResponse>): SubmitManyResponse {
     const message = createBaseSubmitManyResponse();
     message.outcomes = object.outcomes?.map((e) => SubmitOutcome.fromPartial(e)) || [];
     return message;
@@ -769,10 +769,10 @@ export const SubmitOutcome: MessageFns<SubmitOutcome> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SubmitOutcome>, I>>(base?: I): SubmitOutcome {
-    return SubmitOutcome.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SubmitOutcome>): SubmitOutcome {
+    return SubmitOutcome.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SubmitOutcome>, I>>(object: I): SubmitOutcome {
+  fromPartial(object: DeepPartial<SubmitOutcome>): SubmitOutcome {
     const message = createBaseSubmitOutcome();
     switch (object.outcome?.$case) {
       case "response": {
@@ -837,10 +837,10 @@ export const CancelRequest: MessageFns<CancelRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<CancelRequest>, I>>(base?: I): CancelRequest {
-    return CancelRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<CancelRequest>): CancelRequest {
+    return CancelRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<CancelRequest>, I>>(object: I): CancelRequest {
+  fromPartial(object: DeepPartial<CancelRequest>): CancelRequest {
     const message = createBaseCancelRequest();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
     return message;
@@ -892,10 +892,10 @@ export const CancelResponse: MessageFns<CancelResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<CancelResponse>, I>>(base?: I): CancelResponse {
-    return CancelResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<CancelResponse>): CancelResponse {
+    return CancelResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<CancelResponse>, I>>(object: I): CancelResponse {
+  fromPartial(object: DeepPartial<CancelResponse>): CancelResponse {
     const message = createBaseCancelResponse();
     message.cancelled = object.cancelled ?? false;
     return message;
@@ -947,10 +947,10 @@ export const RetryRequest: MessageFns<RetryRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<RetryRequest>, I>>(base?: I): RetryRequest {
-    return RetryRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<RetryRequest>): RetryRequest {
+    return RetryRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<RetryRequest>, I>>(object: I): RetryRequest {
+  fromPartial(object: DeepPartial<RetryRequest>): RetryRequest {
     const message = createBaseRetryRequest();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
     return message;
@@ -1002,10 +1002,10 @@ export const RetryResponse: MessageFns<RetryResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<RetryResponse>, I>>(base?: I): RetryResponse {
-    return RetryResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<RetryResponse>): RetryResponse {
+    return RetryResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<RetryResponse>, I>>(object: I): RetryResponse {
+  fromPartial(object: DeepPartial<RetryResponse>): RetryResponse {
     const message = createBaseRetryResponse();
     message.retried = object.retried ?? false;
     return message;
@@ -1140,10 +1140,10 @@ export const TaskFilter: MessageFns<TaskFilter> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskFilter>, I>>(base?: I): TaskFilter {
-    return TaskFilter.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskFilter>): TaskFilter {
+    return TaskFilter.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskFilter>, I>>(object: I): TaskFilter {
+  fromPartial(object: DeepPartial<TaskFilter>): TaskFilter {
     const message = createBaseTaskFilter();
     message.pools = object.pools?.map((e) => e) || [];
     message.statuses = object.statuses?.map((e) => e) || [];
@@ -1220,10 +1220,10 @@ export const TaskFilter_TagsEntry: MessageFns<TaskFilter_TagsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskFilter_TagsEntry>, I>>(base?: I): TaskFilter_TagsEntry {
-    return TaskFilter_TagsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskFilter_TagsEntry>): TaskFilter_TagsEntry {
+    return TaskFilter_TagsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskFilter_TagsEntry>, I>>(object: I): TaskFilter_TagsEntry {
+  fromPartial(object: DeepPartial<TaskFilter_TagsEntry>): TaskFilter_TagsEntry {
     const message = createBaseTaskFilter_TagsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -1323,10 +1323,10 @@ export const BulkRequest: MessageFns<BulkRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<BulkRequest>, I>>(base?: I): BulkRequest {
-    return BulkRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<BulkRequest>): BulkRequest {
+    return BulkRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<BulkRequest>, I>>(object: I): BulkRequest {
+  fromPartial(object: DeepPartial<BulkRequest>): BulkRequest {
     const message = createBaseBulkRequest();
     message.filter = (object.filter !== undefined && object.filter !== null)
       ? TaskFilter.fromPartial(object.filter)
@@ -1426,10 +1426,10 @@ export const BulkResponse: MessageFns<BulkResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<BulkResponse>, I>>(base?: I): BulkResponse {
-    return BulkResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<BulkResponse>): BulkResponse {
+    return BulkResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<BulkResponse>, I>>(object: I): BulkResponse {
+  fromPartial(object: DeepPartial<BulkResponse>): BulkResponse {
     const message = createBaseBulkResponse();
     message.matched = (object.matched !== undefined && object.matched !== null) ? BigInt(object.matched) : 0n;
     message.changed = (object.changed !== undefined && object.changed !== null) ? BigInt(object.changed) : 0n;
@@ -1484,10 +1484,10 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<DeleteRequest>, I>>(base?: I): DeleteRequest {
-    return DeleteRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<DeleteRequest>): DeleteRequest {
+    return DeleteRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<DeleteRequest>, I>>(object: I): DeleteRequest {
+  fromPartial(object: DeepPartial<DeleteRequest>): DeleteRequest {
     const message = createBaseDeleteRequest();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
     return message;
@@ -1539,10 +1539,10 @@ export const DeleteResponse: MessageFns<DeleteResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<DeleteResponse>, I>>(base?: I): DeleteResponse {
-    return DeleteResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<DeleteResponse>): DeleteResponse {
+    return DeleteResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<DeleteResponse>, I>>(object: I): DeleteResponse {
+  fromPartial(object: DeepPartial<DeleteResponse>): DeleteResponse {
     const message = createBaseDeleteResponse();
     message.deleted = object.deleted ?? false;
     return message;
@@ -1594,10 +1594,10 @@ export const GetRequest: MessageFns<GetRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<GetRequest>, I>>(base?: I): GetRequest {
-    return GetRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<GetRequest>): GetRequest {
+    return GetRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<GetRequest>, I>>(object: I): GetRequest {
+  fromPartial(object: DeepPartial<GetRequest>): GetRequest {
     const message = createBaseGetRequest();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
     return message;
@@ -1779,10 +1779,10 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<ListTasksRequest>, I>>(base?: I): ListTasksRequest {
-    return ListTasksRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ListTasksRequest>): ListTasksRequest {
+    return ListTasksRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ListTasksRequest>, I>>(object: I): ListTasksRequest {
+  fromPartial(object: DeepPartial<ListTasksRequest>): ListTasksRequest {
     const message = createBaseListTasksRequest();
     message.pools = object.pools?.map((e) => e) || [];
     message.statuses = object.statuses?.map((e) => e) || [];
@@ -1862,10 +1862,10 @@ export const ListTasksRequest_TagsEntry: MessageFns<ListTasksRequest_TagsEntry> 
     }
   },
 
-  create<I extends Exact<DeepPartial<ListTasksRequest_TagsEntry>, I>>(base?: I): ListTasksRequest_TagsEntry {
-    return ListTasksRequest_TagsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ListTasksRequest_TagsEntry>): ListTasksRequest_TagsEntry {
+    return ListTasksRequest_TagsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ListTasksRequest_TagsEntry>, I>>(object: I): ListTasksRequest_TagsEntry {
+  fromPartial(object: DeepPartial<ListTasksRequest_TagsEntry>): ListTasksRequest_TagsEntry {
     const message = createBaseListTasksRequest_TagsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -1943,10 +1943,10 @@ export const ListTasksResponse: MessageFns<ListTasksResponse> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<ListTasksResponse>, I>>(base?: I): ListTasksResponse {
-    return ListTasksResponse.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ListTasksResponse>): ListTasksResponse {
+    return ListTasksResponse.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ListTasksResponse>, I>>(object: I): ListTasksResponse {
+  fromPartial(object: DeepPartial<ListTasksResponse>): ListTasksResponse {
     const message = createBaseListTasksResponse();
     message.tasks = object.tasks?.map((e) => TaskInfo.fromPartial(e)) || [];
     message.nextAfter = (object.nextAfter !== undefined && object.nextAfter !== null) ? BigInt(object.nextAfter) : 0n;
@@ -2011,10 +2011,10 @@ export const WaitRequest: MessageFns<WaitRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WaitRequest>, I>>(base?: I): WaitRequest {
-    return WaitRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WaitRequest>): WaitRequest {
+    return WaitRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WaitRequest>, I>>(object: I): WaitRequest {
+  fromPartial(object: DeepPartial<WaitRequest>): WaitRequest {
     const message = createBaseWaitRequest();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
     message.timeoutS = object.timeoutS ?? undefined;
@@ -2117,10 +2117,10 @@ export const WaitManyRequest: MessageFns<WaitManyRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WaitManyRequest>, I>>(base?: I): WaitManyRequest {
-    return WaitManyRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WaitManyRequest>): WaitManyRequest {
+    return WaitManyRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WaitManyRequest>, I>>(object: I): WaitManyRequest {
+  fromPartial(object: DeepPartial<WaitManyRequest>): WaitManyRequest {
     const message = createBaseWaitManyRequest();
     message.ids = object.ids?.map((e) => BigInt(e)) || [];
     message.keys = object.keys?.map((e) => e) || [];
@@ -2186,10 +2186,10 @@ export const TaskResults: MessageFns<TaskResults> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<TaskResults>, I>>(base?: I): TaskResults {
-    return TaskResults.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<TaskResults>): TaskResults {
+    return TaskResults.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<TaskResults>, I>>(object: I): TaskResults {
+  fromPartial(object: DeepPartial<TaskResults>): TaskResults {
     const message = createBaseTaskResults();
     message.results = object.results?.map((e) => TaskResult.fromPartial(e)) || [];
     message.errors = object.errors?.map((e) => WaitError.fromPartial(e)) || [];
@@ -2253,10 +2253,10 @@ export const WaitError: MessageFns<WaitError> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WaitError>, I>>(base?: I): WaitError {
-    return WaitError.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WaitError>): WaitError {
+    return WaitError.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WaitError>, I>>(object: I): WaitError {
+  fromPartial(object: DeepPartial<WaitError>): WaitError {
     const message = createBaseWaitError();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
     message.status = (object.status !== undefined && object.status !== null)
@@ -2383,10 +2383,10 @@ export const WatchRequest: MessageFns<WatchRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WatchRequest>, I>>(base?: I): WatchRequest {
-    return WatchRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WatchRequest>): WatchRequest {
+    return WatchRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WatchRequest>, I>>(object: I): WatchRequest {
+  fromPartial(object: DeepPartial<WatchRequest>): WatchRequest {
     const message = createBaseWatchRequest();
     message.pools = object.pools?.map((e) => e) || [];
     message.ids = object.ids?.map((e) => BigInt(e)) || [];
@@ -2454,10 +2454,10 @@ export const StatusEvents: MessageFns<StatusEvents> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<StatusEvents>, I>>(base?: I): StatusEvents {
-    return StatusEvents.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<StatusEvents>): StatusEvents {
+    return StatusEvents.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<StatusEvents>, I>>(object: I): StatusEvents {
+  fromPartial(object: DeepPartial<StatusEvents>): StatusEvents {
     const message = createBaseStatusEvents();
     message.events = object.events?.map((e) => StatusEvent.fromPartial(e)) || [];
     message.cursor = object.cursor ?? new Uint8Array(0);
@@ -2870,13 +2870,9 @@ export type DeepPartial<T> = T extends bigint ? string | number | bigint
   : T extends {} ? { [K in keyof T]?: DeepPartial<T[K]> }
   : Partial<T>;
 
-type KeysOfUnion<T> = T extends T ? keyof T : never;
-export type Exact<P, I extends P> = P extends Builtin ? P
-  : P & { [K in keyof P]: Exact<P[K], I[K]> } & { [K in Exclude<keyof I, KeysOfUnion<P>>]: never };
-
 export interface MessageFns<T> {
   encode(message: T, writer?: BinaryWriter): BinaryWriter;
   decode(input: BinaryReader | Uint8Array, length?: number): T;
-  create<I extends Exact<DeepPartial<T>, I>>(base?: I): T;
-  fromPartial<I extends Exact<DeepPartial<T>, I>>(object: I): T;
+  create(base?: DeepPartial<T>): T;
+  fromPartial(object: DeepPartial<T>): T;
 }

@@ -82,10 +82,10 @@ export const AdvanceRequest: MessageFns<AdvanceRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<AdvanceRequest>, I>>(base?: I): AdvanceRequest {
-    return AdvanceRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<AdvanceRequest>): AdvanceRequest {
+    return AdvanceRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<AdvanceRequest>, I>>(object: I): AdvanceRequest {
+  fromPartial(object: DeepPartial<AdvanceRequest>): AdvanceRequest {
     const message = createBaseAdvanceRequest();
     message.seconds = object.seconds ?? 0;
     return message;
@@ -168,13 +168,9 @@ export type DeepPartial<T> = T extends bigint ? string | number | bigint
   : T extends {} ? { [K in keyof T]?: DeepPartial<T[K]> }
   : Partial<T>;
 
-type KeysOfUnion<T> = T extends T ? keyof T : never;
-export type Exact<P, I extends P> = P extends Builtin ? P
-  : P & { [K in keyof P]: Exact<P[K], I[K]> } & { [K in Exclude<keyof I, KeysOfUnion<P>>]: never };
-
 export interface MessageFns<T> {
   encode(message: T, writer?: BinaryWriter): BinaryWriter;
   decode(input: BinaryReader | Uint8Array, length?: number): T;
-  create<I extends Exact<DeepPartial<T>, I>>(base?: I): T;
-  fromPartial<I extends Exact<DeepPartial<T>, I>>(object: I): T;
+  create(base?: DeepPartial<T>): T;
+  fromPartial(object: DeepPartial<T>): T;
 }

@@ -521,10 +521,10 @@ export const WorkerMessage: MessageFns<WorkerMessage> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<WorkerMessage>, I>>(base?: I): WorkerMessage {
-    return WorkerMessage.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<WorkerMessage>): WorkerMessage {
+    return WorkerMessage.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<WorkerMessage>, I>>(object: I): WorkerMessage {
+  fromPartial(object: DeepPartial<WorkerMessage>): WorkerMessage {
     const message = createBaseWorkerMessage();
     switch (object.message?.$case) {
       case "register": {
@@ -720,10 +720,10 @@ export const Register: MessageFns<Register> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Register>, I>>(base?: I): Register {
-    return Register.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Register>): Register {
+    return Register.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Register>, I>>(object: I): Register {
+  fromPartial(object: DeepPartial<Register>): Register {
     const message = createBaseRegister();
     message.pool = object.pool ?? "";
     message.slots = object.slots ?? 0;
@@ -803,10 +803,10 @@ export const Register_LabelsEntry: MessageFns<Register_LabelsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Register_LabelsEntry>, I>>(base?: I): Register_LabelsEntry {
-    return Register_LabelsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Register_LabelsEntry>): Register_LabelsEntry {
+    return Register_LabelsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Register_LabelsEntry>, I>>(object: I): Register_LabelsEntry {
+  fromPartial(object: DeepPartial<Register_LabelsEntry>): Register_LabelsEntry {
     const message = createBaseRegister_LabelsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -887,10 +887,10 @@ export const Resume: MessageFns<Resume> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Resume>, I>>(base?: I): Resume {
-    return Resume.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Resume>): Resume {
+    return Resume.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Resume>, I>>(object: I): Resume {
+  fromPartial(object: DeepPartial<Resume>): Resume {
     const message = createBaseResume();
     message.sessionToken = object.sessionToken ?? new Uint8Array(0);
     message.leases = object.leases?.map((e) => BigInt(e)) || [];
@@ -946,10 +946,10 @@ export const Heartbeat: MessageFns<Heartbeat> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Heartbeat>, I>>(base?: I): Heartbeat {
-    return Heartbeat.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Heartbeat>): Heartbeat {
+    return Heartbeat.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Heartbeat>, I>>(object: I): Heartbeat {
+  fromPartial(object: DeepPartial<Heartbeat>): Heartbeat {
     const message = createBaseHeartbeat();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     return message;
@@ -1026,10 +1026,10 @@ export const Complete: MessageFns<Complete> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Complete>, I>>(base?: I): Complete {
-    return Complete.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Complete>): Complete {
+    return Complete.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Complete>, I>>(object: I): Complete {
+  fromPartial(object: DeepPartial<Complete>): Complete {
     const message = createBaseComplete();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.output = object.output ?? new Uint8Array(0);
@@ -1130,10 +1130,10 @@ export const Fail: MessageFns<Fail> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Fail>, I>>(base?: I): Fail {
-    return Fail.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Fail>): Fail {
+    return Fail.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Fail>, I>>(object: I): Fail {
+  fromPartial(object: DeepPartial<Fail>): Fail {
     const message = createBaseFail();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.message = object.message ?? "";
@@ -1189,10 +1189,10 @@ export const SetSlots: MessageFns<SetSlots> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<SetSlots>, I>>(base?: I): SetSlots {
-    return SetSlots.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<SetSlots>): SetSlots {
+    return SetSlots.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<SetSlots>, I>>(object: I): SetSlots {
+  fromPartial(object: DeepPartial<SetSlots>): SetSlots {
     const message = createBaseSetSlots();
     message.slots = object.slots ?? 0;
     return message;
@@ -1258,10 +1258,10 @@ export const Nack: MessageFns<Nack> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Nack>, I>>(base?: I): Nack {
-    return Nack.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Nack>): Nack {
+    return Nack.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Nack>, I>>(object: I): Nack {
+  fromPartial(object: DeepPartial<Nack>): Nack {
     const message = createBaseNack();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.reason = object.reason ?? "";
@@ -1317,10 +1317,10 @@ export const Cancelled: MessageFns<Cancelled> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Cancelled>, I>>(base?: I): Cancelled {
-    return Cancelled.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Cancelled>): Cancelled {
+    return Cancelled.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Cancelled>, I>>(object: I): Cancelled {
+  fromPartial(object: DeepPartial<Cancelled>): Cancelled {
     const message = createBaseCancelled();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     return message;
@@ -1386,10 +1386,10 @@ export const Reports: MessageFns<Reports> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Reports>, I>>(base?: I): Reports {
-    return Reports.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Reports>): Reports {
+    return Reports.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Reports>, I>>(object: I): Reports {
+  fromPartial(object: DeepPartial<Reports>): Reports {
     const message = createBaseReports();
     message.reports = object.reports?.map((e) => Report.fromPartial(e)) || [];
     message.number = (object.number !== undefined && object.number !== null) ? BigInt(object.number) : 0n;
@@ -1477,10 +1477,10 @@ export const Report: MessageFns<Report> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Report>, I>>(base?: I): Report {
-    return Report.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Report>): Report {
+    return Report.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Report>, I>>(object: I): Report {
+  fromPartial(object: DeepPartial<Report>): Report {
     const message = createBaseReport();
     switch (object.report?.$case) {
       case "complete": {
@@ -1613,10 +1613,10 @@ export const Heartbeats: MessageFns<Heartbeats> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Heartbeats>, I>>(base?: I): Heartbeats {
-    return Heartbeats.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Heartbeats>): Heartbeats {
+    return Heartbeats.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Heartbeats>, I>>(object: I): Heartbeats {
+  fromPartial(object: DeepPartial<Heartbeats>): Heartbeats {
     const message = createBaseHeartbeats();
     message.leases = object.leases?.map((e) => BigInt(e)) || [];
     message.progress = object.progress?.map((e) => LeaseProgress.fromPartial(e)) || [];
@@ -1685,10 +1685,10 @@ export const LeaseProgress: MessageFns<LeaseProgress> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<LeaseProgress>, I>>(base?: I): LeaseProgress {
-    return LeaseProgress.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<LeaseProgress>): LeaseProgress {
+    return LeaseProgress.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<LeaseProgress>, I>>(object: I): LeaseProgress {
+  fromPartial(object: DeepPartial<LeaseProgress>): LeaseProgress {
     const message = createBaseLeaseProgress();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.progress = (object.progress !== undefined && object.progress !== null)
@@ -1811,10 +1811,10 @@ export const ServerMessage: MessageFns<ServerMessage> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<ServerMessage>, I>>(base?: I): ServerMessage {
-    return ServerMessage.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<ServerMessage>): ServerMessage {
+    return ServerMessage.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<ServerMessage>, I>>(object: I): ServerMessage {
+  fromPartial(object: DeepPartial<ServerMessage>): ServerMessage {
     const message = createBaseServerMessage();
     switch (object.message?.$case) {
       case "registered": {
@@ -2018,10 +2018,10 @@ export const Registered: MessageFns<Registered> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Registered>, I>>(base?: I): Registered {
-    return Registered.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Registered>): Registered {
+    return Registered.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Registered>, I>>(object: I): Registered {
+  fromPartial(object: DeepPartial<Registered>): Registered {
     const message = createBaseRegistered();
     message.workerId = (object.workerId !== undefined && object.workerId !== null) ? BigInt(object.workerId) : 0n;
     message.leaseTtlS = object.leaseTtlS ?? undefined;
@@ -2296,10 +2296,10 @@ export const Lease: MessageFns<Lease> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Lease>, I>>(base?: I): Lease {
-    return Lease.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Lease>): Lease {
+    return Lease.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Lease>, I>>(object: I): Lease {
+  fromPartial(object: DeepPartial<Lease>): Lease {
     const message = createBaseLease();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.taskId = (object.taskId !== undefined && object.taskId !== null) ? BigInt(object.taskId) : 0n;
@@ -2397,10 +2397,10 @@ export const Lease_TagsEntry: MessageFns<Lease_TagsEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Lease_TagsEntry>, I>>(base?: I): Lease_TagsEntry {
-    return Lease_TagsEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Lease_TagsEntry>): Lease_TagsEntry {
+    return Lease_TagsEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Lease_TagsEntry>, I>>(object: I): Lease_TagsEntry {
+  fromPartial(object: DeepPartial<Lease_TagsEntry>): Lease_TagsEntry {
     const message = createBaseLease_TagsEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -2464,10 +2464,10 @@ export const Lease_TraceContextEntry: MessageFns<Lease_TraceContextEntry> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Lease_TraceContextEntry>, I>>(base?: I): Lease_TraceContextEntry {
-    return Lease_TraceContextEntry.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Lease_TraceContextEntry>): Lease_TraceContextEntry {
+    return Lease_TraceContextEntry.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Lease_TraceContextEntry>, I>>(object: I): Lease_TraceContextEntry {
+  fromPartial(object: DeepPartial<Lease_TraceContextEntry>): Lease_TraceContextEntry {
     const message = createBaseLease_TraceContextEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
@@ -2520,10 +2520,10 @@ export const LeaseBatch: MessageFns<LeaseBatch> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<LeaseBatch>, I>>(base?: I): LeaseBatch {
-    return LeaseBatch.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<LeaseBatch>): LeaseBatch {
+    return LeaseBatch.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<LeaseBatch>, I>>(object: I): LeaseBatch {
+  fromPartial(object: DeepPartial<LeaseBatch>): LeaseBatch {
     const message = createBaseLeaseBatch();
     message.leases = object.leases?.map((e) => Lease.fromPartial(e)) || [];
     return message;
@@ -2589,10 +2589,10 @@ export const Abort: MessageFns<Abort> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Abort>, I>>(base?: I): Abort {
-    return Abort.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Abort>): Abort {
+    return Abort.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Abort>, I>>(object: I): Abort {
+  fromPartial(object: DeepPartial<Abort>): Abort {
     const message = createBaseAbort();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.reason = object.reason ?? "";
@@ -2645,10 +2645,10 @@ export const AbortBatch: MessageFns<AbortBatch> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<AbortBatch>, I>>(base?: I): AbortBatch {
-    return AbortBatch.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<AbortBatch>): AbortBatch {
+    return AbortBatch.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<AbortBatch>, I>>(object: I): AbortBatch {
+  fromPartial(object: DeepPartial<AbortBatch>): AbortBatch {
     const message = createBaseAbortBatch();
     message.aborts = object.aborts?.map((e) => Abort.fromPartial(e)) || [];
     return message;
@@ -2717,10 +2717,10 @@ export const Receipt: MessageFns<Receipt> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Receipt>, I>>(base?: I): Receipt {
-    return Receipt.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Receipt>): Receipt {
+    return Receipt.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Receipt>, I>>(object: I): Receipt {
+  fromPartial(object: DeepPartial<Receipt>): Receipt {
     const message = createBaseReceipt();
     message.reports = (object.reports !== undefined && object.reports !== null) ? BigInt(object.reports) : 0n;
     message.heartbeats = (object.heartbeats !== undefined && object.heartbeats !== null)
@@ -2786,10 +2786,10 @@ export const Shutdown: MessageFns<Shutdown> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Shutdown>, I>>(base?: I): Shutdown {
-    return Shutdown.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Shutdown>): Shutdown {
+    return Shutdown.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Shutdown>, I>>(object: I): Shutdown {
+  fromPartial(object: DeepPartial<Shutdown>): Shutdown {
     const message = createBaseShutdown();
     message.reason = object.reason ?? "";
     message.notLeader = object.notLeader ?? false;
@@ -2859,10 +2859,10 @@ export const GetOutputRequest: MessageFns<GetOutputRequest> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<GetOutputRequest>, I>>(base?: I): GetOutputRequest {
-    return GetOutputRequest.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<GetOutputRequest>): GetOutputRequest {
+    return GetOutputRequest.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<GetOutputRequest>, I>>(object: I): GetOutputRequest {
+  fromPartial(object: DeepPartial<GetOutputRequest>): GetOutputRequest {
     const message = createBaseGetOutputRequest();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.taskId = (object.taskId !== undefined && object.taskId !== null) ? BigInt(object.taskId) : 0n;
@@ -2937,10 +2937,10 @@ export const Output: MessageFns<Output> = {
     }
   },
 
-  create<I extends Exact<DeepPartial<Output>, I>>(base?: I): Output {
-    return Output.fromPartial(base ?? ({} as any));
+  create(base?: DeepPartial<Output>): Output {
+    return Output.fromPartial(base ?? {});
   },
-  fromPartial<I extends Exact<DeepPartial<Output>, I>>(object: I): Output {
+  fromPartial(object: DeepPartial<Output>): Output {
     const message = createBaseOutput();
     message.output = object.output ?? undefined;
     message.contentType = object.contentType ?? "";
@@ -3019,13 +3019,9 @@ export type DeepPartial<T> = T extends bigint ? string | number | bigint
   : T extends {} ? { [K in keyof T]?: DeepPartial<T[K]> }
   : Partial<T>;
 
-type KeysOfUnion<T> = T extends T ? keyof T : never;
-export type Exact<P, I extends P> = P extends Builtin ? P
-  : P & { [K in keyof P]: Exact<P[K], I[K]> } & { [K in Exclude<keyof I, KeysOfUnion<P>>]: never };
-
 export interface MessageFns<T> {
   encode(message: T, writer?: BinaryWriter): BinaryWriter;
   decode(input: BinaryReader | Uint8Array, length?: number): T;
-  create<I extends Exact<DeepPartial<T>, I>>(base?: I): T;
-  fromPartial<I extends Exact<DeepPartial<T>, I>>(object: I): T;
+  create(base?: DeepPartial<T>): T;
+  fromPartial(object: DeepPartial<T>): T;
 }
