@@ -15,7 +15,7 @@ from tools.quickstart import ROOT
 
 VENV = ROOT / "build/lowest"
 PACKAGES = ("-e", "./server", "-e", "./sdk-python[cli,otel,pydantic]")
-TEST_TOOLS = ("gevent", "hypothesis", "numpy", "pytest", "pytest-asyncio", "pyyaml")
+TEST_TOOLS = ("gevent", "hypothesis", "numpy", "pytest", "pytest-asyncio", "pyyaml", "schemathesis")
 DEFAULT_TESTS = (
     "tests/api",
     "tests/cli",

@@ -10,6 +10,7 @@ FROM python:3.13-slim AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 RUN python -m venv /opt/cronoq
 COPY server/ /src/server/
+COPY sdk-python/src/ /src/sdk-python/src/
 RUN /opt/cronoq/bin/pip install /src/server \
     && find /opt/cronoq -name __pycache__ -prune -exec rm -r {} + \
     && /opt/cronoq/bin/python -m compileall -q /opt/cronoq/lib
