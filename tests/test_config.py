@@ -365,3 +365,46 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
         cli.main(["--version"])
     assert caught.value.code == 0
     assert capsys.readouterr().out.startswith("cronoq-server 0.")
+
+
+def test_byte_order_mark_and_capitals_are_accepted(tmp_path: Path) -> None:
+    """As editors and deployment tools write them."""
+    file = tmp_path / "cronoq.toml"
+    file.write_text("[server]\r\nlog_format = 'JSON'\r\n", "utf-8-sig")
+    variables = {"CRONOQ_SERVER__LOG_LEVEL": "DEBUG", "CRONOQ_SERVER__PROFILING": "True"}
+    server = config.load(file, variables).server
+    assert (server.log_format, server.log_level, server.profiling) == ("json", "debug", True)
+
+
+def test_environment_may_list_more_than_ten_pools() -> None:
+    """Entries are ordered by number, not as text."""
+    variables = {f"CRONOQ_POOLS__{n}__NAME": f"p{n}" for n in range(12)}
+    assert [p.name for p in config.parse("", "x", variables).pools] == list(variables.values())
+
+
+def test_variables_without_effect_are_reported() -> None:
+    """With the intended name and never the value; those that something uses are not."""
+    names = ("LOG_LEVEL", "SERVER_GRPC_ADDR", "TOKEN", "DB", "SERVICE_HOST", "STORE__KIND")
+    parsed = config.parse("[store]\nurl_env = 'CRONOQ_DB'")
+    level, address = config.ignored_variables(parsed, {f"CRONOQ_{n}": "tiger" for n in names})
+    assert level.endswith("CRONOQ_SERVER__LOG_LEVEL?")
+    assert address.endswith("CRONOQ_SERVER__GRPC_ADDR?")
+    assert "tiger" not in level + address
+
+
+@pytest.mark.parametrize(
+    ("text", "word"),
+    [
+        ("[[auth.tokens]]\nrole = 'admin'\ntoken_env = 'tiger_0123456789ab'", "not its value"),
+        ("[[pools]]\nname = 'a'\nscaler.token_env = 'tiger'", "not its value"),
+        ("[store]\nkind = 'postgres'\nurl_env = 'postgres://u:tiger@db/q'", "not its value"),
+        ("[store]\nkind = 'postgres'\nurl = 'postgres://u:tiger@a:65536,b:1/q'", "65535"),
+        ("[[pools]]\nname = 'a'\nscaler.webhook = 'http://h:80800/tiger'", "65535"),
+        ("[server]\notlp_endpoint = 'http://[::1]:431700'", "65535"),
+    ],
+)
+def test_misplaced_secrets_and_high_ports_are_refused(text: str, word: str) -> None:
+    """The message names the cause and not the secret."""
+    with pytest.raises(config.ConfigError, match=word) as caught:
+        config.parse(text)
+    assert "tiger" not in str(caught.value)

@@ -50,3 +50,9 @@ def test_blocked_sink_costs_lines_and_nothing_else() -> None:
     writer.finish(timeout_s=0.01)
     unblock.set()
     writer.finish()
+
+
+def test_text_cannot_forge_lines_or_drive_the_terminal() -> None:
+    """Control characters are escaped and further lines indented."""
+    line = telemetry.TextFormatter(color=False).format(record("a\x1b[2J\nb"))
+    assert line.endswith("INFO    a\\x1b[2J\n    b")

@@ -10,7 +10,7 @@ WORDS = {
     "server.shutdown_grace_s": "how long running attempts may take to report at a shutdown",
     "server.insecure_no_auth": "serve other machines although nobody is asked who they are",
     "server.log_level": "`debug`, `info`, `warning` or `error`",
-    "server.log_format": "`json`, one object per line, or `text`",
+    "server.log_format": "`json` (one object per line), `text`, or `auto`: text on a terminal",
     "server.otlp_endpoint": "where traces are sent, `http://host:port` of an OTLP receiver (gRPC)",
     "server.profiling": "whether admins may take profiles of the process over HTTP",
     "server.insecure_peer_http": "send tokens unencrypted to other shards on other hosts",

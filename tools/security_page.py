@@ -98,7 +98,8 @@ and whatever was asked.
 
 SIGHUP reads the configuration again. Tokens, certificates, most limits and the figures of
 resources hold from then on; keys that need a restart are named in the log and stay as they were.
-A configuration with a mistake changes nothing. New certificates are shown to new connections, and
+A configuration with a mistake changes nothing, nor does one that removes all credentials.
+Certificate files are also loaded on change. New certificates are shown to new connections, and
 those that stand go on. Streams whose credential is gone, or good for something else now, end with
 `unauthenticated`.
 

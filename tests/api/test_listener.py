@@ -133,3 +133,14 @@ async def test_connections_that_say_nothing_are_closed() -> None:
             await closed(reader)
             writer.close()
         assert await edge.submit()
+
+
+async def test_closed_connections_of_another_listener_do_not_block_the_port() -> None:
+    """The side that closes first leaves its port in TIME_WAIT."""
+    with socket.create_server(LOOPBACK) as earlier:
+        address = Address(*earlier.getsockname())
+        with socket.create_connection(address):
+            earlier.accept()[0].close()
+    listener = Listener(claim(address), LimitsConfig(), list)
+    await listener.lead()
+    await listener.close(0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -211,3 +212,40 @@ async def test_development_certificates_work(
     assert "is there already" in capsys.readouterr().err
     with pytest.raises(FileExistsError):
         dev_certs.make(folder, [])
+
+
+@pytest.mark.parametrize(
+    ("newline", "encoding"),
+    [("\r\n", "utf-8-sig"), ("\n", "utf-16"), ("", "ascii"), (" ", "ascii"), ("\\n", "ascii")],
+)
+async def test_reformatted_pem_files_are_served(place: Place, newline: str, encoding: str) -> None:
+    """Byte order marks and lost line breaks make no difference."""
+    credentials = place.credentials("client")
+    for file in place.folder.glob("*.pem"):
+        file.write_bytes(file.read_text().replace("\n", newline).encode(encoding))
+    async with (
+        serving(place.tls(client_ca=True) + CERTS) as plain,
+        connected(plain, credentials) as edge,
+    ):
+        assert await code_of(edge) is grpc.StatusCode.OK
+
+
+async def test_renewed_files_are_loaded_without_a_signal(place, monkeypatch, caplog) -> None:
+    """Half a renewal is reported once and changes nothing; the whole one is served."""
+    monkeypatch.setattr("cronoq_server.api.tls.POLL_S", 0.001)
+    caplog.set_level(logging.INFO, "cronoq_server.api.tls")
+    records: asyncio.Queue[logging.LogRecord] = asyncio.Queue()
+    monkeypatch.setattr(logging.getLogger("cronoq_server.api.tls"), "handle", records.put_nowait)
+    fresh = Place(place.folder / "fresh")
+    fresh.issue("server", ["127.0.0.1"], for_server=True, valid_for=timedelta(hours=3))
+    async with serving(place.tls(client_ca=False)) as plain:
+        expiry = plain.server.certificates.expires_at
+        for name, action, authority in (
+            ("server.pem", "certificate_refused", place),
+            ("server-key.pem", "certificate_reloaded", fresh),
+        ):
+            (fresh.folder / name).replace(place.folder / name)
+            assert (await records.get()).action == action
+            async with connected(plain, authority.credentials()) as edge:
+                assert await code_of(edge) is grpc.StatusCode.OK
+        assert plain.server.certificates.expires_at != expiry

@@ -140,3 +140,18 @@ def test_actions_of_the_guide_are_those_of_the_code() -> None:
     written = set(re.findall(r'"action": "(\w+)"', code))
     assert told - written == set()
     assert len(told) > 20
+
+
+async def test_epoch_of_a_shard_is_raised(tmp_path: Path) -> None:
+    """The command opens the store of the shard that it is given."""
+    text = (
+        f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/{{shard}}.db'\n"
+        "[[shards]]\nname = 'a'\nnumber = 3\npools = ['default']\n"
+        "endpoint = 'http://127.0.0.1:22500'\n"
+    )
+    (tmp_path / "cronoq.toml").write_text(text)
+    async with serving(f"shard = 'a'\n{text}") as edge:
+        before = await edge.submit()
+    await shell("cronoq-server raise-epoch --config cronoq.toml --shard a", tmp_path)
+    async with serving(f"shard = 'a'\n{text}") as edge:
+        assert await edge.submit() >= before + 2**36

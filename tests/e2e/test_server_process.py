@@ -221,7 +221,8 @@ async def test_hangup_reads_the_configuration_again(tmp_path: Path) -> None:
         for text, action, word in (
             ("[limits]\nmax_lst = 1\n", "reload_refused", "max_list"),
             (f"{token}[store]\nprune_batch = 7\n", "settings_reloaded", "auth.tokens"),
-            ("", "reload_refused", "store.prune_batch"),
+            ("", "restart_required", "store.prune_batch"),
+            ("# emptied\n", "reload_refused", "all credentials"),
         ):
             if text:
                 path.write_text(text)
@@ -234,3 +235,21 @@ async def test_hangup_reads_the_configuration_again(tmp_path: Path) -> None:
         assert caught.value.code() is grpc.StatusCode.UNAUTHENTICATED
         metadata = (("authorization", "Bearer a-token-of-a-client"),)
         assert (await tasks.Submit(tasks_pb2.SubmitRequest(), metadata=metadata)).id
+
+
+async def test_log_is_text_on_a_terminal() -> None:
+    """Its first line here is the warning about a misspelled variable."""
+    screen, terminal = os.openpty()
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "cronoq_server"),
+        *("--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"),
+        stdout=PIPE,
+        stderr=terminal,
+        env={"CRONOQ_LOG_LEVEL": "debug"},
+    )
+    os.close(terminal)
+    shown = await asyncio.to_thread(os.read, screen, 65536)
+    process.kill()
+    await process.communicate()
+    os.close(screen)
+    assert b" WARNING environment variable CRONOQ_LOG_LEVEL has no effect" in shown

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import signal
 import ssl
@@ -42,7 +43,7 @@ from cronoq_server.assembly import (
     topology,
     webhooks,
 )
-from cronoq_server.config import Address, Config, ConfigError, localized
+from cronoq_server.config import Address, Config, ConfigError, ignored_variables, localized
 from cronoq_server.engine import Engine, Reconfigured
 from cronoq_server.ha import Outcome, Replica
 from cronoq_server.reloading import plan
@@ -139,7 +140,11 @@ class Server:
         self._replica = Replica(self._store, self._clock, self._engine, settings, self)
         self.leader = self._replica.leader
         self.metrics = Metrics(
-            __version__, self.leader, lambda: self._replica.ready, self._shards_answering
+            __version__,
+            self.leader,
+            lambda: self._replica.ready,
+            self._shards_answering,
+            self._process_gauges,
         )
         self.reader = SpecReader(config.limits, [pool.name for pool in config.pools])
         self.service, admin, self.peers = services(config, self.leader, self.reader)
@@ -189,6 +194,11 @@ class Server:
     def http_connections(self) -> int:
         """How many connections there are over HTTP."""
         return self._http.connections
+
+    def _process_gauges(self) -> dict[str, float]:
+        """The metrics that standbys report as well."""
+        expiry = math.inf if self.certificates is None else self.certificates.expires_at
+        return {"certificate_expiry_timestamp_seconds": expiry}
 
     def _shards_answering(self) -> dict[str, bool]:
         """The other shards, and whether each answers."""
@@ -242,6 +252,7 @@ class Server:
             Paths whose change waits for a restart.
 
         Raises:
+            ConfigError: It would remove all credentials; nothing has changed.
             OSError: A file is gone since it was checked; nothing has changed.
         """
         config, taken, waiting = plan(self._config, read)
@@ -262,7 +273,7 @@ class Server:
             log.warning(
                 "what can't change while the server runs waits for a restart: %s",
                 ", ".join(waiting),
-                extra={"action": "reload_refused", "waiting": list(waiting)},
+                extra={"action": "restart_required", "waiting": list(waiting)},
             )
         return waiting
 
@@ -280,9 +291,13 @@ class Server:
             Unusable: The store must not be used as it is set up.
         """
         self._announce = announce
-        probing = None if self.peers is None else asyncio.create_task(self.peers.run())
-        if probing is not None:
-            probing.add_done_callback(self._stop_for)
+        background: list[asyncio.Task[Any]] = []
+        if self.peers is not None:
+            background.append(asyncio.create_task(self.peers.run()))
+        if self.certificates is not None:
+            background.append(asyncio.create_task(self.certificates.watch()))
+        for task in background:
+            task.add_done_callback(self._stop_for)
         try:
             await self._http.start()
             outcome = await self._replica.run()
@@ -291,9 +306,8 @@ class Server:
             return OK if outcome is Outcome.STOPPED else FAILED
         finally:
             self._replica.stop()
-            if probing is not None:
-                probing.cancel()
-                await asyncio.wait({probing})
+            for task in background:
+                await _end(task)
             await asyncio.gather(
                 self._listener.close(CLOSE_GRACE_S), self._http.close(CLOSE_GRACE_S)
             )
@@ -403,6 +417,8 @@ def run(
         Unusable: The store must not be used as it is set up.
     """
     writer = configure(config.server.log_level, config.server.log_format)
+    for warning in ignored_variables(config, os.environ):
+        log.warning("%s", warning, extra={"action": "variable_ignored"})
     try:
         with asyncio.Runner(loop_factory=_new_loop) as runner:
             return runner.run(_until_signal(config, announce, reread, test_clock))

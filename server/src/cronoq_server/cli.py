@@ -33,9 +33,12 @@ from cronoq_server.config import (
     ConfigError,
     Problem,
     StoreConfig,
+    ignored_variables,
     load,
+    localized,
     parse,
     parse_address,
+    rules,
     sharding_problems,
     to_toml,
 )
@@ -66,6 +69,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         print(error, file=sys.stderr)
         return WRONG_CONFIG
+    if given.check or given.command != "serve":  # a server puts these into its log
+        for warning in ignored_variables(config, os.environ):
+            print(f"cronoq-server: {warning}", file=sys.stderr)
     if given.check:
         print(f"{given.config or 'the default configuration'} is right")
         return OK
@@ -200,6 +206,10 @@ def _store(store: StoreConfig, text: str) -> StoreConfig:
     elif kind == "sqlite" and rest:
         named |= {"kind": "sqlite", "path": rest}
     elif kind in ("postgres", "postgresql") and rest.startswith("//"):
+        try:
+            rules.database(text)
+        except ValueError as error:
+            raise ConfigError("command line", [Problem("--store", str(error))]) from None
         named |= {"kind": "postgres", "url": text, "lock_url": store.lock_url}
     else:
         # What follows the colon may hold a password.
@@ -255,7 +265,7 @@ def _raise_epoch(config: Config, above: int) -> int:
     from cronoq_server.stores.raising import raise_store
 
     try:
-        before, after = asyncio.run(raise_store(store_settings(config), above))
+        before, after = asyncio.run(raise_store(store_settings(localized(config)), above))
     except StoreError as error:
         print(f"cronoq-server: nothing was changed: {error}", file=sys.stderr)
         return FAILED

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from cronoq_server.config import Config, ResourceConfig
+from cronoq_server.config import Config, ConfigError, Problem, ResourceConfig
 
 FIXED_LIMITS: Final = frozenset(
     {
@@ -42,7 +42,17 @@ class Plan(NamedTuple):
 
 
 def plan(now: Config, read: Config) -> Plan:
-    """Decides what to take of a configuration."""
+    """Decides what to take of a configuration.
+
+    Raises:
+        ConfigError: It would turn authentication off, as an empty or half-written file would.
+    """
+    if now.auth.is_on and not read.auth.is_on:
+        message = (
+            "removing all credentials would let everybody in, so the current ones stay valid; "
+            "keep or add one, or restart the server to turn authentication off"
+        )
+        raise ConfigError("reload", [Problem("auth", message)])
     changed = list(_changes(now, read, ""))
     waiting = tuple(path for path in changed if not _is_live(path, now, read))
     server = dataclasses.replace(

@@ -1,4 +1,4 @@
-"""How the server speaks to whoever runs it: one JSON object per line, with a named action.
+"""The server's log: one JSON object per line with a named action, or text on a terminal.
 
 Rules a change must keep:
 
@@ -22,6 +22,8 @@ from typing import Any
 ACTIONS = frozenset(
     {
         "call_failed",
+        "certificate_refused",
+        "certificate_reloaded",
         "change_made",
         "clock_set_back",
         "config_refused",
@@ -39,6 +41,7 @@ ACTIONS = frozenset(
         "row_quarantined",
         "scaler_failed",
         "reload_refused",
+        "restart_required",
         "server_ready",
         "server_starting",
         "server_stopped",
@@ -51,6 +54,7 @@ ACTIONS = frozenset(
         "stream_revoked",
         "test_clock_used",
         "tokens_unencrypted",
+        "variable_ignored",
         "worker_cut_off",
         "worker_joined",
         "worker_lost",
@@ -62,6 +66,25 @@ LINES_MAX = 10_000
 """Lines kept for a sink that does not take them; beyond that they are dropped and counted."""
 
 _PLAIN = frozenset(vars(logging.makeLogRecord({}))) | {"asctime", "message", "taskName"}
+_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160))} | {10: "\n    "}
+_COLORS = {"DEBUG": 2, "WARNING": 33, "ERROR": 31, "CRITICAL": 31}
+
+
+class TextFormatter(logging.Formatter):
+    """Writes a record for people: time, level, message.
+
+    Messages quote callers, so control characters are escaped and further lines are indented.
+    """
+
+    def __init__(self, *, color: bool) -> None:
+        super().__init__("%(asctime)s %(levelname)-7s %(message)s")
+        self._colors = _COLORS if color else {}
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Formats one record."""
+        text = super().format(record).translate(_ESCAPES)
+        color = self._colors.get(record.levelname)
+        return text if color is None else f"\x1b[{color}m{text}\x1b[0m"
 
 
 class JsonFormatter(logging.Formatter):
@@ -133,17 +156,19 @@ def configure(
 
     Args:
         level: `debug`, `info`, `warning` or `error`.
-        style: `json` or `text`.
+        style: `json`, `text`, or `auto`: text if standard error is a terminal.
         write: Takes one line at a time; may block.
 
     Returns:
         The writer; the caller lets it finish last.
     """
     writer = LineWriter(write)
-    if style == "json":
+    is_terminal = write is write_stderr and os.isatty(2)
+    if style == "json" or (style == "auto" and not is_terminal):
         writer.setFormatter(JsonFormatter())
     else:
-        writer.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(message)s"))
+        is_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
+        writer.setFormatter(TextFormatter(color=is_terminal and not is_plain))
     root = logging.getLogger()
     root.handlers[:] = [writer]
     root.setLevel(level.upper())

@@ -104,8 +104,12 @@ def hold(address: Address) -> list[socket.socket]:
         ):
             keeper = socket.socket(family, kind, protocol)
             held.append(keeper)
+            # Closed connections of a listener without SO_REUSEPORT would block the bind.
+            keeper.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             keeper.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             keeper.bind(where)
+            # Left on, it would let others bind the port as long as nobody listens.
+            keeper.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
     except OSError as error:
         for keeper in held:
             keeper.close()
@@ -184,6 +188,8 @@ class Listener:
                 server.add_secure_port(str(self.address), self._certificates.grpc_credentials())
         except RuntimeError as error:
             cause = OSError(errno.EADDRINUSE, str(error))
+            if self._certificates is not None:  # gRPC raises the same error for both
+                cause = OSError("gRPC refuses the certificate or key, or the port was just taken")
             raise AddressInUse(self.address, cause) from error
         await server.start()
         self._server, self._is_leading = server, leading

@@ -85,6 +85,7 @@ def _histogram(name: str, meaning: str, *labels: str) -> Family:
 FAMILIES: Final = (
     _gauge("info", "Always 1; carries the version of the server.", "version"),
     _gauge("leader", "1 while this process leads and may be sent calls, else 0."),
+    _gauge("certificate_expiry_timestamp_seconds", "When the certificate expires; +Inf if none."),
     _gauge("epoch", "The fencing epoch of this leadership."),
     _gauge("shard_unavailable", "1 while another shard does not answer this server.", "peer"),
     _gauge("store_up", "1 while the store confirms what it is given, else 0."),
@@ -154,6 +155,7 @@ class Metrics:
         leader: Callable[[], Driver],
         is_ready: Callable[[], bool],
         peers: Callable[[], Mapping[str, bool]] = dict,
+        gauges: Callable[[], Mapping[str, float]] = dict,
     ) -> None:
         """Reads nothing before it is asked.
 
@@ -162,11 +164,12 @@ class Metrics:
             leader: The driver that leads at this moment; raises `Refused` when there is none.
             is_ready: Whether calls may be sent to this process.
             peers: The other shards by name, and whether each answers; empty without shards.
+            gauges: Values by family name that a process reports whether or not it leads.
         """
         self._leader = leader
         self._is_ready = is_ready
         self._registry = CollectorRegistry()
-        self._collector = _Readings(version, peers)
+        self._collector = _Readings(version, peers, gauges)
         self._registry.register(self._collector)
         for process in (ProcessCollector, PlatformCollector, GCCollector):
             process(registry=self._registry)
@@ -218,10 +221,16 @@ class Metrics:
 class _Readings(Collector):
     """Turns the last reading into families."""
 
-    def __init__(self, version: str, peers: Callable[[], Mapping[str, bool]]) -> None:
+    def __init__(
+        self,
+        version: str,
+        peers: Callable[[], Mapping[str, bool]],
+        gauges: Callable[[], Mapping[str, float]],
+    ) -> None:
         self.reading = Reading(False)
         self._version = version
         self._peers = peers
+        self._gauges = gauges
 
     def describe(self) -> Iterable[Metric]:
         """Nothing is collected to learn the names."""
@@ -232,6 +241,8 @@ class _Readings(Collector):
         reading = self.reading
         yield _single("info", 1, self._version)
         yield _single("leader", int(reading.ready))
+        for name, value in self._gauges().items():
+            yield _single(name, value)
         if reading.driver is None:
             return
         peers = sorted(self._peers().items())

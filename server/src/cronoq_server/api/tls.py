@@ -1,18 +1,24 @@
 """How both listeners show their certificate, and how it is exchanged while connections stay.
 
-A connection keeps what it was made with; each new one gets what is current. Files are read when
-they are told to be, all of them or none, so that a certificate never meets another one's key.
+A connection keeps what it was made with; each new one gets what is current. The files are polled
+and loaded all or none, so that a certificate never meets another one's key.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import ssl
-from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import grpc
 
-from cronoq_server.config import TlsConfig
+from cronoq_server.config import TlsConfig, read_pem, server_context, tls_file_problems
+
+POLL_S = 5.0
+"""How often the files are compared with what was last read."""
+
+log = logging.getLogger(__name__)
 
 
 class Material(NamedTuple):
@@ -36,9 +42,11 @@ class Certificates:
             OSError: One of them is gone since.
         """
         self._asks_clients = config.client_ca is not None
+        self._config = config
         self._material = _read(config)
-        self._context = self._ssl_context(config)
-        self._base = self._ssl_context(config)
+        self._seen: Material | None = self._material
+        self._context = server_context(*self._material)
+        self._base = server_context(*self._material)
         self._base.sni_callback = self._hand_over
         self._version = 0
 
@@ -54,9 +62,48 @@ class Certificates:
             OSError: One can't be read; all stays as it was.
             ssl.SSLError: They don't fit together; all stays as it was.
         """
-        context, material = self._ssl_context(config), _read(config)
-        self._context, self._material = context, material
+        material = _read(config)
+        self._context = server_context(*material)
+        self._config, self._material, self._seen = config, material, material
         self._version += 1
+
+    @property
+    def expires_at(self) -> float:
+        """When the certificate in use expires, in seconds since the Unix epoch."""
+        from cryptography import x509
+
+        leaf = x509.load_pem_x509_certificate(self._material.certificate)
+        return leaf.not_valid_after_utc.timestamp()
+
+    async def watch(self) -> NoReturn:
+        """Loads renewed files until it is cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            await self.refresh()
+
+    async def refresh(self) -> None:
+        """Loads the files if their content changed; unusable ones are logged once and left."""
+        try:
+            found = await asyncio.to_thread(_read, self._config)
+        except OSError:
+            found = None
+        if found == self._seen:
+            return
+        self._seen = found
+        try:
+            cause = "; ".join(map(str, tls_file_problems("server.tls", self._config)))
+            if not cause:
+                self.replace(self._config)
+        except OSError as error:  # changed again since the check
+            cause = str(error)
+        if cause:
+            log.warning(
+                "keeping the current certificate: %s",
+                cause,
+                extra={"action": "certificate_refused"},
+            )
+        else:
+            log.info("loaded %s", self._config.cert, extra={"action": "certificate_reloaded"})
 
     def grpc_credentials(self) -> grpc.ServerCredentials:
         """Credentials of a gRPC port, which ask for what is current at every handshake."""
@@ -88,19 +135,9 @@ class Certificates:
     ) -> None:
         connection.context = self._context
 
-    @staticmethod
-    def _ssl_context(config: TlsConfig) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.load_cert_chain(config.cert, config.key)  # type: ignore[arg-type]
-        if config.client_ca is not None:
-            context.load_verify_locations(config.client_ca)
-            context.verify_mode = ssl.CERT_REQUIRED
-        return context
-
 
 def _read(config: TlsConfig) -> Material:
     assert config.cert is not None, "the configuration has been checked"
     assert config.key is not None
-    client_ca = None if config.client_ca is None else Path(config.client_ca).read_bytes()
-    return Material(Path(config.cert).read_bytes(), Path(config.key).read_bytes(), client_ca)
+    client_ca = None if config.client_ca is None else read_pem(config.client_ca)
+    return Material(read_pem(config.cert), read_pem(config.key), client_ca)

@@ -10,7 +10,10 @@
 This package knows neither the engine nor the wire: `assembly` translates.
 """
 
+from cronoq_server.config.certificates import tls_file_problems
 from cronoq_server.config.contradictions import token_digest
+from cronoq_server.config.environment import ignored_variables
+from cronoq_server.config.pem import read_pem, server_context
 from cronoq_server.config.reading import load, parse, read
 from cronoq_server.config.sections import (
     GRPC_ADDRESS,
@@ -68,13 +71,17 @@ __all__ = [
     "StoreConfig",
     "TlsConfig",
     "TokenConfig",
+    "ignored_variables",
     "load",
     "localized",
     "own_shard",
     "parse",
     "parse_address",
     "read",
+    "read_pem",
+    "server_context",
     "sharding_problems",
+    "tls_file_problems",
     "to_toml",
     "token_digest",
 ]

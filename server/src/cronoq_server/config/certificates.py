@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import ssl
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import TYPE_CHECKING
 
+from cronoq_server.config.pem import read_pem, server_context
 from cronoq_server.config.sections import PeerTlsConfig, ServerConfig, TlsConfig
 from cronoq_server.config.values import Problem
 
@@ -20,13 +21,14 @@ def tls_problems(server: ServerConfig) -> list[Problem]:
         for name, other in (("cert", "key"), ("key", "cert")):
             if getattr(tls, name) is None and getattr(tls, other) is not None:
                 problems.append(Problem(f"{path}.{name}", f"must be given with {other}"))
-        problems += _file_problems(path, tls)
+        problems += tls_file_problems(path, tls)
     if server.tls.client_ca is not None and server.tls.cert is None and server.tls.key is None:
         problems.append(Problem("server.tls.cert", "must be given with client_ca"))
     return problems
 
 
-def _file_problems(path: str, tls: TlsConfig | PeerTlsConfig) -> list[Problem]:
+def tls_file_problems(path: str, tls: TlsConfig | PeerTlsConfig) -> list[Problem]:
+    """What is wrong with the files that the table at `path` names."""
     ca_key = "client_ca" if isinstance(tls, TlsConfig) else "ca"
     problems = []
     found: dict[str, list[Certificate]] = {}
@@ -46,12 +48,17 @@ def _file_problems(path: str, tls: TlsConfig | PeerTlsConfig) -> list[Problem]:
             if "cert" in found and public != _public_bytes(found["cert"][0]):
                 message = f"{tls.key} is not the key of the certificate in {tls.cert}"
                 problems.append(Problem(f"{path}.key", message))
+    if not problems and isinstance(tls, TlsConfig) and tls.cert and tls.key:
+        try:
+            server_context(read_pem(tls.cert), read_pem(tls.key), None)
+        except ssl.SSLError as error:
+            problems.append(Problem(f"{path}.cert", f"OpenSSL refuses {tls.cert}: {error.reason}"))
     return problems
 
 
 def _read(file: str) -> bytes:
     try:
-        return Path(file).read_bytes()
+        return read_pem(file)
     except OSError as error:
         raise ValueError(f"{file} can't be read: {error.strerror}") from error
 

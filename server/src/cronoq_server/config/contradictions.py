@@ -69,6 +69,8 @@ def _place_problems(store: StoreConfig) -> list[Problem]:
             rules.database(store.database())
         except ValueError as error:
             message = f"{error}, or the environment variable {store.url_env} hold one"
+            if store.database() is not None:
+                message = f"the environment variable {store.url_env} {error}"
             problems.append(Problem("store.url", message))
     return problems
 

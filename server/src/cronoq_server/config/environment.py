@@ -5,14 +5,16 @@ its tables: `CRONOQ_POOLS__0__MAX=8`; the number after the last one adds a table
 text itself where the key takes texts, and else TOML: `8`, `true`, `["a", "b"]`, `{ max = 8 }`.
 
 A whole list may be given as well: `CRONOQ_RESOURCES=[{ name = "api", permits = 3 }]`. All other
-variables without two underscores are somebody else's and are left alone: `CRONOQ_SERVER` and
-`CRONOQ_TOKEN` mean something to other programs of this family.
+variables without two underscores have no effect; `ignored_variables` reports those that do not
+belong to another program.
 """
 
 from __future__ import annotations
 
+import difflib
+import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Any, NamedTuple
 
@@ -22,6 +24,12 @@ from cronoq_server.config.values import Problem
 
 PREFIX = "CRONOQ_"
 LISTS = frozenset(entry.name for entry in fields(Config) if "tables" in entry.metadata)
+
+_OF_OTHERS = re.compile(
+    # The SDKs, the `cronoq` command and justw; then what Kubernetes sets for a Service.
+    r"CRONOQ_(ENDPOINT|TOKEN|CA|CERT|KEY|PROFILE|SERVER|CACHE|PYTHON)"
+    r"|\w+_(SERVICE_(HOST|PORT)|PORT_\d+_TCP)\w*"
+)
 
 
 class Text(NamedTuple):
@@ -35,6 +43,8 @@ class Text(NamedTuple):
         Raises:
             ValueError: It is none.
         """
+        if self.text.lower() in ("true", "false"):
+            return self.text.lower() == "true"
         try:
             return toml_text.loads(f"value = {self.text}")["value"]
         except tomllib.TOMLDecodeError as error:
@@ -53,7 +63,7 @@ def overlay(
     places: dict[str, str] = {}
     problems: list[Problem] = []
     # Shorter names first, so that a list stands before its parts are changed.
-    for variable in sorted(environment, key=lambda name: (name.count("__"), name)):
+    for variable in sorted(environment, key=lambda name: (name.count("__"), _padded(name))):
         if not variable.startswith(PREFIX):
             continue
         parts = variable[len(PREFIX) :].lower().split("__")
@@ -66,6 +76,50 @@ def overlay(
         else:
             places[path] = variable
     return places, problems
+
+
+def _padded(variable: str) -> list[str]:
+    """A sort key in which entry 10 of a list follows entry 9."""
+    return [part.zfill(6) if _is_number(part) else part for part in variable.split("__")]
+
+
+def ignored_variables(config: Config, environment: Mapping[str, str]) -> list[str]:
+    """A warning for each `CRONOQ_` variable that has no effect, with the likely intended name."""
+    used = {
+        config.store.url_env,
+        *(token.token_env for token in config.auth.tokens),
+        *(pool.scaler.token_env for pool in config.pools),
+    }
+    settings = list(_settings(Config, ""))
+    warnings = []
+    for variable, value in sorted(environment.items()):
+        name = variable.removeprefix(PREFIX)
+        if name == variable or "__" in name or name.lower() in LISTS or variable in used:
+            continue
+        if _OF_OTHERS.fullmatch(variable) or (name.endswith("PORT") and value.startswith("tcp://")):
+            continue
+        near = [one for one in settings if one.endswith(f"__{name}")]
+        near = near or difflib.get_close_matches(name, settings, n=1)
+        if name in ("CONFIG", "STORE"):
+            hint = f"use --{name.lower()}"
+        elif near:
+            hint = f"did you mean {PREFIX}{near[0]}?"
+        else:
+            hint = f"settings are named {PREFIX}SECTION__KEY"
+        warnings.append(f"environment variable {variable} has no effect on the server; {hint}")
+    return warnings
+
+
+def _settings(table: type, prefix: str) -> Iterator[str]:
+    """The variable names of a table's keys, without `PREFIX`."""
+    for entry in fields(table):
+        name = prefix + entry.name.upper()
+        if "table" in entry.metadata:
+            yield from _settings(entry.metadata["table"], f"{name}__")
+        elif "tables" in entry.metadata:
+            yield from _settings(entry.metadata["tables"], f"{name}__0__")
+        else:
+            yield name
 
 
 def _put(document: dict[str, Any], parts: list[str], value: Text) -> str:

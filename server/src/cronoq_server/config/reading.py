@@ -54,6 +54,7 @@ def parse(
     Raises:
         ConfigError: It is no TOML, or has mistakes; all of them are named.
     """
+    text = text.removeprefix("\ufeff")
     try:
         document = toml_text.loads(text)
     except tomllib.TOMLDecodeError as error:

@@ -23,6 +23,8 @@ YEAR_S = 366 * 86_400.0
 _SCHEMA = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _DNS_NAME = re.compile(r"(?:[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9])?\.)*[A-Za-z0-9_-]{1,63}")
+_VARIABLE = re.compile(r"[\w.-]+")
+_PORT = re.compile(r":0*+([0-9]{1,6})[0-9]*+(?:,|$)")
 _SHA256 = re.compile(r"[0-9a-fA-F]{64}")
 
 LABEL_MAX = 256
@@ -80,12 +82,12 @@ def boolean(value: object) -> bool:
 
 
 def choice(*words: str) -> Rule:
-    """One of some words."""
+    """One of some words, in any case."""
 
     def rule(value: object) -> str:
-        if value not in words:
+        if not isinstance(value, str) or value.lower() not in words:
             raise ValueError(f"must be one of {', '.join(words)}, not {value!r}")
-        return str(value)
+        return value.lower()
 
     return rule
 
@@ -160,12 +162,20 @@ def database(value: object) -> str:
 
 
 def _split(value: object) -> tuple[str, str, bool] | None:
-    """Scheme, host, and whether there is a user; None if it is no address at all."""
+    """Scheme, host, and whether there is a user; None if it is no address at all.
+
+    Raises:
+        ValueError: Its port is out of range; a database address may list several hosts.
+    """
+    if not isinstance(value, str):
+        return None
     try:
-        parts = urlsplit(value) if isinstance(value, str) else None
-        return None if parts is None else (parts.scheme, parts.hostname or "", "@" in parts.netloc)
+        parts = urlsplit(value)
     except ValueError:
         return None
+    if any(int(port) > 65_535 for port in _PORT.findall(parts.netloc.rpartition("@")[2])):
+        raise ValueError("must have a port of at most 65535")
+    return parts.scheme, parts.hostname or "", "@" in parts.netloc
 
 
 def token(value: object) -> str:
@@ -187,7 +197,8 @@ def sha256(value: object) -> str:
 def set_variable(value: object) -> str:
     """The name of an environment variable that must be set."""
     if not isinstance(value, str) or not value or not os.environ.get(value):
-        raise ValueError(f"must name an environment variable that is set, not {value!r}")
+        # Not quoted: a common mistake is to put the secret itself here.
+        raise ValueError("must name an environment variable that is set (its name, not its value)")
     return value
 
 
@@ -203,8 +214,8 @@ def token_variable(value: object) -> str:
 
 def variable_name(value: object) -> str:
     """The name of an environment variable, set or not."""
-    if not isinstance(value, str) or not value:
-        raise ValueError("must be the name of an environment variable")
+    if not isinstance(value, str) or _VARIABLE.fullmatch(value) is None:
+        raise ValueError("must be the name of an environment variable, not its value")
     return value
 
 

@@ -53,7 +53,7 @@ class ServerConfig:
     shutdown_grace_s: float = rules.entry(rules.number(0, 86_400), 30.0)
     insecure_no_auth: bool = rules.entry(rules.boolean, False)
     log_level: str = rules.entry(rules.choice("debug", "info", "warning", "error"), "info")
-    log_format: str = rules.entry(rules.choice("json", "text"), "json")
+    log_format: str = rules.entry(rules.choice("auto", "json", "text"), "auto")
     otlp_endpoint: str | None = rules.entry(rules.open_url, None)
     profiling: bool = rules.entry(rules.boolean, False)
     insecure_peer_http: bool = rules.entry(rules.boolean, False)

@@ -1,0 +1,73 @@
+"""Reads PEM files so that the configuration check, OpenSSL and gRPC all see the same content."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+import ssl
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----((?:[^-]|-(?!-))*+)-----END \1-----")
+_BREAKS = re.compile(rb"\s|\\[nr]")
+_LINE = 64
+
+
+def read_pem(file: str) -> bytes:
+    """The PEM blocks of a file in canonical form; empty if it has none.
+
+    Editors add byte order marks, and secret stores drop or escape line breaks. TLS libraries differ
+    in which of these they accept.
+
+    Raises:
+        OSError: The file can't be read.
+    """
+    content = Path(file).read_bytes()
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        content = content.decode("utf-16", "replace").encode()
+    lines = []
+    for block in _BLOCK.finditer(content):
+        label, body = block[1], _BREAKS.sub(b"", block[2])
+        if b":" in body:  # the headers of an encrypted key need their line breaks
+            lines.append(block[0])
+            continue
+        lines.append(b"-----BEGIN %s-----" % label)
+        lines += [body[at : at + _LINE] for at in range(0, len(body), _LINE)]
+        lines.append(b"-----END %s-----" % label)
+    return b"".join(line + b"\n" for line in lines)
+
+
+def server_context(certificate: bytes, key: bytes, client_ca: bytes | None) -> ssl.SSLContext:
+    """A server's TLS context from what `read_pem` returned.
+
+    Raises:
+        ssl.SSLError: OpenSSL refuses the certificate or the key.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    with _as_file(certificate) as certificate_file, _as_file(key) as key_file:
+        context.load_cert_chain(certificate_file, key_file, password="")  # never prompt
+    if client_ca is not None:
+        with _as_file(client_ca) as ca_file:
+            context.load_verify_locations(ca_file)
+        context.verify_mode = ssl.CERT_REQUIRED
+    return context
+
+
+@contextmanager
+def _as_file(content: bytes) -> Iterator[str]:
+    """A path with this content, since `ssl` loads keys from files only; in memory on Linux."""
+    if sys.platform == "linux" and hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("pem"), "wb") as file:
+            file.write(content)
+            file.flush()
+            yield f"/proc/self/fd/{file.fileno()}"
+    else:
+        with tempfile.TemporaryDirectory() as folder:  # readable by this user only
+            path = Path(folder, "pem")
+            path.write_bytes(content)
+            yield str(path)
