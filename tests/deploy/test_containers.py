@@ -187,9 +187,9 @@ def test_unit_is_hardened() -> None:
 
 
 def test_unit_does_not_repeat_what_cannot_succeed() -> None:
-    """A wrong configuration is not tried again, a failure is; the file is checked first."""
+    """A wrong configuration is not tried again, a failure is."""
     unit = Unit()["Service"]
     assert unit["Restart"] == "on-failure"
     assert unit["RestartPreventExitStatus"] == str(cli.WRONG_CONFIG)
-    assert unit["ExecStartPre"] == f"{unit['ExecStart']} --check"
+    assert "ExecStartPre" not in unit  # RestartPreventExitStatus does not apply to it
     assert "-HUP" in unit["ExecReload"]

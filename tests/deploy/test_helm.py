@@ -42,7 +42,7 @@ FOREIGN: dict[str, Any] = {
                 "port": "",
                 "path": "",
                 "interval": "",
-                "relabelings": [{"sourceLabels": [""], "targetLabel": ""}],
+                "relabelings": [{"sourceLabels": [""], "targetLabel": "", "replacement": ""}],
             }
         ],
     },
@@ -58,6 +58,7 @@ FOREIGN: dict[str, Any] = {
                 "metadata": {
                     "serverAddress": "",
                     "query": "",
+                    "ignoreNullValues": "",
                     "threshold": "",
                     "activationThreshold": "",
                 },
@@ -333,9 +334,24 @@ def test_workers_follow_what_the_server_wants() -> None:
     """KEDA asks for the metric that the server has, and divides by the slots of a worker."""
     (scaled,) = of_kind("ScaledObject", render(f"--values={CHART / 'ci/keda-values.yaml'}"))
     (trigger,) = scaled["spec"]["triggers"]
-    assert trigger["metadata"]["query"] == 'max(cronoq_slots_desired{pool="default"})'
+    assert trigger["metadata"]["query"] == (
+        'max(cronoq_slots_desired{pool="default",namespace=~"work|",release=~"queue|"})'
+    )
+    assert trigger["metadata"]["ignoreNullValues"] == "false"
     assert trigger["metadata"]["threshold"] == "8"
     assert "`cronoq_slots_desired`" in (ROOT / "docs/reference/metrics.md").read_text("utf-8")
+
+
+def test_monitor_sets_the_labels_that_queries_select_by() -> None:
+    """The alerts need the job; KEDA must see its own release only."""
+    documents = render(
+        f"--values={CHART / 'ci/keda-values.yaml'}", "--set=serviceMonitor.enabled=true"
+    )
+    (monitor,), (scaled,) = of_kind("ServiceMonitor", documents), of_kind("ScaledObject", documents)
+    rules = monitor["spec"]["endpoints"][0]["relabelings"]
+    labels = {rule["targetLabel"]: rule["replacement"] for rule in rules}
+    assert labels == {"job": "cronoq", "release": "queue"}
+    assert 'namespace="work",release="queue"' in scaled["spec"]["triggers"][0]["metadata"]["query"]
 
 
 def test_prometheus_asks_each_server() -> None:

@@ -25,7 +25,7 @@ RULES: list[dict[str, Any]] = [
 ]
 DASHBOARD = json.loads((DEPLOY / "grafana/cronoq.json").read_text("utf-8"))
 SCRAPE = yaml.safe_load((DEPLOY / "prometheus/prometheus.yaml").read_text("utf-8"))
-TARGET_LABELS = {"job", "instance", "shard"}
+TARGET_LABELS = {"job", "instance", "namespace", "release", "shard"}
 """What the scraper's configuration puts on everything."""
 
 SEMAPHORE = "[[resources]]\nname = 'api'\nkind = 'semaphore'\npermits = 2\n"
@@ -35,7 +35,7 @@ MATCHER = re.compile(r'(\w+)(?:=~|!~|!=|=)"([^"]*)"')
 GROUPING = re.compile(r"\b(?:by|on)\s*\(([^)]*)\)")
 FUNCTIONS = {
     *("absent", "and", "by", "histogram_quantile", "label_values", "max", "max_over_time", "min"),
-    *("min_over_time", "on", "or", "rate", "sum", "unless"),
+    *("min_over_time", "on", "or", "rate", "sum", "time", "unless"),
 }
 
 
@@ -148,6 +148,13 @@ def test_rules_say_what_is_wrong_for_how_long_and_how_badly(rule: dict[str, Any]
     assert summary.count("{{") == summary.count("}}")
     carried = set(re.split(r",\s*", ",".join(GROUPING.findall(rule["expr"])))) | TARGET_LABELS
     assert set(re.findall(r"\$labels\.(\w+)", summary)) <= carried
+
+
+def test_alerts_keep_installations_apart() -> None:
+    """Two releases with one leader each are not two leaders."""
+    for rule in RULES:
+        for group in GROUPING.findall(rule["expr"]):
+            assert group.startswith("namespace, release, shard"), rule["alert"]
 
 
 def test_every_alert_is_in_the_guide_and_no_other() -> None:

@@ -1,21 +1,22 @@
 # Rules for Prometheus: when somebody should look. Thresholds are beginnings; set them to yours.
 #
 # They expect every server to be scraped, with a label `shard` on the targets if there are shards;
-# see prometheus.yaml beside this file. What each alert tells, and where to look first, is in
+# see prometheus.yaml beside this file. Several installations in one Prometheus must differ in the
+# label `namespace` or `release`. What each alert means, and where to look first, is in
 # docs/guide/operations.md.
 
 groups:
   - name: cronoq-servers
     rules:
       - alert: CronoqNoLeader
-        expr: max by (shard) (cronoq_leader) == 0 or absent(cronoq_leader)
+        expr: max by (namespace, release, shard) (cronoq_leader) == 0 or absent(cronoq_leader)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: No server leads{{ with $labels.shard }} shard {{ . }}{{ end }}, nothing is admitted or started
 
       - alert: CronoqTwoLeaders
-        expr: sum by (shard) (cronoq_leader) > 1
+        expr: sum by (namespace, release, shard) (cronoq_leader) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -23,33 +24,42 @@ groups:
 
       - alert: CronoqLeaderFlaps
         expr: >-
-          max by (shard) (max_over_time(cronoq_epoch[30m]))
-          - min by (shard) (min_over_time(cronoq_epoch[30m])) > 3
+          max by (namespace, release, shard) (max_over_time(cronoq_epoch[30m]))
+          - min by (namespace, release, shard) (min_over_time(cronoq_epoch[30m])) > 3
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The leadership changed {{ $value }} times within half an hour
 
       - alert: CronoqStoreDown
-        expr: min by (shard) (cronoq_store_up) == 0
+        expr: min by (namespace, release, shard) (cronoq_store_up) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: The store does not confirm what the leader gives it
 
       - alert: CronoqCommitsSlow
-        expr: histogram_quantile(0.99, sum by (shard, le) (rate(cronoq_commit_seconds_bucket[5m]))) > 0.5
+        expr: >-
+          histogram_quantile(0.99, sum by (namespace, release, shard, le)
+          (rate(cronoq_commit_seconds_bucket[5m]))) > 0.5
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Of 100 commits one takes {{ $value | humanizeDuration }} or longer
 
       - alert: CronoqShardUnavailable
-        expr: max by (shard) (up{job="cronoq"}) == 0
+        expr: max by (namespace, release, shard) (up{job="cronoq"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: No server{{ with $labels.shard }} of shard {{ . }}{{ end }} answers a scrape
+
+      - alert: CronoqCertificateExpires
+        expr: cronoq_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
 
       - alert: CronoqFilesRunOut
         expr: process_open_fds{job="cronoq"} / process_max_fds{job="cronoq"} > 0.8
@@ -62,8 +72,8 @@ groups:
     rules:
       - alert: CronoqBacklogOld
         expr: >-
-          max by (shard, pool) (cronoq_oldest_ready_seconds) > 600
-          unless on (shard, pool) max by (shard, pool) (cronoq_pool_paused) == 1
+          max by (namespace, release, shard, pool) (cronoq_oldest_ready_seconds) > 600
+          unless on (namespace, release, shard, pool) max by (namespace, release, shard, pool) (cronoq_pool_paused) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -71,8 +81,8 @@ groups:
 
       - alert: CronoqNoWorkers
         expr: >-
-          max by (shard, pool) (cronoq_oldest_ready_seconds) > 60
-          and on (shard, pool) sum by (shard, pool) (cronoq_workers) == 0
+          max by (namespace, release, shard, pool) (cronoq_oldest_ready_seconds) > 60
+          and on (namespace, release, shard, pool) sum by (namespace, release, shard, pool) (cronoq_workers) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -80,15 +90,15 @@ groups:
 
       - alert: CronoqLeasesExpire
         expr: >-
-          sum by (shard) (rate(cronoq_lease_expiries_total[10m]))
-          / sum by (shard) (rate(cronoq_tasks_dispatched_total[10m])) > 0.01
+          sum by (namespace, release, shard) (rate(cronoq_lease_expiries_total[10m]))
+          / sum by (namespace, release, shard) (rate(cronoq_tasks_dispatched_total[10m])) > 0.01
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the attempts are lost with their workers"
 
       - alert: CronoqSlotsStuck
-        expr: sum by (shard, pool) (cronoq_slots_stuck) > 0
+        expr: sum by (namespace, release, shard, pool) (cronoq_slots_stuck) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -96,7 +106,7 @@ groups:
 
       - alert: CronoqSchedulesLate
         expr: >-
-          histogram_quantile(0.95, sum by (shard, pool, le)
+          histogram_quantile(0.95, sum by (namespace, release, shard, pool, le)
           (rate(cronoq_schedule_lag_seconds_bucket[10m]))) > 5
         for: 10m
         labels: {severity: warning}
@@ -105,8 +115,8 @@ groups:
 
       - alert: CronoqTasksDie
         expr: >-
-          sum by (shard) (rate(cronoq_tasks_finished_total{status=~"failed|dead_lettered"}[15m]))
-          / sum by (shard) (rate(cronoq_tasks_finished_total[15m])) > 0.05
+          sum by (namespace, release, shard) (rate(cronoq_tasks_finished_total{status=~"failed|dead_lettered"}[15m]))
+          / sum by (namespace, release, shard) (rate(cronoq_tasks_finished_total[15m])) > 0.05
         for: 15m
         labels: {severity: warning}
         annotations:

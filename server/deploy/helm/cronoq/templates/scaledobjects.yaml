@@ -1,3 +1,8 @@
+{{- $scope := printf "namespace=%q,release=%q" .Release.Namespace .Release.Name }}
+{{- if not .Values.serviceMonitor.enabled }}
+{{- /* Another scrape configuration may not set these labels. */}}
+{{- $scope = printf "namespace=~\"%s|\",release=~\"%s|\"" .Release.Namespace .Release.Name }}
+{{- end }}
 {{- range .Values.keda.scaledObjects }}
 ---
 apiVersion: keda.sh/v1alpha1
@@ -20,7 +25,9 @@ spec:
       metadata:
         serverAddress: {{ $.Values.keda.prometheus | quote }}
         # Only a leader tells it. Slots that are wanted, by slots of a worker, is workers.
-        query: max(cronoq_slots_desired{pool={{ .pool | toJson }}})
+        query: max(cronoq_slots_desired{pool={{ .pool | toJson }},{{ $scope }}})
+        # Without a leader there is no sample: keep the workers instead of reading it as 0.
+        ignoreNullValues: "false"
         threshold: {{ .slotsPerWorker | toString | quote }}
         activationThreshold: "0"
 {{- end }}

@@ -18,8 +18,11 @@ spec:
     - port: metrics
       path: /metrics
       interval: {{ .Values.serviceMonitor.interval }}
-      {{- if .Values.shards }}
+      # The alerts, the dashboard and KEDA select by these, and by the operator's `namespace`.
       relabelings:
+        - {targetLabel: job, replacement: cronoq}
+        - {targetLabel: release, replacement: {{ .Release.Name | quote }}}
+      {{- if .Values.shards }}
         - sourceLabels: [__meta_kubernetes_service_label_cronoq_shard]
           targetLabel: shard
       {{- end }}
