@@ -12,11 +12,13 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
 from prometheus_client.parser import text_string_to_metric_families as parse
 
+from cronoq_server import config
 from cronoq_server.api.metrics import FAMILIES, Metrics
+from cronoq_server.app import Server
 from cronoq_server.runtime.refusals import NOT_LEADER, Refused
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.testing.faults import FaultyStore
-from tests.api.conftest import serving
+from tests.api.conftest import ANY_PORT, serving
 from tests.api.web import until
 
 CONFIG = """
@@ -176,3 +178,18 @@ async def test_what_callers_choose_never_becomes_a_label(serve: Callable[[str], 
     _, body = await edge.server.metrics.render()
     assert b"ann" not in body
     assert b"bob" not in body
+
+
+async def test_standby_reports_whether_it_could_take_over(tmp_path) -> None:
+    """It can once its store has answered."""
+    text = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\nlock_poll_s = 0.01\n"
+    async with serving(text):
+        standby = Server(config.parse(ANY_PORT + text))
+        assert b"cronoq_can_lead 0.0" in (await standby.metrics.render())[1]
+        running = asyncio.create_task(standby.run(lambda _: None))
+        await until(lambda: standby._replica.takeover_blocker is None)
+        _, body = await standby.metrics.render()
+        standby.stop()
+        await running
+    assert b"cronoq_can_lead 1.0" in body
+    assert b"cronoq_leader 0.0" in body

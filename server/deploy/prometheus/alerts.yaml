@@ -22,6 +22,13 @@ groups:
         annotations:
           summary: "{{ $value }} servers{{ with $labels.shard }} of shard {{ . }}{{ end }} believe that they lead"
 
+      - alert: CronoqStandbyCannotLead
+        expr: cronoq_can_lead == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the store and would not take over"
+
       - alert: CronoqLeaderFlaps
         expr: >-
           max by (namespace, release, shard) (max_over_time(cronoq_epoch[30m]))

@@ -93,6 +93,11 @@ class ReplicaRole:
         """Whether it was asked to stop."""
         return self._replica.stopping
 
+    @property
+    def takeover_blocker(self) -> str | None:
+        """Why it could not take over; None if it could, or leads."""
+        return self._replica.takeover_blocker
+
 
 class Server:
     """One server process, or one within a test.
@@ -198,7 +203,10 @@ class Server:
     def _process_gauges(self) -> dict[str, float]:
         """The metrics that standbys report as well."""
         expiry = math.inf if self.certificates is None else self.certificates.expires_at
-        return {"certificate_expiry_timestamp_seconds": expiry}
+        return {
+            "can_lead": int(self._replica.takeover_blocker is None),
+            "certificate_expiry_timestamp_seconds": expiry,
+        }
 
     def _shards_answering(self) -> dict[str, bool]:
         """The other shards, and whether each answers."""

@@ -26,6 +26,7 @@ ACTIONS = frozenset(
         "certificate_reloaded",
         "change_made",
         "clock_set_back",
+        "config_orphans",
         "config_refused",
         "ends_read",
         "leadership_acquired",

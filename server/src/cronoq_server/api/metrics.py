@@ -85,6 +85,7 @@ def _histogram(name: str, meaning: str, *labels: str) -> Family:
 FAMILIES: Final = (
     _gauge("info", "Always 1; carries the version of the server.", "version"),
     _gauge("leader", "1 while this process leads and may be sent calls, else 0."),
+    _gauge("can_lead", "1 while this process leads or could take over, else 0."),
     _gauge("certificate_expiry_timestamp_seconds", "When the certificate expires; +Inf if none."),
     _gauge("epoch", "The fencing epoch of this leadership."),
     _gauge("shard_unavailable", "1 while another shard does not answer this server.", "peer"),
