@@ -173,7 +173,7 @@ class Bench:
         del self.running[:STEP]
         for session, free in self.free.items():
             placement.slots(session, free)
-        started = placement.run(self.now, self.now)
+        started = placement.run(self.now)
         for _, session in started:
             self.free[session] -= 1
         self.running.extend(started)

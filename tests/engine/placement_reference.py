@@ -92,12 +92,12 @@ class RefResource:
         """The most there can be, in permits or tokens."""
         return self.burst if self.permits is None else self.permits
 
-    def left(self, mono: int) -> int:
+    def left(self, now: int) -> int:
         """What is there now, in permits or nano-tokens."""
         if self.permits is not None:
             return self.permits - self.held
-        self.level = min(self.burst * NANO * NANO, self.level + (mono - self.at) * self.rate)
-        self.at = mono
+        self.level = min(self.burst * NANO * NANO, self.level + (now - self.at) * self.rate)
+        self.at = now
         return self.level // NANO
 
     def unit(self) -> int:
@@ -182,13 +182,13 @@ class Reference:
 
     # The definition
 
-    def run(self, wall: int, mono: int, chosen: list[tuple[int, int]]) -> list[tuple[RefTask, int]]:
+    def run(self, now: int, chosen: list[tuple[int, int]]) -> list[tuple[RefTask, int]]:
         """Starts what can start, following `chosen` among equally versatile sessions."""
         self._chosen = iter(chosen)
         started: list[tuple[RefTask, int]] = []
         while True:
             count = len(started)
-            claims = self._pass(wall, mono, started)
+            claims = self._pass(now, started)
             if not claims or len(started) == count:
                 break
         left = next(self._chosen, None)
@@ -196,11 +196,11 @@ class Reference:
             raise Mismatch(f"{left} was started, the definition starts nothing more")
         return started
 
-    def _pass(self, wall: int, mono: int, started: list[tuple[RefTask, int]]) -> set[str]:
-        elders = self._elders(wall)
+    def _pass(self, now: int, started: list[tuple[RefTask, int]]) -> set[str]:
+        elders = self._elders(now)
         for elder in list(elders):
-            kept = self._kept(elders[: elders.index(elder)], elder, wall)
-            if self._sessions_for(elder) and self._short(elder, kept, mono) == []:
+            kept = self._kept(elders[: elders.index(elder)], elder, now)
+            if self._sessions_for(elder) and self._short(elder, kept, now) == []:
                 self._start(elder, started)
                 elders.remove(elder)
         claims: set[str] = set()
@@ -211,12 +211,12 @@ class Reference:
                 if self._sessions_for(task)
                 and self._is_possible(task)
                 and not any(name in claims for name in task.needs)
-                and all(self._left(name, mono) >= self._unit(name) for name in task.needs)
+                and all(self._left(name, now) >= self._unit(name) for name in task.needs)
             ]
-            task = self._first(in_line, wall)
+            task = self._first(in_line, now)
             if task is None:
                 return claims
-            short = self._short(task, self._kept(elders, task, wall), mono)
+            short = self._short(task, self._kept(elders, task, now), now)
             if short:
                 claims.update(short)
             else:
@@ -224,7 +224,7 @@ class Reference:
                 if task in elders:
                     elders.remove(task)
 
-    def _first(self, in_line: list[RefTask], wall: int) -> RefTask | None:
+    def _first(self, in_line: list[RefTask], now: int) -> RefTask | None:
         heads: list[RefTask] = []
         for pool in self.pools.values():
             for priority in (1, 2, 3, 4):
@@ -234,10 +234,10 @@ class Reference:
                     turn = min({task.tenant for task in mine}, key=lambda tenant: tags[tenant])
                     mine = [task for task in mine if task.tenant == turn]
                 if mine:
-                    heads.append(min(mine, key=lambda task: task.rank(wall)))
-        return min(heads, key=lambda task: task.rank(wall), default=None)
+                    heads.append(min(mine, key=lambda task: task.rank(now)))
+        return min(heads, key=lambda task: task.rank(now), default=None)
 
-    def _elders(self, wall: int) -> list[RefTask]:
+    def _elders(self, now: int) -> list[RefTask]:
         elders = []
         for priority in (1, 2, 3, 4):
             old = [
@@ -250,23 +250,23 @@ class Reference:
                 and any(s.fits(task) for s in self.sessions.values() if s.pool == task.pool)
             ]
             eldest = min(old, key=lambda task: (task.since, task.id), default=None)
-            if eldest is not None and wall - eldest.since >= 60 * SECOND:
+            if eldest is not None and now - eldest.since >= 60 * SECOND:
                 elders.append(eldest)
-        return sorted(elders, key=lambda task: task.rank(wall))
+        return sorted(elders, key=lambda task: task.rank(now))
 
-    def _kept(self, elders: list[RefTask], task: RefTask, wall: int) -> dict[str, int]:
+    def _kept(self, elders: list[RefTask], task: RefTask, now: int) -> dict[str, int]:
         kept: dict[str, int] = {}
         for elder in elders:
-            if elder is not task and elder.rank(wall) < task.rank(wall):
+            if elder is not task and elder.rank(now) < task.rank(now):
                 for name, amount in elder.needs.items():
                     kept[name] = kept.get(name, 0) + amount
         return kept
 
-    def _short(self, task: RefTask, kept: dict[str, int], mono: int) -> list[str]:
+    def _short(self, task: RefTask, kept: dict[str, int], now: int) -> list[str]:
         return [
             name
             for name, amount in task.needs.items()
-            if self._left(name, mono) < (amount + kept.get(name, 0)) * self._unit(name)
+            if self._left(name, now) < (amount + kept.get(name, 0)) * self._unit(name)
         ]
 
     def _start(self, task: RefTask, started: list[tuple[RefTask, int]]) -> None:
@@ -314,8 +314,8 @@ class Reference:
     def _is_possible(self, task: RefTask) -> bool:
         return all(amount <= self.resources[name].capacity for name, amount in task.needs.items())
 
-    def _left(self, name: str, mono: int) -> int:
-        return self.resources[name].left(mono)
+    def _left(self, name: str, now: int) -> int:
+        return self.resources[name].left(now)
 
     def _unit(self, name: str) -> int:
         return self.resources[name].unit()

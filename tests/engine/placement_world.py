@@ -42,8 +42,7 @@ class World:
         self.chance = random.Random(seed)
         chance = self.chance
         self.tick = chance.choice((1, SECOND))  # whole seconds make scores equal now and then
-        self.wall = 1_700_000_000 * SECOND
-        self.mono = chance.randrange(100 * SECOND)
+        self.now = 1_700_000_000 * SECOND
         self.next_id = 1
         self.next_session = 1
         self.started: list[tuple[int, int]] = []  # (task, session), in order
@@ -87,9 +86,9 @@ class World:
                     rule.rate,
                     rule.burst,
                     level=rule.burst * NANO * NANO,
-                    at=self.mono,
+                    at=self.now,
                 )
-        return Resources(rules, self.mono)
+        return Resources(rules, self.now)
 
     def _make_pools(self, resources: Resources) -> Placement:
         pools = []
@@ -146,7 +145,7 @@ class World:
         """Some new tasks, now and then with an old place."""
         crowd = 12 if self.is_crowded else 1
         for _ in range(self.chance.choice((1, 1, 2, 6)) * crowd):
-            since = self.wall
+            since = self.now
             if self.chance.random() < 0.05:
                 since -= self.chance.randrange(500) * SECOND
             fast, plain = self._make(since)
@@ -179,13 +178,13 @@ class World:
         )
         if self.has_deadlines and chance.random() < 0.5:
             furthest = 60 if self.are_deadlines_close else 1200
-            plain.latest = self.wall + chance.randint(-50, furthest) * SECOND
+            plain.latest = self.now + chance.randint(-50, furthest) * SECOND
         self.next_id += 1
         demand = self.fast.demand(plain.pool, labels, kind, tuple(needs.items()), plain.tenant)
         return Waiting(plain.id, plain.priority, since, demand), plain
 
     def _push(self, fast: Waiting, plain: RefTask) -> None:
-        self.fast.push(fast, self.wall, plain.latest, plain.expected)
+        self.fast.push(fast, self.now, plain.latest, plain.expected)
         self.reference.push(plain)
         self.waiting[plain.id] = (fast, plain)
 
@@ -208,7 +207,7 @@ class World:
             if running is None:
                 return
             if self.chance.random() < 0.1:
-                running.fast.since = running.plain.since = self.wall
+                running.fast.since = running.plain.since = self.now
                 running.plain.avoid = ()
                 self._push(running.fast, running.plain)
             else:
@@ -223,7 +222,7 @@ class World:
         if self.chance.random() < 0.8 and not self.is_plain:
             others = [each for each in plain.avoid if each != running.session]
             plain.avoid = (*others, running.session)
-        self.fast.push_back(running.fast, self.wall, plain.latest, plain.expected, plain.avoid)
+        self.fast.push_back(running.fast, self.now, plain.latest, plain.expected, plain.avoid)
         self.reference.push(plain)
         self.waiting[plain.id] = (running.fast, plain)
 
@@ -297,28 +296,23 @@ class World:
         self._follow_holds()
 
     def pass_time(self) -> None:
-        """Time passes, from a nanosecond to minutes; now and then a clock is set."""
+        """Time passes, from a nanosecond to minutes."""
         chance = self.chance
         passed = chance.choice((1, 1000, SECOND // 10, SECOND, 5 * SECOND, 60 * SECOND))
         passed = chance.randint(1, passed * chance.choice((1, 1, 8)))
         passed = -(-passed // self.tick) * self.tick
-        self.wall += passed
-        self.mono += passed
+        self.now += passed
         if self.waiting and chance.random() < 0.3:
-            passed = max(0, self._instant_of_note() - self.wall)
+            passed = max(0, self._instant_of_note() - self.now)
             passed = passed if passed < 2000 * SECOND else 0
-            self.wall += passed
-            self.mono += passed
-        elif chance.random() < 0.04:
-            furthest = chance.choice((100, 4000))
-            self.wall += chance.randint(-furthest, furthest) * SECOND
+            self.now += passed
 
     def replan(self) -> None:
         """A waiting task gets another deadline, or none."""
         if self.waiting:
             fast, plain = self.waiting[self.chance.choice(list(self.waiting))]
-            plain.latest = self.chance.choice((None, self.wall + 9 * SECOND, self.wall - SECOND))
-            self.fast.set_latest(fast, self.wall, plain.latest, plain.expected)
+            plain.latest = self.chance.choice((None, self.now + 9 * SECOND, self.now - SECOND))
+            self.fast.set_latest(fast, self.now, plain.latest, plain.expected)
 
     def _instant_of_note(self) -> int:
         """An instant at which the rank of some waiting task changes its course, or just beside."""
@@ -342,17 +336,17 @@ class World:
                 if resource.permits is not None:
                     resource.permits = size
                 else:
-                    resource.left(self.mono)
+                    resource.left(self.now)
                     resource.rate = rate
                     resource.burst = size
-                    resource.left(self.mono)
+                    resource.left(self.now)
                     if self.fast.resources.find(resource.name) is None:
                         # Not in use: it is made anew, and full, by the next use.
                         resource.level = size * NANO * NANO
         if rule.permits is not None:
-            self.fast.resize(name, self.mono, permits=size)
+            self.fast.resize(name, self.now, permits=size)
         else:
-            self.fast.resize(name, self.mono, rate=rate, burst=size)
+            self.fast.resize(name, self.now, rate=rate, burst=size)
 
     def pause(self) -> None:
         """A pool is paused or resumed."""
@@ -364,10 +358,10 @@ class World:
         """A slot is held for a task, which mostly becomes ready later."""
         if self.planned and self.chance.random() < 0.5:
             fast, plain = self.planned.pop(self.chance.choice(list(self.planned)))
-            fast.since = plain.since = self.wall
+            fast.since = plain.since = self.now
             self._push(fast, plain)
         else:
-            fast, plain = self._make(self.wall)
+            fast, plain = self._make(self.now)
             if self.chance.random() < 0.2:
                 self._push(fast, plain)
             else:
@@ -406,10 +400,8 @@ class World:
     def step(self) -> None:
         """Runs both and compares what they start."""
         self._follow_holds()
-        started = self.fast.run(self.wall, self.mono)
-        expected = self.reference.run(
-            self.wall, self.mono, [(task.id, session) for task, session in started]
-        )
+        started = self.fast.run(self.now)
+        expected = self.reference.run(self.now, [(task.id, session) for task, session in started])
         for (fast, session), (plain, _) in zip(started, expected, strict=True):
             del self.waiting[plain.id]
             self.running.append(Running(fast, plain, session))

@@ -131,7 +131,8 @@ def test_booked_starts_are_wanted_before_they_are_due() -> None:
 
 
 @pytest.mark.parametrize(
-    "limit", [ResourceSettings("api", permits=2), ResourceSettings("api", "token_bucket", rate=2, burst=1)]
+    "limit",
+    [ResourceSettings("api", permits=2), ResourceSettings("api", "token_bucket", rate=2, burst=1)],
 )
 def test_work_that_a_limit_holds_back_wants_no_slots(limit: ResourceSettings) -> None:
     """EN-150: two starts a second of one second each; unlimited work beside it counts in full."""

@@ -83,9 +83,7 @@ class Desk:
     def run(self, after: float = 0) -> list[tuple[int, int]]:
         """Lets time pass and runs: (task, session) in the order of dispatch."""
         self.now += int(after * SECOND)
-        return [
-            (task.id, session) for task, session in self.placement.run(self.now, self.now - START)
-        ]
+        return [(task.id, session) for task, session in self.placement.run(self.now)]
 
     def order(self, after: float = 0) -> list[int]:
         """Runs one start at a time on session 1 until nothing starts."""
@@ -158,7 +156,7 @@ class TestOrder:
         high = desk.push(HIGH)
         desk.now += 79 * SECOND
         desk.placement.slots(1, 0)
-        assert desk.placement.run(desk.now, 0) == []
+        assert desk.placement.run(desk.now) == []
         fresh = desk.push(HIGH)
         assert desk.order(21) == [low, high, fresh]
 
@@ -527,7 +525,7 @@ class TestResources:
         desk.worker(1, 9)
         first, second = desk.push(needs={"b": 3}), desk.push(needs={"b": 3})
         assert desk.run() == [(first, 1)]
-        assert desk.placement.next_change() == (desk.now + 60 * SECOND, 4 * SECOND)
+        assert desk.placement.next_change() == desk.now + 4 * SECOND
         assert desk.run(3.999999999) == []
         assert desk.run(0.000000001) == [(second, 1)]
 
@@ -564,10 +562,10 @@ class TestResources:
         order: list[int] = []
         while len(order) < 400:
             order += [number for number, _ in desk.run()]
-            _, mono = desk.placement.next_change()
+            mono = desk.placement.next_change()
             if len(order) < 400:
                 assert mono is not None
-                desk.now = START + mono
+                desk.now = mono
         # All of them wait equally long, so age never lifts one class over another.
         assert order == sorted(class_of, key=lambda number: (class_of[number], number))
         assert desk.now - START == 39 * SECOND

@@ -66,7 +66,7 @@ def dispatch(draft: Draft) -> None:
     draft.touched.clear()
     if not state.dispatching or state.resting or not draft.may_dispatch:
         return
-    started = cast("list[tuple[Task, int]]", state.placement.run(draft.now.mono, draft.now.mono))
+    started = cast("list[tuple[Task, int]]", state.placement.run(draft.now.mono))
     if not started:
         return
     _judge_order(draft, started)

@@ -231,9 +231,9 @@ class Engine:
         mono = min(mono, capacity.next_sample(state))
         if state.dispatching and not state.resting:
             # Else nothing could be started then, and asking for it again and again would never end.
-            for change in state.placement.next_change():
-                if change is not None:
-                    mono = min(mono, change)
+            change = state.placement.next_change()
+            if change is not None:
+                mono = min(mono, change)
         return Now(state.wall_timers.next(), mono)
 
 

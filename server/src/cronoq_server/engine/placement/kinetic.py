@@ -4,7 +4,7 @@ A tournament tree: every node knows its winner and until when nothing below it c
 at a later time plays only those matches again whose time has run out. Scores are straight lines
 with whole slopes, so the instant at which a loser overtakes is exact.
 
-A change must keep: time goes forward (`reset` after a clock was set back), and a node whose time
+A change must keep: time goes forward, and a node whose time
 has run out has no ancestor whose time has not.
 """
 
@@ -100,10 +100,6 @@ class Tournament:
         player = self._players[self._winners[1]]
         assert player is not None
         return player.best(now) if isinstance(player, Tournament) else player
-
-    def reset(self) -> None:
-        """Forgets all results, because time went back."""
-        self._until = [_EXPIRED] * len(self._until)
 
     def _expire(self, leaf: int) -> None:
         until = self._until

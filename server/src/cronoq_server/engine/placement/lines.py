@@ -198,13 +198,6 @@ class Line(Row):
         for task in hot:
             self.heat(task)
 
-    def reset_times(self) -> None:
-        """Plays all tournaments anew, because the clock was set back."""
-        for tournament in [*self.hot.values(), *self._hot_files.values()]:
-            tournament.reset()
-        if self._finals is not None:
-            self._finals.reset()
-
     def _join_file(self, task: Waiting, real: Demand) -> None:
         file = self._files.get(real)
         if file is None:

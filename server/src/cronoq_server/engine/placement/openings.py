@@ -14,7 +14,7 @@ _DEAD_MIN = 64
 
 
 class Openings:
-    """Tasks in line whose windows are still shut, by the wall instant at which they open."""
+    """Tasks in line whose windows are still shut, by the instant at which they open."""
 
     __slots__ = ("_count", "_dead", "_heap")
 
@@ -39,10 +39,10 @@ class Openings:
             heapify(self._heap)
             self._dead = 0
 
-    def due(self, wall: int) -> list[Waiting]:
-        """Takes out the tasks whose windows are open at `wall`."""
+    def due(self, now: int) -> list[Waiting]:
+        """Takes out the tasks whose windows are open at `now`."""
         found = []
-        while self._heap and self._heap[0][0] <= wall:
+        while self._heap and self._heap[0][0] <= now:
             _, _, task, rush = heappop(self._heap)
             if task.p_rush is rush:
                 found.append(task)

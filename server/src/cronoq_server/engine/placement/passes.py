@@ -60,7 +60,7 @@ class Passes:
         self._claimed: list[Resource] = []
         self._wanted: dict[Resource, int] = {}  # amounts of buckets that claims wait for
         self._aside: dict[Resource, list[tuple[Rank, int]]] = {}  # what elders keep from others
-        self._reopenings: list[tuple[int, str]] = []  # (mono, name) of closed buckets
+        self._reopenings: list[tuple[int, str]] = []  # (now, name) of closed buckets
         self._is_short = False  # the last pass ended with claims
         self._flips = 0  # how often an account was closed or opened
 
@@ -70,13 +70,13 @@ class Passes:
             hall.is_dirty = True
             self._dirty.append(hall)
 
-    def run(self, wall: int, mono: int) -> Started:
+    def run(self, now: int) -> Started:
         """Starts what can start now, in the order of dispatch."""
-        self._settle(mono)
+        self._settle(now)
         started: Started = []
         while self._dirty:
             count = len(started)
-            self._pass(wall, mono, started)
+            self._pass(now, started)
             self._is_short = self._drop_claims()
             if not self._is_short:
                 for hall in self._dirty:
@@ -110,8 +110,8 @@ class Passes:
                 first = at
         return first
 
-    def next_turn(self, wall: int) -> int | None:
-        """Returns the wall instant at which ranks change so that claims may fall otherwise."""
+    def next_turn(self, now: int) -> int | None:
+        """Returns the instant at which ranks change so that claims may fall otherwise."""
         if not self._is_short:
             return None
         first = self._openings.next()
@@ -121,16 +121,16 @@ class Passes:
             bits = hall.gates.connected_bits
             for priority in PRIORITIES:
                 task = hall.patients[priority].first(bits)
-                if task is not None and wall < task.since + ELDER_AGE:
+                if task is not None and now < task.since + ELDER_AGE:
                     at = task.since + ELDER_AGE
                     first = at if first is None or at < first else first
         return first
 
-    def _settle(self, mono: int) -> None:
+    def _settle(self, now: int) -> None:
         """Refills buckets that are due and looks again at accounts that changed."""
         resources = self._resources
-        resources.advance(mono)
-        while self._reopenings and self._reopenings[0][0] <= mono:
+        resources.advance(now)
+        while self._reopenings and self._reopenings[0][0] <= now:
             account = resources.find(heappop(self._reopenings)[1])
             if account is not None and account.closed:
                 resources.touched.append(account)
@@ -139,7 +139,7 @@ class Passes:
         touched, resources.touched = resources.touched, []
         for account in touched:
             if account.is_bucket:
-                account.refill(mono)
+                account.refill(now)
             self._look_at(account)
             if account.closed and account.is_bucket:
                 self._await_refill(account)
@@ -166,11 +166,11 @@ class Passes:
         if at is not None:
             heappush(self._reopenings, (at, account.name))
 
-    def _pass(self, wall: int, mono: int, started: Started) -> None:
+    def _pass(self, now: int, started: Started) -> None:
         self._wanted.clear()
         self._aside.clear()
-        self._start_elders(wall, mono, started)
-        heap, fair = self._candidates(wall)
+        self._start_elders(now, started)
+        heap, fair = self._candidates(now)
         while heap:
             negative_score, since, number, task, stand = heap[0]
             if stand.task is not task:
@@ -181,31 +181,30 @@ class Passes:
             demand = task.p_via or task.demand
             flips = self._flips
             if not demand.needs and stand.queue.is_plain and not len(hall.holds):
-                self._start_many(heap, wall, started)
+                self._start_many(heap, now, started)
             elif (
                 demand.gate.bit & gates.open_bits
                 and not demand.shut_accounts
                 and not (
-                    demand.needs
-                    and self._claim(demand.needs, (negative_score, since, number), mono)
+                    demand.needs and self._claim(demand.needs, (negative_score, since, number), now)
                 )
             ):
                 self._start(task, demand, hall, started)
             open_bits = gates.open_bits
-            following = stand.queue.first(open_bits, wall) if open_bits else None
+            following = stand.queue.first(open_bits, now) if open_bits else None
             stand.task = following
             if following is None:
                 heappop(heap)
             else:
-                heapreplace(heap, (*_rank(following, wall), following, stand))
+                heapreplace(heap, (*_rank(following, now), following, stand))
             if fair:
                 # A start changes its own hall; an account may change any.
                 halls = fair.values() if self._flips != flips else (fair.get(hall.index, ()),)
                 for stands in halls:
                     for other in stands:
-                        self._check_turn(other, heap, wall)
+                        self._check_turn(other, heap, now)
 
-    def _start_many(self, heap: list[_Candidate], wall: int, started: Started) -> None:
+    def _start_many(self, heap: list[_Candidate], now: int, started: Started) -> None:
         """Starts tasks from the head of the best line while they are the best.
 
         They want nothing but a slot and stand behind one gate.
@@ -223,7 +222,7 @@ class Passes:
         while fits & roster.free and index < len(tasks):
             following = tasks[index]
             if following is not None:
-                if rival is not None and _rank(following, wall) > rival:
+                if rival is not None and _rank(following, now) > rival:
                     break
                 session = roster.take(fits)
                 tasks[index] = None
@@ -237,7 +236,7 @@ class Passes:
             line.advance(index, len(started) - count)
         hall.gates.refresh()
 
-    def _candidates(self, wall: int) -> tuple[list[_Candidate], dict[int, list[_Stand]]]:
+    def _candidates(self, now: int) -> tuple[list[_Candidate], dict[int, list[_Stand]]]:
         """Returns the best task of each class of each hall that may give something, as a heap.
 
         And the stands among them whose tenants take turns, by hall.
@@ -249,16 +248,16 @@ class Passes:
             if not open_bits:
                 continue
             for queue in hall.classes:
-                task = queue.first(open_bits, wall)
+                task = queue.first(open_bits, now)
                 if task is not None:
                     stand = _Stand(hall, queue, task)
-                    heap.append((*_rank(task, wall), task, stand))
+                    heap.append((*_rank(task, now), task, stand))
                     if hall.turns:
                         fair.setdefault(hall.index, []).append(stand)
         heapify(heap)
         return heap, fair
 
-    def _check_turn(self, stand: _Stand, heap: list[_Candidate], wall: int) -> None:
+    def _check_turn(self, stand: _Stand, heap: list[_Candidate], now: int) -> None:
         """Looks whose turn it is when the one whose turn it was can run no more.
 
         In a line the next one ranks lower and may be found late; the next tenant's task may rank
@@ -271,16 +270,16 @@ class Passes:
         demand = task.p_via or task.demand
         if demand.gate.bit & open_bits and not demand.shut_accounts:
             return
-        task = stand.task = stand.queue.first(open_bits, wall) if open_bits else None
+        task = stand.task = stand.queue.first(open_bits, now) if open_bits else None
         if task is not None:
-            heappush(heap, (*_rank(task, wall), task, stand))
+            heappush(heap, (*_rank(task, now), task, stand))
 
-    def _claim(self, needs: Needs, rank: Rank, mono: int) -> bool:
+    def _claim(self, needs: Needs, rank: Rank, now: int) -> bool:
         """Closes what a task is short of for the rest of the pass; returns True if it is short."""
         short = False
         for account, amount in needs:
             if account.is_bucket:
-                account.refill(mono)
+                account.refill(now)
             for elder, kept in self._aside.get(account, ()):
                 if elder < rank:
                     amount += kept
@@ -303,18 +302,18 @@ class Passes:
             self._look_at(account)
         return bool(claimed)
 
-    def _start_elders(self, wall: int, mono: int, started: Started) -> None:
+    def _start_elders(self, now: int, started: Started) -> None:
         """Starts the elders that can; keeps what the others want from those ranked after them."""
-        for rank, task, hall in self._elders(wall):
+        for rank, task, hall in self._elders(now):
             demand = task.p_real or task.p_via or task.demand
             needs = demand.needs
-            if demand.gate.bit & hall.gates.open_bits and self._is_there(needs, mono):
+            if demand.gate.bit & hall.gates.open_bits and self._is_there(needs, now):
                 self._start(task, demand, hall, started)
                 continue
             for account, amount in needs:
                 self._aside.setdefault(account, []).append((rank, amount))
 
-    def _elders(self, wall: int) -> list[tuple[Rank, Waiting, Hall]]:
+    def _elders(self, now: int) -> list[tuple[Rank, Waiting, Hall]]:
         elders: list[tuple[Rank, Waiting, Hall]] = []
         halls = [hall for hall in self._halls if hall.has_patients and not hall.paused]
         for priority in PRIORITIES if halls else ():
@@ -322,18 +321,18 @@ class Passes:
             for hall in halls:
                 bits = hall.gates.connected_bits
                 task = hall.patients[priority].first(bits)
-                if task is not None and wall - task.since >= ELDER_AGE:
+                if task is not None and now - task.since >= ELDER_AGE:
                     other = (task.since, task.id, task, hall)
                     eldest = other if eldest is None or other[:2] < eldest[:2] else eldest
             if eldest is not None:
-                elders.append((_rank(eldest[2], wall), eldest[2], eldest[3]))
+                elders.append((_rank(eldest[2], now), eldest[2], eldest[3]))
         elders.sort(key=lambda elder: elder[0])
         return elders
 
-    def _is_there(self, needs: Needs, mono: int) -> bool:
+    def _is_there(self, needs: Needs, now: int) -> bool:
         for account, amount in needs:
             if account.is_bucket:
-                account.refill(mono)
+                account.refill(now)
             kept = sum(each for _, each in self._aside.get(account, ()))
             if account.available < amount + kept:
                 return False
@@ -362,5 +361,5 @@ class Passes:
         started.append((task, session.number))
 
 
-def _rank(task: Waiting, wall: int) -> Rank:
-    return -score(task, wall), task.since, task.id
+def _rank(task: Waiting, now: int) -> Rank:
+    return -score(task, now), task.since, task.id

@@ -6,7 +6,7 @@ the engine says when an attempt has `finished`.
 
 Rules a change must keep:
 
-- All instants of waiting and deadlines are of one clock (`wall`), refills of another (`mono`).
+- All instants are of the monotonic clock.
 - No linear term in the number of waiting tasks, sets are never iterated, numbers are whole.
 - Tasks refer to demands, and nothing that demands refer to leads back to a task: tasks are not
   tracked by the garbage collector, and a cycle through one would keep a dead engine alive.
@@ -40,7 +40,7 @@ class Placement:
         self._sessions: dict[int, Session] = {}
         self._openings = Openings()
         self._passes = Passes(self._halls, resources, self._openings)
-        self._wall = 0
+        self._now = 0
         for rules in pools:
             self.add_pool(rules)
 
@@ -60,7 +60,7 @@ class Placement:
     def resize(
         self,
         name: str,
-        now_mono: int,
+        now: int,
         *,
         permits: int | None = None,
         rate: int | None = None,
@@ -73,7 +73,7 @@ class Placement:
         Returns:
             False if there is no such resource.
         """
-        found = self.resources.resize(name, now_mono, permits=permits, rate=rate, burst=burst)
+        found = self.resources.resize(name, now, permits=permits, rate=rate, burst=burst)
         for hall in self._halls:
             hall.gates.check_sizes()
             if hall.gates.must_remask:
@@ -159,7 +159,7 @@ class Placement:
     def push(
         self,
         task: Waiting,
-        now_wall: int,
+        now: int,
         latest_start: int | None = None,
         expected_ns: int = 0,
     ) -> None:
@@ -167,8 +167,8 @@ class Placement:
 
         Args:
             task: The task; it stands in no line.
-            now_wall: The wall instant of this step, ns.
-            latest_start: Wall instant, ns, by which it should start; None without a deadline.
+            now: The instant of this step, ns.
+            latest_start: Instant, ns, by which it should start; None without a deadline.
             expected_ns: Expected duration, ns; fixed from here on.
         """
         assert task.p_at == OUT, task.id
@@ -183,7 +183,7 @@ class Placement:
             hall.enter(task, False)
         else:
             rush = task.p_rush = rush_of(latest_start, expected_ns)
-            is_hot = rush.opens <= now_wall
+            is_hot = rush.opens <= now
             hall.enter(task, is_hot)
             if not is_hot:
                 self._openings.add(task, rush)
@@ -193,7 +193,7 @@ class Placement:
     def push_back(
         self,
         task: Waiting,
-        now_wall: int,
+        now: int,
         latest_start: int | None = None,
         expected_ns: int = 0,
         avoid: Sequence[int] = (),
@@ -208,7 +208,7 @@ class Placement:
             task.p_via = hall.gates.variant(task.demand, avoid)
             if hall.gates.must_remask:
                 hall.remask()
-        self.push(task, now_wall, latest_start, expected_ns)
+        self.push(task, now, latest_start, expected_ns)
 
     def forgive(self, task: Waiting, avoid: Sequence[int] = ()) -> None:
         """Lets the sessions that were passed over have the task again, but for some of them."""
@@ -226,7 +226,7 @@ class Placement:
             self.unhold(task)
 
     def set_latest(
-        self, task: Waiting, now_wall: int, latest_start: int | None, expected_ns: int = 0
+        self, task: Waiting, now: int, latest_start: int | None, expected_ns: int = 0
     ) -> None:
         """Gives a waiting task another deadline; place, hold and turn stay as they are.
 
@@ -237,7 +237,7 @@ class Placement:
         hall = self._halls[task.demand.pool]
         was_shut = task.p_rush is not None and task.p_at != HOT
         rush = None if latest_start is None else rush_of(latest_start, expected_ns)
-        is_hot = rush is not None and rush.opens <= now_wall
+        is_hot = rush is not None and rush.opens <= now
         hall.replan(task, rush, is_hot)
         if was_shut:
             self._openings.drop()
@@ -263,26 +263,24 @@ class Placement:
         """Charges the tenant of an ended attempt in a fair pool for the slot time it used."""
         self._halls[task.demand.pool].turns[task.priority].settle(task, used_ns)
 
-    def run(self, now_wall: int, now_mono: int) -> list[tuple[Waiting, int]]:
+    def run(self, now: int) -> list[tuple[Waiting, int]]:
         """Starts what can start now.
 
         Returns:
             Tasks and the sessions that got them, in the order of dispatch. Their resources are
             taken and their slots are no longer free.
         """
-        if now_wall < self._wall:
-            for hall in self._halls:
-                for queue in hall.queues:
-                    for line in queue.lines():
-                        line.reset_times()
-        self._wall = now_wall
-        for task in self._openings.due(now_wall):
+        self._now = now
+        for task in self._openings.due(now):
             self._halls[task.demand.pool].replan(task, task.p_rush, True)
-        return self._passes.run(now_wall, now_mono)
+        return self._passes.run(now)
 
-    def next_change(self) -> tuple[int | None, int | None]:
-        """Returns the instants (wall, mono) at which time alone may let `run` start something."""
-        return self._passes.next_turn(self._wall), self._passes.next_refill()
+    def next_change(self) -> int | None:
+        """Returns the instant at which time alone may let `run` start something."""
+        turn, refill = self._passes.next_turn(self._now), self._passes.next_refill()
+        if turn is None or refill is None:
+            return refill if turn is None else turn
+        return min(turn, refill)
 
     # Held slots
 

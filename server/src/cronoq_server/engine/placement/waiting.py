@@ -32,7 +32,7 @@ class Waiting(msgspec.Struct, gc=False, eq=False):
     Args:
         id: Task id, the last word in every tie.
         priority: 1 critical, 2 high, 3 normal, 4 low.
-        since: Instant (wall, ns) at which the task last became ready.
+        since: Instant (monotonic, ns) at which the task last became ready.
         demand: What it asks for, from `Placement.demand`.
 
     Fields that begin with `p_` belong to placement alone.
