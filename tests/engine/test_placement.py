@@ -322,7 +322,7 @@ class TestWorkers:
         for number, (one, other) in zip(refused, combinations(sessions, 2), strict=False):
             desk.finish(number)
             desk.placement.push_back(desk.tasks[number], desk.now, avoid=(one, other))
-        gates = desk.placement._halls[0].gates
+        gates = desk.placement._pools[0].gates
         assert len({gate.avoid for gate in gates._gates.values()} - {()}) <= PICKY_MAX + 40
         assert max(len(gate.avoid) for gate in gates._gates.values()) == 2
         last = desk.tasks[refused[-1]]
@@ -336,7 +336,7 @@ class TestWorkers:
         for session in range(2, 500):
             desk.worker(session, labels=(f"host-{session}",))
             desk.placement.session_left(session)
-        assert len(desk.placement._halls[0].roster.profiles) < 64
+        assert len(desk.placement._pools[0].roster.profiles) < 64
         number = desk.push()
         assert desk.run() == [(number, 1)]
 
@@ -686,7 +686,7 @@ class TestBounds:
             number = desk.push(kind=f"k{at}", needs={f"c:{at}": 1})
             desk.placement.withdraw(desk.tasks[number])
             desk.placement.release(desk.tasks[number].demand)
-        assert len(list(desk.placement._halls[0].gates)) <= IDLE_DEMANDS_MAX + 1
+        assert len(list(desk.placement._pools[0].gates)) <= IDLE_DEMANDS_MAX + 1
         assert len(desk.placement.resources.all()) <= IDLE_DEMANDS_MAX + 1
 
     def test_a_placement_that_is_dropped_is_freed(self) -> None:

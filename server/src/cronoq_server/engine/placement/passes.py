@@ -13,7 +13,7 @@ Rules a change must keep:
 
 - Within a pass gates only close, so the best task of a queue stays the best while its gate is
   open. When it closes, the next one of a line ranks lower, that of the next tenant maybe higher.
-- A hall may be forgotten (`is_dirty` False) only after a pass in which nobody was short of
+- A pool may be forgotten (`is_dirty` False) only after a pass in which nobody was short of
   anything: then nothing in it can start before a slot, an account or a task comes.
 - A closed account has less than one permit or token, or is claimed.
 """
@@ -24,9 +24,9 @@ from heapq import heapify, heappop, heappush, heapreplace
 from typing import TypeAlias
 
 from cronoq_server.engine.placement.gates import HOLDER, Demand
-from cronoq_server.engine.placement.halls import PRIORITIES, Hall, Queue
 from cronoq_server.engine.placement.lines import Line
 from cronoq_server.engine.placement.openings import Openings
+from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues, Queue
 from cronoq_server.engine.placement.resources import Needs, Resource, Resources
 from cronoq_server.engine.placement.urgency import SECOND, score
 from cronoq_server.engine.placement.waiting import HOT, STARTED, Waiting
@@ -41,22 +41,22 @@ _Candidate: TypeAlias = tuple[int, int, int, Waiting, "_Stand"]
 class _Stand:
     """A queue in a pass, and the task that is its best while that task's gate is open."""
 
-    __slots__ = ("hall", "queue", "task")
+    __slots__ = ("pool", "queue", "task")
 
-    def __init__(self, hall: Hall, queue: Queue, task: Waiting) -> None:
-        self.hall = hall
+    def __init__(self, pool: PoolQueues, queue: Queue, task: Waiting) -> None:
+        self.pool = pool
         self.queue = queue
         self.task: Waiting | None = task
 
 
 class Passes:
-    """The passes over all halls, and what they leave for the next step."""
+    """The passes over all pools, and what they leave for the next step."""
 
-    def __init__(self, halls: list[Hall], resources: Resources, openings: Openings) -> None:
-        self._halls = halls
+    def __init__(self, pools: list[PoolQueues], resources: Resources, openings: Openings) -> None:
+        self._pools = pools
         self._resources = resources
         self._openings = openings
-        self._dirty: list[Hall] = []
+        self._dirty: list[PoolQueues] = []
         self._claimed: list[Resource] = []
         self._wanted: dict[Resource, int] = {}  # amounts of buckets that claims wait for
         self._aside: dict[Resource, list[tuple[Rank, int]]] = {}  # what elders keep from others
@@ -64,11 +64,11 @@ class Passes:
         self._is_short = False  # the last pass ended with claims
         self._flips = 0  # how often an account was closed or opened
 
-    def touch(self, hall: Hall) -> None:
-        """Notes that something in a hall changed that may let a task start."""
-        if not hall.is_dirty:
-            hall.is_dirty = True
-            self._dirty.append(hall)
+    def touch(self, pool: PoolQueues) -> None:
+        """Notes that something in a pool changed that may let a task start."""
+        if not pool.is_dirty:
+            pool.is_dirty = True
+            self._dirty.append(pool)
 
     def run(self, now: int) -> Started:
         """Starts what can start now, in the order of dispatch."""
@@ -79,17 +79,17 @@ class Passes:
             self._pass(now, started)
             self._is_short = self._drop_claims()
             if not self._is_short:
-                for hall in self._dirty:
-                    hall.is_dirty = False
+                for pool in self._dirty:
+                    pool.is_dirty = False
                 self._dirty = []
             elif len(started) == count:
                 break
         return started
 
-    def leave(self, task: Waiting, hall: Hall) -> None:
+    def leave(self, task: Waiting, pool: PoolQueues) -> None:
         """Takes a task out of its queue; the only way out."""
         was_hot = task.p_at == HOT
-        hall.leave(task)
+        pool.leave(task)
         if task.p_rush is not None:
             task.p_rush = None
             if not was_hot:
@@ -115,12 +115,12 @@ class Passes:
         if not self._is_short:
             return None
         first = self._openings.next()
-        for hall in self._halls:
-            if not hall.has_patients or hall.paused:
+        for pool in self._pools:
+            if not pool.has_patients or pool.paused:
                 continue
-            bits = hall.gates.connected_bits
+            bits = pool.gates.connected_bits
             for priority in PRIORITIES:
-                task = hall.patients[priority].first(bits)
+                task = pool.patients[priority].first(bits)
                 if task is not None and now < task.since + ELDER_AGE:
                     at = task.since + ELDER_AGE
                     first = at if first is None or at < first else first
@@ -152,12 +152,12 @@ class Passes:
         account.closed = closed
         self._flips += 1
         for index in account.pools:
-            hall = self._halls[index]
-            for demand in hall.gates.set_closed(account, closed):
-                for queue in hall.classes:
+            pool = self._pools[index]
+            for demand in pool.gates.set_closed(account, closed):
+                for queue in pool.classes:
                     queue.show(demand)
             if not closed:
-                self.touch(hall)
+                self.touch(pool)
         if closed and account.is_bucket and not account.claimed:
             self._await_refill(account)
 
@@ -176,11 +176,11 @@ class Passes:
             if stand.task is not task:
                 heappop(heap)
                 continue
-            hall = stand.hall
-            gates = hall.gates
+            pool = stand.pool
+            gates = pool.gates
             demand = task.p_via or task.demand
             flips = self._flips
-            if not demand.needs and stand.queue.is_plain and not len(hall.holds):
+            if not demand.needs and stand.queue.is_plain and not len(pool.holds):
                 self._start_many(heap, now, started)
             elif (
                 demand.gate.bit & gates.open_bits
@@ -189,7 +189,7 @@ class Passes:
                     demand.needs and self._claim(demand.needs, (negative_score, since, number), now)
                 )
             ):
-                self._start(task, demand, hall, started)
+                self._start(task, demand, pool, started)
             open_bits = gates.open_bits
             following = stand.queue.first(open_bits, now) if open_bits else None
             stand.task = following
@@ -198,9 +198,9 @@ class Passes:
             else:
                 heapreplace(heap, (*_rank(following, now), following, stand))
             if fair:
-                # A start changes its own hall; an account may change any.
-                halls = fair.values() if self._flips != flips else (fair.get(hall.index, ()),)
-                for stands in halls:
+                # A start changes its own pool; an account may change any.
+                pools = fair.values() if self._flips != flips else (fair.get(pool.index, ()),)
+                for stands in pools:
                     for other in stands:
                         self._check_turn(other, heap, now)
 
@@ -212,8 +212,8 @@ class Passes:
         task, stand = heap[0][3:]
         line = stand.queue
         assert isinstance(line, Line)
-        hall = stand.hall
-        roster = hall.roster
+        pool = stand.pool
+        roster = pool.roster
         fits = task.demand.gate.fits
         rival = min(heap[1:3])[:3] if len(heap) > 1 else None
         tasks = line.tasks
@@ -234,26 +234,26 @@ class Passes:
             index += 1
         if len(started) > count:
             line.advance(index, len(started) - count)
-        hall.gates.refresh()
+        pool.gates.refresh()
 
     def _candidates(self, now: int) -> tuple[list[_Candidate], dict[int, list[_Stand]]]:
-        """Returns the best task of each class of each hall that may give something, as a heap.
+        """Returns the best task of each class of each pool that may give something, as a heap.
 
-        And the stands among them whose tenants take turns, by hall.
+        And the stands among them whose tenants take turns, by pool.
         """
         heap: list[_Candidate] = []
         fair: dict[int, list[_Stand]] = {}
-        for hall in self._dirty:
-            open_bits = 0 if hall.paused else hall.gates.open_bits
+        for pool in self._dirty:
+            open_bits = 0 if pool.paused else pool.gates.open_bits
             if not open_bits:
                 continue
-            for queue in hall.classes:
+            for queue in pool.classes:
                 task = queue.first(open_bits, now)
                 if task is not None:
-                    stand = _Stand(hall, queue, task)
+                    stand = _Stand(pool, queue, task)
                     heap.append((*_rank(task, now), task, stand))
-                    if hall.turns:
-                        fair.setdefault(hall.index, []).append(stand)
+                    if pool.turns:
+                        fair.setdefault(pool.index, []).append(stand)
         heapify(heap)
         return heap, fair
 
@@ -266,7 +266,7 @@ class Passes:
         task = stand.task
         if task is None:
             return
-        open_bits = stand.hall.gates.open_bits
+        open_bits = stand.pool.gates.open_bits
         demand = task.p_via or task.demand
         if demand.gate.bit & open_bits and not demand.shut_accounts:
             return
@@ -304,25 +304,25 @@ class Passes:
 
     def _start_elders(self, now: int, started: Started) -> None:
         """Starts the elders that can; keeps what the others want from those ranked after them."""
-        for rank, task, hall in self._elders(now):
+        for rank, task, pool in self._elders(now):
             demand = task.p_real or task.p_via or task.demand
             needs = demand.needs
-            if demand.gate.bit & hall.gates.open_bits and self._is_there(needs, now):
-                self._start(task, demand, hall, started)
+            if demand.gate.bit & pool.gates.open_bits and self._is_there(needs, now):
+                self._start(task, demand, pool, started)
                 continue
             for account, amount in needs:
                 self._aside.setdefault(account, []).append((rank, amount))
 
-    def _elders(self, now: int) -> list[tuple[Rank, Waiting, Hall]]:
-        elders: list[tuple[Rank, Waiting, Hall]] = []
-        halls = [hall for hall in self._halls if hall.has_patients and not hall.paused]
-        for priority in PRIORITIES if halls else ():
-            eldest: tuple[int, int, Waiting, Hall] | None = None
-            for hall in halls:
-                bits = hall.gates.connected_bits
-                task = hall.patients[priority].first(bits)
+    def _elders(self, now: int) -> list[tuple[Rank, Waiting, PoolQueues]]:
+        elders: list[tuple[Rank, Waiting, PoolQueues]] = []
+        pools = [pool for pool in self._pools if pool.has_patients and not pool.paused]
+        for priority in PRIORITIES if pools else ():
+            eldest: tuple[int, int, Waiting, PoolQueues] | None = None
+            for pool in pools:
+                bits = pool.gates.connected_bits
+                task = pool.patients[priority].first(bits)
                 if task is not None and now - task.since >= ELDER_AGE:
-                    other = (task.since, task.id, task, hall)
+                    other = (task.since, task.id, task, pool)
                     eldest = other if eldest is None or other[:2] < eldest[:2] else eldest
             if eldest is not None:
                 elders.append((_rank(eldest[2], now), eldest[2], eldest[3]))
@@ -338,21 +338,21 @@ class Passes:
                 return False
         return True
 
-    def _start(self, task: Waiting, demand: Demand, hall: Hall, started: Started) -> None:
-        roster = hall.roster
+    def _start(self, task: Waiting, demand: Demand, pool: PoolQueues, started: Started) -> None:
+        roster = pool.roster
         avoid = demand.avoid
-        if hall.turns:
-            hall.turns[task.priority].charge(task)
+        if pool.turns:
+            pool.turns[task.priority].charge(task)
         if avoid == HOLDER:
-            session = hall.holds.consume(task)
+            session = pool.holds.consume(task)
         else:
             # Holds are served before others get a slot, so a task that waits for one has none.
-            assert task not in hall.holds, task.id
+            assert task not in pool.holds, task.id
             session = roster.take(demand.gate.fits, avoid)
             if not session.free:
-                hall.gates.refresh()
+                pool.gates.refresh()
         needs = demand.needs
-        self.leave(task, hall)
+        self.leave(task, pool)
         task.p_at = STARTED
         if needs:
             self._resources.take(needs)

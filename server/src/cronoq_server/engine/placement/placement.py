@@ -19,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
-from cronoq_server.engine.placement.halls import Hall, PoolRules, is_waiting
 from cronoq_server.engine.placement.openings import Openings
 from cronoq_server.engine.placement.passes import Passes
+from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, is_waiting
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.roster import Session
 from cronoq_server.engine.placement.urgency import rush_of
@@ -35,11 +35,11 @@ class Placement:
 
     def __init__(self, pools: Sequence[PoolRules], resources: Resources) -> None:
         self.resources = resources
-        self._halls: list[Hall] = []
-        self._by_name: dict[str, Hall] = {}
+        self._pools: list[PoolQueues] = []
+        self._by_name: dict[str, PoolQueues] = {}
         self._sessions: dict[int, Session] = {}
         self._openings = Openings()
-        self._passes = Passes(self._halls, resources, self._openings)
+        self._passes = Passes(self._pools, resources, self._openings)
         self._now = 0
         for rules in pools:
             self.add_pool(rules)
@@ -47,15 +47,15 @@ class Placement:
     def add_pool(self, rules: PoolRules) -> None:
         """Adds a pool."""
         assert rules.name not in self._by_name, rules.name
-        hall = Hall(len(self._halls), rules, self.resources)
-        self._halls.append(hall)
-        self._by_name[rules.name] = hall
+        pool = PoolQueues(len(self._pools), rules, self.resources)
+        self._pools.append(pool)
+        self._by_name[rules.name] = pool
 
-    def set_paused(self, pool: str, paused: bool) -> None:
+    def set_paused(self, pool_name: str, paused: bool) -> None:
         """Pauses or resumes a pool; what waits keeps its place."""
-        hall = self._by_name[pool]
-        hall.paused = paused
-        self._passes.touch(hall)
+        pool = self._by_name[pool_name]
+        pool.paused = paused
+        self._passes.touch(pool)
 
     def resize(
         self,
@@ -74,19 +74,19 @@ class Placement:
             False if there is no such resource.
         """
         found = self.resources.resize(name, now, permits=permits, rate=rate, burst=burst)
-        for hall in self._halls:
-            hall.gates.check_sizes()
-            if hall.gates.must_remask:
-                hall.remask()
-                self._passes.touch(hall)
-                self._serve_holds(hall, [])
+        for pool in self._pools:
+            pool.gates.check_sizes()
+            if pool.gates.must_remask:
+                pool.remask()
+                self._passes.touch(pool)
+                self._serve_holds(pool, [])
         return found
 
     # Demands
 
     def demand(
         self,
-        pool: str,
+        pool_name: str,
         labels: tuple[str, ...] = (),
         kind: str = "",
         resources: tuple[tuple[str, int], ...] = (),
@@ -99,60 +99,60 @@ class Placement:
         Raises:
             KeyError: No such pool, or a resource that is not configured.
         """
-        hall = self._by_name[pool]
-        gates = hall.gates
-        demand = gates.find((labels, kind, resources, tenant if hall.turns else "", NOBODY))
+        pool = self._by_name[pool_name]
+        gates = pool.gates
+        demand = gates.find((labels, kind, resources, tenant if pool.turns else "", NOBODY))
         if gates.must_remask:
-            hall.remask()
+            pool.remask()
         return demand
 
     def release(self, demand: Demand) -> None:
         """Gives back what `demand` returned."""
-        self._halls[demand.pool].gates.release(demand)
+        self._pools[demand.pool].gates.release(demand)
 
     # Sessions
 
     def session_joined(
         self,
         session: int,
-        pool: str,
+        pool_name: str,
         labels: Iterable[str] = (),
         kinds: Iterable[str] = (),
         free: int = 0,
     ) -> None:
         """Adds a worker session; no kinds means any kind."""
         assert session >= 0 and session not in self._sessions, session
-        hall = self._by_name[pool]
-        profile, is_new = hall.roster.profile(labels, kinds)
-        self._sessions[session] = hall.roster.enlist(session, hall.index, profile)
+        pool = self._by_name[pool_name]
+        profile, is_new = pool.roster.profile(labels, kinds)
+        self._sessions[session] = pool.roster.enlist(session, pool.index, profile)
         if is_new:
-            hall.gates.admit_profile(profile)
-            if hall.gates.must_remask:
-                hall.remask()
+            pool.gates.admit_profile(profile)
+            if pool.gates.must_remask:
+                pool.remask()
         self.slots(session, free)
 
     def session_left(self, session: int) -> None:
         """Removes a session; what it ran is the engine's business."""
         self.slots(session, 0)
         left = self._sessions.pop(session)
-        hall = self._halls[left.pool]
-        hall.roster.forget(left)
-        if hall.roster.is_sparse:
-            hall.gates.refit()
-            hall.remask()
+        pool = self._pools[left.pool]
+        pool.roster.forget(left)
+        if pool.roster.is_sparse:
+            pool.gates.refit()
+            pool.remask()
 
     def slots(self, session: int, free: int) -> None:
         """Sets how many slots of a session are free now, held ones included."""
         found = self._sessions[session]
-        hall = self._halls[found.pool]
-        lost = hall.holds.lose(found, free) if found.held > free else []
+        pool = self._pools[found.pool]
+        lost = pool.holds.lose(found, free) if found.held > free else []
         if free > found.told:
-            self._passes.touch(hall)
+            self._passes.touch(pool)
         found.told = free
-        if hall.roster.set_free(found, free - found.held):
-            hall.gates.refresh()
-        if len(hall.holds):
-            self._serve_holds(hall, lost)
+        if pool.roster.set_free(found, free - found.held):
+            pool.gates.refresh()
+        if len(pool.holds):
+            self._serve_holds(pool, lost)
 
     # Tasks
 
@@ -172,23 +172,23 @@ class Placement:
             expected_ns: Expected duration, ns; fixed from here on.
         """
         assert task.p_at == OUT, task.id
-        hall = self._halls[task.demand.pool]
-        if hall.turns:
+        pool = self._pools[task.demand.pool]
+        if pool.turns:
             task.p_cost = expected_ns
-        if len(hall.holds) and task.p_via is None and hall.holds.session_for(task) is not None:
-            task.p_via = hall.gates.variant(task.demand, HOLDER)
-            if hall.gates.must_remask:
-                hall.remask()
+        if len(pool.holds) and task.p_via is None and pool.holds.session_for(task) is not None:
+            task.p_via = pool.gates.variant(task.demand, HOLDER)
+            if pool.gates.must_remask:
+                pool.remask()
         if latest_start is None:
-            hall.enter(task, False)
+            pool.enter(task, False)
         else:
             rush = task.p_rush = rush_of(latest_start, expected_ns)
             is_hot = rush.opens <= now
-            hall.enter(task, is_hot)
+            pool.enter(task, is_hot)
             if not is_hot:
                 self._openings.add(task, rush)
-        if not hall.is_dirty:
-            self._passes.touch(hall)
+        if not pool.is_dirty:
+            self._passes.touch(pool)
 
     def push_back(
         self,
@@ -204,25 +204,25 @@ class Placement:
         called.
         """
         if avoid:
-            hall = self._halls[task.demand.pool]
-            task.p_via = hall.gates.variant(task.demand, avoid)
-            if hall.gates.must_remask:
-                hall.remask()
+            pool = self._pools[task.demand.pool]
+            task.p_via = pool.gates.variant(task.demand, avoid)
+            if pool.gates.must_remask:
+                pool.remask()
         self.push(task, now, latest_start, expected_ns)
 
     def forgive(self, task: Waiting, avoid: Sequence[int] = ()) -> None:
         """Lets the sessions that were passed over have the task again, but for some of them."""
         if _via(task).avoid not in (NOBODY, HOLDER):
-            hall = self._halls[task.demand.pool]
-            hall.turn_to(task, avoid)
-            self._passes.touch(hall)
+            pool = self._pools[task.demand.pool]
+            pool.turn_to(task, avoid)
+            self._passes.touch(pool)
 
     def withdraw(self, task: Waiting) -> None:
         """Takes a waiting task out of its line, for whatever reason; ends its hold."""
-        hall = self._halls[task.demand.pool]
+        pool = self._pools[task.demand.pool]
         if is_waiting(task):
-            self._passes.leave(task, hall)
-        if len(hall.holds):
+            self._passes.leave(task, pool)
+        if len(pool.holds):
             self.unhold(task)
 
     def set_latest(
@@ -234,16 +234,16 @@ class Placement:
         """
         if not is_waiting(task):
             return
-        hall = self._halls[task.demand.pool]
+        pool = self._pools[task.demand.pool]
         was_shut = task.p_rush is not None and task.p_at != HOT
         rush = None if latest_start is None else rush_of(latest_start, expected_ns)
         is_hot = rush is not None and rush.opens <= now
-        hall.replan(task, rush, is_hot)
+        pool.replan(task, rush, is_hot)
         if was_shut:
             self._openings.drop()
         if rush is not None and not is_hot:
             self._openings.add(task, rush)
-        self._passes.touch(hall)
+        self._passes.touch(pool)
 
     def restore_running(self, task: Waiting) -> None:
         """Accounts for a task that an earlier leader started; `finished` follows as usual."""
@@ -261,7 +261,7 @@ class Placement:
 
     def settle(self, task: Waiting, used_ns: int) -> None:
         """Charges the tenant of an ended attempt in a fair pool for the slot time it used."""
-        self._halls[task.demand.pool].turns[task.priority].settle(task, used_ns)
+        self._pools[task.demand.pool].turns[task.priority].settle(task, used_ns)
 
     def run(self, now: int) -> list[tuple[Waiting, int]]:
         """Starts what can start now.
@@ -272,7 +272,7 @@ class Placement:
         """
         self._now = now
         for task in self._openings.due(now):
-            self._halls[task.demand.pool].replan(task, task.p_rush, True)
+            self._pools[task.demand.pool].replan(task, task.p_rush, True)
         return self._passes.run(now)
 
     def next_change(self) -> int | None:
@@ -290,58 +290,58 @@ class Placement:
         `run` gives that slot to this task only, once it is pushed. If its session goes, the next
         suitable slot is kept. The hold ends when the task starts, is withdrawn, or by `unhold`.
         """
-        hall = self._halls[task.demand.pool]
-        hall.holds.add(task)
-        self._serve_holds(hall, [])
+        pool = self._pools[task.demand.pool]
+        pool.holds.add(task)
+        self._serve_holds(pool, [])
 
     def unhold(self, task: Waiting) -> None:
         """Ends the hold of a task, if it has one; it stays in line like any other."""
-        hall = self._halls[task.demand.pool]
-        if hall.holds.drop(task):
-            hall.gates.refresh()
-        self._passes.touch(hall)
-        self._serve_holds(hall, [task])
+        pool = self._pools[task.demand.pool]
+        if pool.holds.drop(task):
+            pool.gates.refresh()
+        self._passes.touch(pool)
+        self._serve_holds(pool, [task])
 
-    def held(self, pool: str) -> int:
+    def held(self, pool_name: str) -> int:
         """Returns how many slots of a pool are kept for fixed starts now."""
-        return self._by_name[pool].holds.held
+        return self._by_name[pool_name].holds.held
 
     def held_by(self, task: Waiting) -> int | None:
         """Returns the session that keeps a slot for a task now, None if there is none."""
-        session = self._halls[task.demand.pool].holds.session_for(task)
+        session = self._pools[task.demand.pool].holds.session_for(task)
         return None if session is None else session.number
 
     # Questions
 
-    def count(self, pool: str) -> tuple[int, int, int, int]:
+    def count(self, pool_name: str) -> tuple[int, int, int, int]:
         """Returns how many tasks wait in each class, critical first."""
-        queues = self._by_name[pool].queues
+        queues = self._by_name[pool_name].queues
         return len(queues[1]), len(queues[2]), len(queues[3]), len(queues[4])
 
-    def demands(self, pool: str) -> Iterable[Demand]:
+    def demands(self, pool_name: str) -> Iterable[Demand]:
         """Returns what the tasks of a pool ask for."""
-        return self._by_name[pool].gates
+        return self._by_name[pool_name].gates
 
-    def newest_of_lowest_class(self, pool: str, above: int) -> Waiting | None:
+    def newest_of_lowest_class(self, pool_name: str, above: int) -> Waiting | None:
         """Returns the newest waiting task of the lowest class below class `above`."""
-        queues = self._by_name[pool].queues
+        queues = self._by_name[pool_name].queues
         for priority in range(4, above, -1):
             if len(queues[priority]):
                 return queues[priority].newest()
         return None
 
-    def longest_waiting(self, pool: str, priority: int) -> Waiting | None:
+    def longest_waiting(self, pool_name: str, priority: int) -> Waiting | None:
         """Returns the task of a class that waits longest."""
-        return self._by_name[pool].queues[priority].oldest()
+        return self._by_name[pool_name].queues[priority].oldest()
 
     def waiting_for(self, task: Waiting) -> tuple[str, ...]:
         """Returns what a waiting task lacks, in words for people; empty if nothing."""
-        hall = self._halls[task.demand.pool]
+        pool = self._pools[task.demand.pool]
         demand = _via(task)
         lacks = []
-        if hall.paused:
-            lacks.append(f"pool {hall.rules.name} is paused")
-        lacks.extend(_lacking_worker(hall, demand))
+        if pool.paused:
+            lacks.append(f"pool {pool.rules.name} is paused")
+        lacks.extend(_lacking_worker(pool, demand))
         for account, amount in demand.needs:
             if amount > account.capacity:
                 lacks.append(f"resource {account.name} cannot hold as much")
@@ -351,18 +351,18 @@ class Placement:
 
     # The inside
 
-    def _serve_holds(self, hall: Hall, changed: list[Waiting]) -> None:
+    def _serve_holds(self, pool: PoolQueues, changed: list[Waiting]) -> None:
         """Gives free slots to holds that wait, and moves tasks in line whose hold changed."""
-        served = hall.holds.serve()
+        served = pool.holds.serve()
         if served:
-            hall.gates.refresh()
+            pool.gates.refresh()
         for task in [*changed, *served]:
             if not is_waiting(task):
                 continue
-            has_slot = hall.holds.session_for(task) is not None
+            has_slot = pool.holds.session_for(task) is not None
             if has_slot != (_via(task).avoid == HOLDER):
-                hall.turn_to(task, HOLDER if has_slot else NOBODY)
-                self._passes.touch(hall)
+                pool.turn_to(task, HOLDER if has_slot else NOBODY)
+                self._passes.touch(pool)
 
 
 def _via(task: Waiting) -> Demand:
@@ -370,10 +370,10 @@ def _via(task: Waiting) -> Demand:
     return task.p_real or task.p_via or task.demand
 
 
-def _lacking_worker(hall: Hall, demand: Demand) -> list[str]:
-    roster = hall.roster
+def _lacking_worker(pool: PoolQueues, demand: Demand) -> list[str]:
+    roster = pool.roster
     if not roster.members:
-        return [f"pool {hall.rules.name}: no worker is connected"]
+        return [f"pool {pool.rules.name}: no worker is connected"]
     fits = roster.fitting(demand.labels, demand.kind)
     if not fits & roster.connected:
         profiles = [profile for profile in roster if profile.members]
@@ -390,6 +390,6 @@ def _lacking_worker(hall: Hall, demand: Demand) -> list[str]:
         return []
     if free:
         return ["the workers with a free slot have just refused it"]
-    if hall.rules.max is not None:
-        return [f"pool {hall.rules.name} is full (max {hall.rules.max})"]
+    if pool.rules.max is not None:
+        return [f"pool {pool.rules.name} is full (max {pool.rules.max})"]
     return ["no free slot"]

@@ -1,7 +1,7 @@
 """Decides where a waiting task stands in its pool: which queue, behind whose demand.
 
-A hall is one pool as placement sees it: its sessions, its gates, a queue per class, the patients
-per class (waiting tasks that want resources) and the slots held for fixed starts.
+`PoolQueues` is one pool as placement sees it: its sessions, its gates, a queue per class, the
+patients per class (waiting tasks that want resources) and the slots held for fixed starts.
 
 A change must keep: `enter` is the one way into the queues and `leave` the one way out, so that
 counts and second thoughts (`p_via`, `p_real`) can't leak.
@@ -48,7 +48,7 @@ class PoolRules(msgspec.Struct, frozen=True):
     paused: bool = False
 
 
-class Hall:
+class PoolQueues:
     """One pool: its sessions, its gates, its queues and its held slots."""
 
     __slots__ = (
