@@ -188,7 +188,7 @@ class Reference:
         started: list[tuple[RefTask, int]] = []
         while True:
             count = len(started)
-            claims = self._pass(now, started)
+            claims = self._round(now, started)
             if not claims or len(started) == count:
                 break
         left = next(self._chosen, None)
@@ -196,7 +196,7 @@ class Reference:
             raise Mismatch(f"{left} was started, the definition starts nothing more")
         return started
 
-    def _pass(self, now: int, started: list[tuple[RefTask, int]]) -> set[str]:
+    def _round(self, now: int, started: list[tuple[RefTask, int]]) -> set[str]:
         elders = self._elders(now)
         for elder in list(elders):
             kept = self._kept(elders[: elders.index(elder)], elder, now)

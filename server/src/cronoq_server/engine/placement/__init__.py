@@ -6,7 +6,7 @@
 | --- | --- |
 | `placement` | nothing itself: takes tasks, sessions and time, and passes them on |
 | `waiting` | nothing: what is kept in each task that waits |
-| `passes` | in which order tasks start within one step, and what they claim |
+| `dispatcher` | in which order tasks start within one step, and what they claim |
 | `pool_queues` | what one pool looks like: its sessions, lines, turns and holds |
 | `turns` | whose turn it is among tenants |
 | `lines`, `rows`, `unions` | who is first in a line among those that can run |

@@ -18,9 +18,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from cronoq_server.engine.placement.dispatcher import Dispatcher
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
 from cronoq_server.engine.placement.openings import Openings
-from cronoq_server.engine.placement.passes import Passes
 from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, is_waiting
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.roster import Session
@@ -39,7 +39,7 @@ class Placement:
         self._by_name: dict[str, PoolQueues] = {}
         self._sessions: dict[int, Session] = {}
         self._openings = Openings()
-        self._passes = Passes(self._pools, resources, self._openings)
+        self._dispatcher = Dispatcher(self._pools, resources, self._openings)
         self._now = 0
         for rules in pools:
             self.add_pool(rules)
@@ -55,7 +55,7 @@ class Placement:
         """Pauses or resumes a pool; what waits keeps its place."""
         pool = self._by_name[pool_name]
         pool.paused = paused
-        self._passes.touch(pool)
+        self._dispatcher.touch(pool)
 
     def resize(
         self,
@@ -78,7 +78,7 @@ class Placement:
             pool.gates.check_sizes()
             if pool.gates.must_remask:
                 pool.remask()
-                self._passes.touch(pool)
+                self._dispatcher.touch(pool)
                 self._serve_holds(pool, [])
         return found
 
@@ -147,7 +147,7 @@ class Placement:
         pool = self._pools[found.pool]
         lost = pool.holds.lose(found, free) if found.held > free else []
         if free > found.told:
-            self._passes.touch(pool)
+            self._dispatcher.touch(pool)
         found.told = free
         if pool.roster.set_free(found, free - found.held):
             pool.gates.refresh()
@@ -188,7 +188,7 @@ class Placement:
             if not is_hot:
                 self._openings.add(task, rush)
         if not pool.is_dirty:
-            self._passes.touch(pool)
+            self._dispatcher.touch(pool)
 
     def push_back(
         self,
@@ -215,13 +215,13 @@ class Placement:
         if _via(task).avoid not in (NOBODY, HOLDER):
             pool = self._pools[task.demand.pool]
             pool.turn_to(task, avoid)
-            self._passes.touch(pool)
+            self._dispatcher.touch(pool)
 
     def withdraw(self, task: Waiting) -> None:
         """Takes a waiting task out of its line, for whatever reason; ends its hold."""
         pool = self._pools[task.demand.pool]
         if is_waiting(task):
-            self._passes.leave(task, pool)
+            self._dispatcher.leave(task, pool)
         if len(pool.holds):
             self.unhold(task)
 
@@ -243,7 +243,7 @@ class Placement:
             self._openings.drop()
         if rush is not None and not is_hot:
             self._openings.add(task, rush)
-        self._passes.touch(pool)
+        self._dispatcher.touch(pool)
 
     def restore_running(self, task: Waiting) -> None:
         """Accounts for a task that an earlier leader started; `finished` follows as usual."""
@@ -273,11 +273,11 @@ class Placement:
         self._now = now
         for task in self._openings.due(now):
             self._pools[task.demand.pool].replan(task, task.p_rush, True)
-        return self._passes.run(now)
+        return self._dispatcher.run(now)
 
     def next_change(self) -> int | None:
         """Returns the instant at which time alone may let `run` start something."""
-        turn, refill = self._passes.next_turn(self._now), self._passes.next_refill()
+        turn, refill = self._dispatcher.next_turn(self._now), self._dispatcher.next_refill()
         if turn is None or refill is None:
             return refill if turn is None else turn
         return min(turn, refill)
@@ -299,7 +299,7 @@ class Placement:
         pool = self._pools[task.demand.pool]
         if pool.holds.drop(task):
             pool.gates.refresh()
-        self._passes.touch(pool)
+        self._dispatcher.touch(pool)
         self._serve_holds(pool, [task])
 
     def held(self, pool_name: str) -> int:
@@ -362,7 +362,7 @@ class Placement:
             has_slot = pool.holds.session_for(task) is not None
             if has_slot != (_via(task).avoid == HOLDER):
                 pool.turn_to(task, HOLDER if has_slot else NOBODY)
-                self._passes.touch(pool)
+                self._dispatcher.touch(pool)
 
 
 def _via(task: Waiting) -> Demand:

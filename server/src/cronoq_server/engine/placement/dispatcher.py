@@ -1,19 +1,19 @@
-"""Decides what starts in one dispatch step, by greedy passes over the best tasks in line.
+"""Decides what starts in one dispatch step, by greedy rounds over the best tasks in line.
 
-A pass takes the best task in line (score, then ready since, then id, over all classes and pools;
+A round takes the best task in line (score, then ready since, then id, over all classes and pools;
 in a fair class the best of the tenant whose turn it is). If amounts of its resources are there, it
 starts. If not, it stays and *claims* what it is short of: nobody ranked after it takes any of it
-in this pass. When a pass started something and something is claimed, another pass begins.
+in this round. When a round started something and something is claimed, another round begins.
 
 *Elders*: per class, the task that wants resources and waits longest, if that is a minute or more
 and a connected session fits. What it wants counts as taken for everybody ranked after it, and a
-pass begins with it if all is there. Without them, several scarce things never come together.
+round begins with it if all is there. Without them, several scarce things never come together.
 
 Rules a change must keep:
 
-- Within a pass gates only close, so the best task of a queue stays the best while its gate is
+- Within a round gates only close, so the best task of a queue stays the best while its gate is
   open. When it closes, the next one of a line ranks lower, that of the next tenant maybe higher.
-- A pool may be forgotten (`is_dirty` False) only after a pass in which nobody was short of
+- A pool may be forgotten (`is_dirty` False) only after a round in which nobody was short of
   anything: then nothing in it can start before a slot, an account or a task comes.
 - A closed account has less than one permit or token, or is claimed.
 """
@@ -35,11 +35,11 @@ ELDER_AGE = 60 * SECOND
 
 Rank: TypeAlias = tuple[int, int, int]
 Started: TypeAlias = list[tuple[Waiting, int]]
-_Candidate: TypeAlias = tuple[int, int, int, Waiting, "_Stand"]
+_Candidate: TypeAlias = tuple[int, int, int, Waiting, "_QueueHead"]
 
 
-class _Stand:
-    """A queue in a pass, and the task that is its best while that task's gate is open."""
+class _QueueHead:
+    """A queue in a round, and the task that is its best while that task's gate is open."""
 
     __slots__ = ("pool", "queue", "task")
 
@@ -49,8 +49,8 @@ class _Stand:
         self.task: Waiting | None = task
 
 
-class Passes:
-    """The passes over all pools, and what they leave for the next step."""
+class Dispatcher:
+    """The rounds over all pools, and what they leave for the next step."""
 
     def __init__(self, pools: list[PoolQueues], resources: Resources, openings: Openings) -> None:
         self._pools = pools
@@ -61,7 +61,7 @@ class Passes:
         self._wanted: dict[Resource, int] = {}  # amounts of buckets that claims wait for
         self._aside: dict[Resource, list[tuple[Rank, int]]] = {}  # what elders keep from others
         self._reopenings: list[tuple[int, str]] = []  # (now, name) of closed buckets
-        self._is_short = False  # the last pass ended with claims
+        self._is_short = False  # the last round ended with claims
         self._flips = 0  # how often an account was closed or opened
 
     def touch(self, pool: PoolQueues) -> None:
@@ -76,7 +76,7 @@ class Passes:
         started: Started = []
         while self._dirty:
             count = len(started)
-            self._pass(now, started)
+            self._round(now, started)
             self._is_short = self._drop_claims()
             if not self._is_short:
                 for pool in self._dirty:
@@ -166,21 +166,21 @@ class Passes:
         if at is not None:
             heappush(self._reopenings, (at, account.name))
 
-    def _pass(self, now: int, started: Started) -> None:
+    def _round(self, now: int, started: Started) -> None:
         self._wanted.clear()
         self._aside.clear()
         self._start_elders(now, started)
         heap, fair = self._candidates(now)
         while heap:
-            negative_score, since, number, task, stand = heap[0]
-            if stand.task is not task:
+            negative_score, since, number, task, head = heap[0]
+            if head.task is not task:
                 heappop(heap)
                 continue
-            pool = stand.pool
+            pool = head.pool
             gates = pool.gates
             demand = task.p_via or task.demand
             flips = self._flips
-            if not demand.needs and stand.queue.is_plain and not len(pool.holds):
+            if not demand.needs and head.queue.is_plain and not len(pool.holds):
                 self._start_many(heap, now, started)
             elif (
                 demand.gate.bit & gates.open_bits
@@ -191,17 +191,17 @@ class Passes:
             ):
                 self._start(task, demand, pool, started)
             open_bits = gates.open_bits
-            following = stand.queue.first(open_bits, now) if open_bits else None
-            stand.task = following
+            following = head.queue.first(open_bits, now) if open_bits else None
+            head.task = following
             if following is None:
                 heappop(heap)
             else:
-                heapreplace(heap, (*_rank(following, now), following, stand))
+                heapreplace(heap, (*_rank(following, now), following, head))
             if fair:
                 # A start changes its own pool; an account may change any.
                 pools = fair.values() if self._flips != flips else (fair.get(pool.index, ()),)
-                for stands in pools:
-                    for other in stands:
+                for heads in pools:
+                    for other in heads:
                         self._check_turn(other, heap, now)
 
     def _start_many(self, heap: list[_Candidate], now: int, started: Started) -> None:
@@ -209,10 +209,10 @@ class Passes:
 
         They want nothing but a slot and stand behind one gate.
         """
-        task, stand = heap[0][3:]
-        line = stand.queue
+        task, head = heap[0][3:]
+        line = head.queue
         assert isinstance(line, Line)
-        pool = stand.pool
+        pool = head.pool
         roster = pool.roster
         fits = task.demand.gate.fits
         rival = min(heap[1:3])[:3] if len(heap) > 1 else None
@@ -236,13 +236,13 @@ class Passes:
             line.advance(index, len(started) - count)
         pool.gates.refresh()
 
-    def _candidates(self, now: int) -> tuple[list[_Candidate], dict[int, list[_Stand]]]:
+    def _candidates(self, now: int) -> tuple[list[_Candidate], dict[int, list[_QueueHead]]]:
         """Returns the best task of each class of each pool that may give something, as a heap.
 
-        And the stands among them whose tenants take turns, by pool.
+        And the heads among them whose tenants take turns, by pool.
         """
         heap: list[_Candidate] = []
-        fair: dict[int, list[_Stand]] = {}
+        fair: dict[int, list[_QueueHead]] = {}
         for pool in self._dirty:
             open_bits = 0 if pool.paused else pool.gates.open_bits
             if not open_bits:
@@ -250,32 +250,32 @@ class Passes:
             for queue in pool.classes:
                 task = queue.first(open_bits, now)
                 if task is not None:
-                    stand = _Stand(pool, queue, task)
-                    heap.append((*_rank(task, now), task, stand))
+                    head = _QueueHead(pool, queue, task)
+                    heap.append((*_rank(task, now), task, head))
                     if pool.turns:
-                        fair.setdefault(pool.index, []).append(stand)
+                        fair.setdefault(pool.index, []).append(head)
         heapify(heap)
         return heap, fair
 
-    def _check_turn(self, stand: _Stand, heap: list[_Candidate], now: int) -> None:
+    def _check_turn(self, head: _QueueHead, heap: list[_Candidate], now: int) -> None:
         """Looks whose turn it is when the one whose turn it was can run no more.
 
         In a line the next one ranks lower and may be found late; the next tenant's task may rank
         higher.
         """
-        task = stand.task
+        task = head.task
         if task is None:
             return
-        open_bits = stand.pool.gates.open_bits
+        open_bits = head.pool.gates.open_bits
         demand = task.p_via or task.demand
         if demand.gate.bit & open_bits and not demand.shut_accounts:
             return
-        task = stand.task = stand.queue.first(open_bits, now) if open_bits else None
+        task = head.task = head.queue.first(open_bits, now) if open_bits else None
         if task is not None:
-            heappush(heap, (*_rank(task, now), task, stand))
+            heappush(heap, (*_rank(task, now), task, head))
 
     def _claim(self, needs: Needs, rank: Rank, now: int) -> bool:
-        """Closes what a task is short of for the rest of the pass; returns True if it is short."""
+        """Closes what a task is short of for the rest of the round; returns True if it is short."""
         short = False
         for account, amount in needs:
             if account.is_bucket:
