@@ -197,12 +197,12 @@ class Reference:
         return started
 
     def _round(self, now: int, started: list[tuple[RefTask, int]]) -> set[str]:
-        elders = self._elders(now)
-        for elder in list(elders):
-            kept = self._kept(elders[: elders.index(elder)], elder, now)
-            if self._sessions_for(elder) and self._short(elder, kept, now) == []:
-                self._start(elder, started)
-                elders.remove(elder)
+        starved_tasks = self._starved_tasks(now)
+        for starved in list(starved_tasks):
+            kept = self._kept(starved_tasks[: starved_tasks.index(starved)], starved, now)
+            if self._sessions_for(starved) and self._short(starved, kept, now) == []:
+                self._start(starved, started)
+                starved_tasks.remove(starved)
         claims: set[str] = set()
         while True:
             in_line = [
@@ -216,13 +216,13 @@ class Reference:
             task = self._first(in_line, now)
             if task is None:
                 return claims
-            short = self._short(task, self._kept(elders, task, now), now)
+            short = self._short(task, self._kept(starved_tasks, task, now), now)
             if short:
                 claims.update(short)
             else:
                 self._start(task, started)
-                if task in elders:
-                    elders.remove(task)
+                if task in starved_tasks:
+                    starved_tasks.remove(task)
 
     def _first(self, in_line: list[RefTask], now: int) -> RefTask | None:
         heads: list[RefTask] = []
@@ -237,8 +237,8 @@ class Reference:
                     heads.append(min(mine, key=lambda task: task.rank(now)))
         return min(heads, key=lambda task: task.rank(now), default=None)
 
-    def _elders(self, now: int) -> list[RefTask]:
-        elders = []
+    def _starved_tasks(self, now: int) -> list[RefTask]:
+        starved_tasks = []
         for priority in (1, 2, 3, 4):
             old = [
                 task
@@ -249,16 +249,16 @@ class Reference:
                 and self._is_possible(task)
                 and any(s.fits(task) for s in self.sessions.values() if s.pool == task.pool)
             ]
-            eldest = min(old, key=lambda task: (task.since, task.id), default=None)
-            if eldest is not None and now - eldest.since >= 60 * SECOND:
-                elders.append(eldest)
-        return sorted(elders, key=lambda task: task.rank(now))
+            oldest = min(old, key=lambda task: (task.since, task.id), default=None)
+            if oldest is not None and now - oldest.since >= 60 * SECOND:
+                starved_tasks.append(oldest)
+        return sorted(starved_tasks, key=lambda task: task.rank(now))
 
-    def _kept(self, elders: list[RefTask], task: RefTask, now: int) -> dict[str, int]:
+    def _kept(self, starved_tasks: list[RefTask], task: RefTask, now: int) -> dict[str, int]:
         kept: dict[str, int] = {}
-        for elder in elders:
-            if elder is not task and elder.rank(now) < task.rank(now):
-                for name, amount in elder.needs.items():
+        for starved in starved_tasks:
+            if starved is not task and starved.rank(now) < task.rank(now):
+                for name, amount in starved.needs.items():
                     kept[name] = kept.get(name, 0) + amount
         return kept
 

@@ -571,7 +571,7 @@ class TestResources:
         assert desk.now - START == 39 * SECOND
 
 
-class TestElders:
+class TestStarvationGuard:
     """Several scarce things come together."""
 
     def test_two_permits_out_of_phase_come_together(self) -> None:
@@ -592,7 +592,7 @@ class TestElders:
         assert 60 <= (desk.now - START) / SECOND <= 63
 
     def test_a_rare_slot_finds_all_permits_there(self) -> None:
-        """What an elder wants is kept from those after it while its slot is busy."""
+        """What a starved task wants is kept from those after it while its slot is busy."""
         desk = Desk(resources=[ResourceRules("r", 4)])
         desk.worker(1, 50)
         desk.worker(2, 0, labels=("gpu",))

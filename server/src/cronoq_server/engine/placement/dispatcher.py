@@ -5,9 +5,10 @@ in a fair class the best of the tenant whose turn it is). If amounts of its reso
 starts. If not, it stays and *claims* what it is short of: nobody ranked after it takes any of it
 in this round. When a round started something and something is claimed, another round begins.
 
-*Elders*: per class, the task that wants resources and waits longest, if that is a minute or more
-and a connected session fits. What it wants counts as taken for everybody ranked after it, and a
-round begins with it if all is there. Without them, several scarce things never come together.
+*Starvation guard*: per class, one task counts as starved: the task that wants resources and waits
+longest, if that is a minute or more and a connected session fits. What it wants counts as taken for
+everybody ranked after it, and a round begins with it if all is there. Without them, several scarce
+things never come together.
 
 Rules a change must keep:
 
@@ -31,7 +32,7 @@ from cronoq_server.engine.placement.resources import Needs, Resource, Resources
 from cronoq_server.engine.placement.urgency import SECOND, score
 from cronoq_server.engine.placement.waiting import HOT, STARTED, Waiting
 
-ELDER_AGE = 60 * SECOND
+STARVATION_AGE = 60 * SECOND
 
 Rank: TypeAlias = tuple[int, int, int]
 Started: TypeAlias = list[tuple[Waiting, int]]
@@ -59,7 +60,9 @@ class Dispatcher:
         self._dirty: list[PoolQueues] = []
         self._claimed: list[Resource] = []
         self._wanted: dict[Resource, int] = {}  # amounts of buckets that claims wait for
-        self._aside: dict[Resource, list[tuple[Rank, int]]] = {}  # what elders keep from others
+        self._aside: dict[
+            Resource, list[tuple[Rank, int]]
+        ] = {}  # what starved tasks keep from others
         self._reopenings: list[tuple[int, str]] = []  # (now, name) of closed buckets
         self._is_short = False  # the last round ended with claims
         self._flips = 0  # how often an account was closed or opened
@@ -121,8 +124,8 @@ class Dispatcher:
             bits = pool.gates.connected_bits
             for priority in PRIORITIES:
                 task = pool.patients[priority].first(bits)
-                if task is not None and now < task.since + ELDER_AGE:
-                    at = task.since + ELDER_AGE
+                if task is not None and now < task.since + STARVATION_AGE:
+                    at = task.since + STARVATION_AGE
                     first = at if first is None or at < first else first
         return first
 
@@ -169,7 +172,7 @@ class Dispatcher:
     def _round(self, now: int, started: Started) -> None:
         self._wanted.clear()
         self._aside.clear()
-        self._start_elders(now, started)
+        self._start_starved_tasks(now, started)
         heap, fair = self._candidates(now)
         while heap:
             negative_score, since, number, task, head = heap[0]
@@ -280,8 +283,8 @@ class Dispatcher:
         for account, amount in needs:
             if account.is_bucket:
                 account.refill(now)
-            for elder, kept in self._aside.get(account, ()):
-                if elder < rank:
+            for starved, kept in self._aside.get(account, ()):
+                if starved < rank:
                     amount += kept
             if account.available < amount:
                 short = True
@@ -302,9 +305,9 @@ class Dispatcher:
             self._look_at(account)
         return bool(claimed)
 
-    def _start_elders(self, now: int, started: Started) -> None:
-        """Starts the elders that can; keeps what the others want from those ranked after them."""
-        for rank, task, pool in self._elders(now):
+    def _start_starved_tasks(self, now: int, started: Started) -> None:
+        """Starts the starved tasks that can; keeps what the others want from those ranked after them."""
+        for rank, task, pool in self._starved_tasks(now):
             demand = task.p_real or task.p_via or task.demand
             needs = demand.needs
             if demand.gate.bit & pool.gates.open_bits and self._is_there(needs, now):
@@ -313,21 +316,21 @@ class Dispatcher:
             for account, amount in needs:
                 self._aside.setdefault(account, []).append((rank, amount))
 
-    def _elders(self, now: int) -> list[tuple[Rank, Waiting, PoolQueues]]:
-        elders: list[tuple[Rank, Waiting, PoolQueues]] = []
+    def _starved_tasks(self, now: int) -> list[tuple[Rank, Waiting, PoolQueues]]:
+        starved_tasks: list[tuple[Rank, Waiting, PoolQueues]] = []
         pools = [pool for pool in self._pools if pool.has_patients and not pool.paused]
         for priority in PRIORITIES if pools else ():
-            eldest: tuple[int, int, Waiting, PoolQueues] | None = None
+            oldest: tuple[int, int, Waiting, PoolQueues] | None = None
             for pool in pools:
                 bits = pool.gates.connected_bits
                 task = pool.patients[priority].first(bits)
-                if task is not None and now - task.since >= ELDER_AGE:
+                if task is not None and now - task.since >= STARVATION_AGE:
                     other = (task.since, task.id, task, pool)
-                    eldest = other if eldest is None or other[:2] < eldest[:2] else eldest
-            if eldest is not None:
-                elders.append((_rank(eldest[2], now), eldest[2], eldest[3]))
-        elders.sort(key=lambda elder: elder[0])
-        return elders
+                    oldest = other if oldest is None or other[:2] < oldest[:2] else oldest
+            if oldest is not None:
+                starved_tasks.append((_rank(oldest[2], now), oldest[2], oldest[3]))
+        starved_tasks.sort(key=lambda starved: starved[0])
+        return starved_tasks
 
     def _is_there(self, needs: Needs, now: int) -> bool:
         for account, amount in needs:
