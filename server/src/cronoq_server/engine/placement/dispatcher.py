@@ -119,11 +119,11 @@ class Dispatcher:
             return None
         first = self._openings.next()
         for pool in self._pools:
-            if not pool.has_patients or pool.paused:
+            if not pool.has_waiters or pool.paused:
                 continue
             bits = pool.gates.connected_bits
             for priority in PRIORITIES:
-                task = pool.patients[priority].first(bits)
+                task = pool.waiters[priority].first(bits)
                 if task is not None and now < task.since + STARVATION_AGE:
                     at = task.since + STARVATION_AGE
                     first = at if first is None or at < first else first
@@ -318,12 +318,12 @@ class Dispatcher:
 
     def _starved_tasks(self, now: int) -> list[tuple[Rank, Waiting, PoolQueues]]:
         starved_tasks: list[tuple[Rank, Waiting, PoolQueues]] = []
-        pools = [pool for pool in self._pools if pool.has_patients and not pool.paused]
+        pools = [pool for pool in self._pools if pool.has_waiters and not pool.paused]
         for priority in PRIORITIES if pools else ():
             oldest: tuple[int, int, Waiting, PoolQueues] | None = None
             for pool in pools:
                 bits = pool.gates.connected_bits
-                task = pool.patients[priority].first(bits)
+                task = pool.waiters[priority].first(bits)
                 if task is not None and now - task.since >= STARVATION_AGE:
                     other = (task.since, task.id, task, pool)
                     oldest = other if oldest is None or other[:2] < oldest[:2] else oldest

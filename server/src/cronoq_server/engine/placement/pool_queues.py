@@ -1,7 +1,7 @@
 """Decides where a waiting task stands in its pool: which queue, behind whose demand.
 
 `PoolQueues` is one pool as placement sees it: its sessions, its gates, a queue per class, the
-patients per class (waiting tasks that want resources) and the slots held for fixed starts.
+waiters per class (waiting tasks that want resources) and the slots held for fixed starts.
 
 A change must keep: `enter` is the one way into the queues and `leave` the one way out, so that
 counts and second thoughts (`p_via`, `p_real`) can't leak.
@@ -19,7 +19,7 @@ from cronoq_server.engine.placement.holds import Holds
 from cronoq_server.engine.placement.lines import Line
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.roster import Roster
-from cronoq_server.engine.placement.rows import Patients
+from cronoq_server.engine.placement.rows import ResourceWaiters
 from cronoq_server.engine.placement.turns import Turns
 from cronoq_server.engine.placement.waiting import HOT, OUT, STARTED, Rush, Waiting
 
@@ -54,16 +54,16 @@ class PoolQueues:
     __slots__ = (
         "classes",
         "gates",
-        "has_patients",
+        "has_waiters",
         "holds",
         "index",
         "is_dirty",
-        "patients",
         "paused",
         "queues",
         "roster",
         "rules",
         "turns",
+        "waiters",
     )
 
     def __init__(self, index: int, rules: PoolRules, resources: Resources) -> None:
@@ -74,14 +74,14 @@ class PoolQueues:
         self.gates = Gates(index, self.roster, resources)
         self.holds = Holds(self.roster)
         self.is_dirty = False
-        self.has_patients = False
+        self.has_waiters = False
         # By priority; the first of each is never used. Without fair share there are no turns.
         self.turns: list[Turns] = []
         if rules.fair_share:
             self.turns = [Turns(False, rules.weights, rules.default_weight) for _ in range(5)]
         self.queues: list[Queue] = [*self.turns] or [Line(False) for _ in range(5)]
         self.classes = tuple(self.queues[1:])
-        self.patients = [Patients(False) for _ in range(5)]
+        self.waiters = [ResourceWaiters(False) for _ in range(5)]
 
     def remask(self) -> None:
         """Builds the masks of all lines after the gates were made anew."""
@@ -89,8 +89,8 @@ class PoolQueues:
         masked = self.gates.is_masked = not self.gates.is_uniform
         for queue in self.queues:
             queue.remask(masked)
-        for patients in self.patients:
-            patients.remask(masked)
+        for waiters in self.waiters:
+            waiters.remask(masked)
 
     def enter(self, task: Waiting, is_hot: bool) -> None:
         """Puts a task in line behind `p_via`, or else behind its demand."""
@@ -102,10 +102,10 @@ class PoolQueues:
         else:
             self.queues[task.priority].push(task)
         if demand.needs:
-            self.has_patients = True
+            self.has_waiters = True
             demand.waiting += 1
             demand.arrived += 1
-            self.patients[task.priority].push(task)
+            self.waiters[task.priority].push(task)
             for account, _ in demand.needs:
                 account.waiting += 1
 
@@ -114,7 +114,7 @@ class PoolQueues:
         self.queues[task.priority].remove(task)
         needs = task.demand.needs
         if needs:
-            self.patients[task.priority].remove(task)
+            self.waiters[task.priority].remove(task)
             task.demand.waiting -= 1
             for account, _ in needs:
                 account.waiting -= 1
@@ -155,7 +155,7 @@ class PoolQueues:
             needs = task.demand.needs
             line.remove(task)
             if needs:
-                self.patients[task.priority].remove(task)
+                self.waiters[task.priority].remove(task)
             if task.p_real is not None:
                 task.p_real = after or task.demand
             task.p_via = after
@@ -165,7 +165,7 @@ class PoolQueues:
                 line.push(task)
             queue.marked(task)
             if needs:
-                self.patients[task.priority].push(task)
+                self.waiters[task.priority].push(task)
         else:
             task.p_via = after
         if before is not None and before is not task.demand:

@@ -286,7 +286,7 @@ class Row:
         return union
 
 
-class Patients(Row):
+class ResourceWaiters(Row):
     """The tasks of one class that want resources, all of them, by how long they wait.
 
     It is kept beside the lines to know who waits longest; a task has its place here in `p_wait`.

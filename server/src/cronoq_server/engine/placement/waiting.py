@@ -43,7 +43,7 @@ class Waiting(msgspec.Struct, gc=False, eq=False):
     since: int
     demand: Demand
     p_at: int = OUT  # place in its line, or one of the codes of `rows`
-    p_wait: int = OUT  # place among the patients
+    p_wait: int = OUT  # place among the waiters
     p_cost: int = 0  # expected duration, in pools that are shared fairly
     p_via: Demand | None = None  # stands in for `demand`: avoids sessions, or is in a shadow
     p_real: Demand | None = None  # what it asks for, if it wants a private account
