@@ -15,7 +15,7 @@ from cronoq_server.engine.placement.kinetic import Finals, Tournament
 from cronoq_server.engine.placement.rows import Row
 from cronoq_server.engine.placement.turns import COST_MIN, IDLE_MAX, Turns
 from cronoq_server.engine.placement.unions import UnionTree
-from cronoq_server.engine.placement.urgency import FOREVER, SECOND, rush_of, score
+from cronoq_server.engine.placement.urgency import FOREVER, SECOND, deadline_window, score
 from cronoq_server.engine.placement.waiting import OUT
 
 GATES = [Gate(index, 0, NOBODY, ()) for index in range(6)]
@@ -182,7 +182,7 @@ def test_tournament_knows_the_best_at_any_time(seed: int) -> None:
                 DEMANDS[0],
             )
             latest = now + chance.randint(-50, 100) * SECOND
-            task.p_rush = rush_of(latest, chance.choice((0, 60, 90)) * SECOND)
+            task.p_window = deadline_window(latest, chance.choice((0, 60, 90)) * SECOND)
             home = chance.choice([host, *nested])
             home.add(task)
             if home is not host and len(home) == 1:
@@ -221,7 +221,7 @@ def test_finals_know_the_best_behind_open_gates(seed: int) -> None:
         if chance.random() < 0.6 or gate not in played:
             since = now - chance.randrange(20) * SECOND
             task = Waiting(number, chance.choice((3, 3, 4)), since, DEMANDS[0])
-            task.p_rush = rush_of(now + chance.randint(-50, 100) * SECOND, 0)
+            task.p_window = deadline_window(now + chance.randint(-50, 100) * SECOND, 0)
             tournament, tasks = played.setdefault(gate, (Tournament(), []))
             tournament.add(task)
             tasks.append(task)

@@ -10,7 +10,14 @@ from hypothesis import strategies as st
 
 from cronoq_server.engine.placement import Waiting
 from cronoq_server.engine.placement.gates import SHADOW
-from cronoq_server.engine.placement.urgency import FOREVER, POINT, SECOND, piece, rush_of, score
+from cronoq_server.engine.placement.urgency import (
+    FOREVER,
+    POINT,
+    SECOND,
+    deadline_window,
+    piece,
+    score,
+)
 
 NOW = 1_700_000_000 * SECOND
 
@@ -21,7 +28,7 @@ def waiting(
     """A task that has waited so long at `NOW`, in nanoseconds."""
     task = Waiting(1, priority, NOW - waited, SHADOW)
     if latest is not None:
-        task.p_rush = rush_of(latest, expected)
+        task.p_window = deadline_window(latest, expected)
     return task
 
 

@@ -93,8 +93,8 @@ class Dispatcher:
         """Takes a task out of its queue; the only way out."""
         was_hot = task.p_at == HOT
         pool.leave(task)
-        if task.p_rush is not None:
-            task.p_rush = None
+        if task.p_window is not None:
+            task.p_window = None
             if not was_hot:
                 self._openings.drop()
 
@@ -230,8 +230,8 @@ class Dispatcher:
                 session = roster.take(fits)
                 tasks[index] = None
                 following.p_at = STARTED
-                if following.p_rush is not None:
-                    following.p_rush = None
+                if following.p_window is not None:
+                    following.p_window = None
                     self._openings.drop()
                 started.append((following, session.number))
             index += 1

@@ -188,8 +188,8 @@ class Line(Row):
         """Builds the masks anew after gates changed, or drops them."""
         hot = self.hot_tasks()
         for task in hot:
-            assert task.p_rush is not None
-            task.p_rush.leaf = -1
+            assert task.p_window is not None
+            task.p_window.leaf = -1
         self.hot = {}
         self._finals = None
         self._hot_files = {}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 
-from cronoq_server.engine.placement.waiting import Rush, Waiting
+from cronoq_server.engine.placement.waiting import DeadlineWindow, Waiting
 
 _DEAD_MIN = 64
 
@@ -19,23 +19,23 @@ class Openings:
     __slots__ = ("_count", "_dead", "_heap")
 
     def __init__(self) -> None:
-        self._heap: list[tuple[int, int, Waiting, Rush]] = []
+        self._heap: list[tuple[int, int, Waiting, DeadlineWindow]] = []
         self._count = 0
         self._dead = 0
 
     def __len__(self) -> int:
         return len(self._heap) - self._dead
 
-    def add(self, task: Waiting, rush: Rush) -> None:
-        """Adds a task in line; its `p_rush` is `rush`."""
+    def add(self, task: Waiting, window: DeadlineWindow) -> None:
+        """Adds a task in line; its `p_window` is `window`."""
         self._count += 1
-        heappush(self._heap, (rush.opens, self._count, task, rush))
+        heappush(self._heap, (window.opens, self._count, task, window))
 
     def drop(self) -> None:
-        """Is told that a task that was added has left and has no `p_rush` any more."""
+        """Is told that a task that was added has left and has no `p_window` any more."""
         self._dead += 1
         if self._dead > _DEAD_MIN and self._dead * 2 > len(self._heap):
-            self._heap = [entry for entry in self._heap if entry[2].p_rush is entry[3]]
+            self._heap = [entry for entry in self._heap if entry[2].p_window is entry[3]]
             heapify(self._heap)
             self._dead = 0
 
@@ -43,8 +43,8 @@ class Openings:
         """Takes out the tasks whose windows are open at `now`."""
         found = []
         while self._heap and self._heap[0][0] <= now:
-            _, _, task, rush = heappop(self._heap)
-            if task.p_rush is rush:
+            _, _, task, window = heappop(self._heap)
+            if task.p_window is window:
                 found.append(task)
             else:
                 self._dead -= 1
@@ -52,7 +52,7 @@ class Openings:
 
     def next(self) -> int | None:
         """Returns the next instant at which a window opens."""
-        while self._heap and self._heap[0][2].p_rush is not self._heap[0][3]:
+        while self._heap and self._heap[0][2].p_window is not self._heap[0][3]:
             heappop(self._heap)
             self._dead -= 1
         return self._heap[0][0] if self._heap else None

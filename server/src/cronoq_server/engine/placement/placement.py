@@ -24,7 +24,7 @@ from cronoq_server.engine.placement.openings import Openings
 from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, is_waiting
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.roster import Session
-from cronoq_server.engine.placement.urgency import rush_of
+from cronoq_server.engine.placement.urgency import deadline_window
 from cronoq_server.engine.placement.waiting import HOT, OUT, STARTED, Waiting
 
 __all__ = ["Demand", "Placement", "PoolRules", "Waiting"]
@@ -182,11 +182,11 @@ class Placement:
         if latest_start is None:
             pool.enter(task, False)
         else:
-            rush = task.p_rush = rush_of(latest_start, expected_ns)
-            is_hot = rush.opens <= now
+            window = task.p_window = deadline_window(latest_start, expected_ns)
+            is_hot = window.opens <= now
             pool.enter(task, is_hot)
             if not is_hot:
-                self._openings.add(task, rush)
+                self._openings.add(task, window)
         if not pool.is_dirty:
             self._dispatcher.touch(pool)
 
@@ -235,14 +235,14 @@ class Placement:
         if not is_waiting(task):
             return
         pool = self._pools[task.demand.pool]
-        was_shut = task.p_rush is not None and task.p_at != HOT
-        rush = None if latest_start is None else rush_of(latest_start, expected_ns)
-        is_hot = rush is not None and rush.opens <= now
-        pool.replan(task, rush, is_hot)
+        was_shut = task.p_window is not None and task.p_at != HOT
+        window = None if latest_start is None else deadline_window(latest_start, expected_ns)
+        is_hot = window is not None and window.opens <= now
+        pool.replan(task, window, is_hot)
         if was_shut:
             self._openings.drop()
-        if rush is not None and not is_hot:
-            self._openings.add(task, rush)
+        if window is not None and not is_hot:
+            self._openings.add(task, window)
         self._dispatcher.touch(pool)
 
     def restore_running(self, task: Waiting) -> None:
@@ -272,7 +272,7 @@ class Placement:
         """
         self._now = now
         for task in self._openings.due(now):
-            self._pools[task.demand.pool].replan(task, task.p_rush, True)
+            self._pools[task.demand.pool].replan(task, task.p_window, True)
         return self._dispatcher.run(now)
 
     def next_change(self) -> int | None:

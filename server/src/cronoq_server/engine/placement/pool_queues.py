@@ -21,7 +21,7 @@ from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.roster import Roster
 from cronoq_server.engine.placement.rows import ResourceWaiters
 from cronoq_server.engine.placement.turns import Turns
-from cronoq_server.engine.placement.waiting import HOT, OUT, STARTED, Rush, Waiting
+from cronoq_server.engine.placement.waiting import HOT, OUT, STARTED, DeadlineWindow, Waiting
 
 PRIORITIES = (1, 2, 3, 4)  # critical, high, normal, low
 
@@ -124,15 +124,15 @@ class PoolQueues:
             if via is not task.demand:
                 self.gates.release(via)
 
-    def replan(self, task: Waiting, rush: Rush | None, is_hot: bool) -> None:
+    def replan(self, task: Waiting, window: DeadlineWindow | None, is_hot: bool) -> None:
         """Gives a task in line another deadline; `is_hot` says whether it presses now."""
         if task.p_at != HOT and not is_hot:
-            task.p_rush = rush
+            task.p_window = window
             return
         queue = self.queues[task.priority]
         line = queue.line_of(task)
         line.remove(task)
-        task.p_rush = rush
+        task.p_window = window
         if is_hot:
             line.heat(task)
         else:

@@ -10,7 +10,7 @@ Equal scores are ranked by the instant of becoming ready, then by id.
 
 from __future__ import annotations
 
-from cronoq_server.engine.placement.waiting import Rush, Waiting
+from cronoq_server.engine.placement.waiting import DeadlineWindow, Waiting
 
 POINT = 10**15
 SECOND = 1_000_000_000
@@ -27,10 +27,10 @@ OVERDUE_FULL = OVERDUE_MAX // OVERDUE_SLOPE
 FOREVER = 1 << 100  # later than any instant
 
 
-def rush_of(latest_start: int, expected_ns: int) -> Rush:
+def deadline_window(latest_start: int, expected_ns: int) -> DeadlineWindow:
     """Returns the rise of urgency before a latest start, in nanoseconds of the wall clock."""
-    window = min(max(WINDOW_MIN, expected_ns), WINDOW_MAX)
-    return Rush(latest_start - window, latest_start, URGENCY_MAX // window)
+    width = min(max(WINDOW_MIN, expected_ns), WINDOW_MAX)
+    return DeadlineWindow(latest_start - width, latest_start, URGENCY_MAX // width)
 
 
 def score(task: Waiting, now: int) -> int:
@@ -39,12 +39,12 @@ def score(task: Waiting, now: int) -> int:
     total = BASES[task.priority]
     if waited > 0:
         total += AGE_MAX if waited >= AGE_FULL else AGE_SLOPE * waited
-    rush = task.p_rush
-    if rush is not None and now > rush.opens:
-        if now <= rush.latest:
-            return total + rush.slope * (now - rush.opens)
-        total += rush.slope * (rush.latest - rush.opens)
-        overdue = now - rush.latest
+    window = task.p_window
+    if window is not None and now > window.opens:
+        if now <= window.latest:
+            return total + window.slope * (now - window.opens)
+        total += window.slope * (window.latest - window.opens)
+        overdue = now - window.latest
         total += OVERDUE_MAX if overdue >= OVERDUE_FULL else OVERDUE_SLOPE * overdue
     return total
 
@@ -63,15 +63,15 @@ def piece(task: Waiting, now: int) -> tuple[int, int, int]:
         until = task.since + AGE_FULL
     else:
         value += AGE_MAX
-    rush = task.p_rush
-    if rush is None:
+    window = task.p_window
+    if window is None:
         return value, slope, until
-    if now < rush.opens:
-        return value, slope, min(until, rush.opens)
-    if now < rush.latest:
-        return value - rush.slope * rush.opens, slope + rush.slope, min(until, rush.latest)
-    value += rush.slope * (rush.latest - rush.opens)
-    if now < rush.latest + OVERDUE_FULL:
-        until = min(until, rush.latest + OVERDUE_FULL)
-        return value - OVERDUE_SLOPE * rush.latest, slope + OVERDUE_SLOPE, until
+    if now < window.opens:
+        return value, slope, min(until, window.opens)
+    if now < window.latest:
+        return value - window.slope * window.opens, slope + window.slope, min(until, window.latest)
+    value += window.slope * (window.latest - window.opens)
+    if now < window.latest + OVERDUE_FULL:
+        until = min(until, window.latest + OVERDUE_FULL)
+        return value - OVERDUE_SLOPE * window.latest, slope + OVERDUE_SLOPE, until
     return value + OVERDUE_MAX, slope, until

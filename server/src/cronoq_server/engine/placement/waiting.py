@@ -17,7 +17,7 @@ BACK = -3
 HOT = -4
 
 
-class Rush(msgspec.Struct, gc=False, eq=False):
+class DeadlineWindow(msgspec.Struct, gc=False, eq=False):
     """The deadline of one waiting task: when its urgency begins to rise, and how steeply."""
 
     opens: int
@@ -47,4 +47,4 @@ class Waiting(msgspec.Struct, gc=False, eq=False):
     p_cost: int = 0  # expected duration, in pools that are shared fairly
     p_via: Demand | None = None  # stands in for `demand`: avoids sessions, or is in a shadow
     p_real: Demand | None = None  # what it asks for, if it wants a private account
-    p_rush: Rush | None = None  # its deadline
+    p_window: DeadlineWindow | None = None  # its deadline
