@@ -14,7 +14,7 @@
 | `roster` | which session gets a task |
 | `holds` | which slot is kept for a fixed start |
 | `resources` | how much of a limited thing is left |
-| `urgency`, `kinetic`, `openings` | what a task scores, who scores most as time passes |
+| `urgency`, `kinetic`, `window_timers` | what a task scores, who scores most as time passes |
 
 Nothing here knows attempts, leases, statuses or messages.
 """

@@ -26,11 +26,11 @@ from typing import TypeAlias
 
 from cronoq_server.engine.placement.gates import HOLDER, Demand
 from cronoq_server.engine.placement.lines import Line
-from cronoq_server.engine.placement.openings import Openings
 from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues, Queue
 from cronoq_server.engine.placement.resources import Needs, Resource, Resources
 from cronoq_server.engine.placement.urgency import SECOND, score
 from cronoq_server.engine.placement.waiting import HOT, STARTED, Waiting
+from cronoq_server.engine.placement.window_timers import WindowTimers
 
 STARVATION_AGE = 60 * SECOND
 
@@ -53,10 +53,12 @@ class _QueueHead:
 class Dispatcher:
     """The rounds over all pools, and what they leave for the next step."""
 
-    def __init__(self, pools: list[PoolQueues], resources: Resources, openings: Openings) -> None:
+    def __init__(
+        self, pools: list[PoolQueues], resources: Resources, window_timers: WindowTimers
+    ) -> None:
         self._pools = pools
         self._resources = resources
-        self._openings = openings
+        self._window_timers = window_timers
         self._dirty: list[PoolQueues] = []
         self._claimed: list[Resource] = []
         self._wanted: dict[Resource, int] = {}  # amounts of buckets that claims wait for
@@ -96,7 +98,7 @@ class Dispatcher:
         if task.p_window is not None:
             task.p_window = None
             if not was_hot:
-                self._openings.drop()
+                self._window_timers.drop()
 
     def next_refill(self) -> int | None:
         """Returns the monotonic instant at which a bucket that is wanted has enough."""
@@ -117,7 +119,7 @@ class Dispatcher:
         """Returns the instant at which ranks change so that claims may fall otherwise."""
         if not self._is_short:
             return None
-        first = self._openings.next()
+        first = self._window_timers.next()
         for pool in self._pools:
             if not pool.has_waiters or pool.paused:
                 continue
@@ -232,7 +234,7 @@ class Dispatcher:
                 following.p_at = STARTED
                 if following.p_window is not None:
                     following.p_window = None
-                    self._openings.drop()
+                    self._window_timers.drop()
                 started.append((following, session.number))
             index += 1
         if len(started) > count:

@@ -20,12 +20,12 @@ from collections.abc import Iterable, Sequence
 
 from cronoq_server.engine.placement.dispatcher import Dispatcher
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
-from cronoq_server.engine.placement.openings import Openings
 from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, is_waiting
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.roster import Session
 from cronoq_server.engine.placement.urgency import deadline_window
 from cronoq_server.engine.placement.waiting import HOT, OUT, STARTED, Waiting
+from cronoq_server.engine.placement.window_timers import WindowTimers
 
 __all__ = ["Demand", "Placement", "PoolRules", "Waiting"]
 
@@ -38,8 +38,8 @@ class Placement:
         self._pools: list[PoolQueues] = []
         self._by_name: dict[str, PoolQueues] = {}
         self._sessions: dict[int, Session] = {}
-        self._openings = Openings()
-        self._dispatcher = Dispatcher(self._pools, resources, self._openings)
+        self._window_timers = WindowTimers()
+        self._dispatcher = Dispatcher(self._pools, resources, self._window_timers)
         self._now = 0
         for rules in pools:
             self.add_pool(rules)
@@ -186,7 +186,7 @@ class Placement:
             is_hot = window.opens <= now
             pool.enter(task, is_hot)
             if not is_hot:
-                self._openings.add(task, window)
+                self._window_timers.add(task, window)
         if not pool.is_dirty:
             self._dispatcher.touch(pool)
 
@@ -240,9 +240,9 @@ class Placement:
         is_hot = window is not None and window.opens <= now
         pool.replan(task, window, is_hot)
         if was_shut:
-            self._openings.drop()
+            self._window_timers.drop()
         if window is not None and not is_hot:
-            self._openings.add(task, window)
+            self._window_timers.add(task, window)
         self._dispatcher.touch(pool)
 
     def restore_running(self, task: Waiting) -> None:
@@ -271,7 +271,7 @@ class Placement:
             taken and their slots are no longer free.
         """
         self._now = now
-        for task in self._openings.due(now):
+        for task in self._window_timers.due(now):
             self._pools[task.demand.pool].replan(task, task.p_window, True)
         return self._dispatcher.run(now)
 

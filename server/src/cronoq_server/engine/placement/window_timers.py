@@ -13,7 +13,7 @@ from cronoq_server.engine.placement.waiting import DeadlineWindow, Waiting
 _DEAD_MIN = 64
 
 
-class Openings:
+class WindowTimers:
     """Tasks in line whose windows are still shut, by the instant at which they open."""
 
     __slots__ = ("_count", "_dead", "_heap")
