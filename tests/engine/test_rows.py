@@ -82,7 +82,7 @@ class RowMachine(RuleBasedStateMachine):
         """What the row says, asked as lines ask it."""
         if self.row.masked and not self.row.root & open_bits:
             return None
-        return self.row.first_cold(open_bits)
+        return self.row.first_fifo(open_bits)
 
     @rule(seed=st.integers(0, 9), share=st.sampled_from([0.02, 0.5, 0.95]))
     def withdraw_some(self, seed: int, share: float) -> None:
@@ -106,8 +106,8 @@ class RowMachine(RuleBasedStateMachine):
     def ends_agree(self) -> None:
         """Length, first, last and first per gate are those of the sorted list."""
         assert len(self.row) == len(self.tasks)
-        assert self.row.oldest_cold() is min(self.tasks, key=place, default=None)
-        assert self.row.newest_cold() is max(self.tasks, key=place, default=None)
+        assert self.row.oldest_fifo() is min(self.tasks, key=place, default=None)
+        assert self.row.newest_fifo() is max(self.tasks, key=place, default=None)
         for gate in GATES:
             mine = [task for task in self.tasks if task.demand.gate is gate]
             assert self.first(gate.bit) is min(mine, key=place, default=None)
@@ -128,11 +128,11 @@ def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) ->
         queue.append(task)
         if number >= 40_000:
             first = queue[number - 40_000]
-            assert row.first_cold(63) is first
+            assert row.first_fifo(63) is first
             row.remove(first)
     assert len(row) == 40_000
     assert len(row.tasks) < 5 * 40_000 + 100
-    assert row.first_cold(GATES[5].bit) is next(t for t in queue[110_000:] if t.id % 6 == 5)
+    assert row.first_fifo(GATES[5].bit) is next(t for t in queue[110_000:] if t.id % 6 == 5)
 
 
 def test_row_takes_in_a_clock_that_was_set_back() -> None:
@@ -143,7 +143,7 @@ def test_row_takes_in_a_clock_that_was_set_back() -> None:
         row.push(task)
     assert len(row.back) <= 8 * rows.BACK_MAX
     for expected in sorted(tasks, key=place):
-        found = row.first_cold(63)
+        found = row.first_fifo(63)
         assert found is expected
         row.remove(found)
 

@@ -29,7 +29,7 @@ from cronoq_server.engine.placement.lines import Line
 from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues, Queue
 from cronoq_server.engine.placement.resources import Needs, Resource, Resources
 from cronoq_server.engine.placement.urgency import SECOND, score
-from cronoq_server.engine.placement.waiting import HOT, STARTED, Waiting
+from cronoq_server.engine.placement.waiting import STARTED, URGENT, Waiting
 from cronoq_server.engine.placement.window_timers import WindowTimers
 
 STARVATION_AGE = 60 * SECOND
@@ -93,11 +93,11 @@ class Dispatcher:
 
     def leave(self, task: Waiting, pool: PoolQueues) -> None:
         """Takes a task out of its queue; the only way out."""
-        was_hot = task.p_at == HOT
+        was_urgent = task.p_at == URGENT
         pool.leave(task)
         if task.p_window is not None:
             task.p_window = None
-            if not was_hot:
+            if not was_urgent:
                 self._window_timers.drop()
 
     def next_refill(self) -> int | None:

@@ -2,11 +2,11 @@
 
 Most tasks stand in a row, first come, first served (`rows`). Two kinds do not:
 
-- A task whose deadline presses is *hot*: its rank moves, so it stands in a tournament, one per
+- A task whose deadline presses is *urgent*: its rank moves, so it stands in a tournament, one per
   gate, whose winners meet in the finals (`kinetic`).
 - A task that wants a private account (`name:value`) stands in the row, but in the *shadow* of the
   first one that asks for the same: only that one shows its gate, and only while no private account
-  of theirs is closed. So a million values need no gates of their own. Its hot ones play in a
+  of theirs is closed. So a million values need no gates of their own. Its urgent ones play in a
   tournament of their own, whose winner plays in the tournament of the gate.
 
 A change must keep: a task is in the row or in a tournament, never in both; `p_real` of a task that
@@ -21,7 +21,7 @@ from cronoq_server.engine.placement.gates import SHADOW, Demand, Gate
 from cronoq_server.engine.placement.kinetic import Finals, Tournament
 from cronoq_server.engine.placement.rows import Row, place_of
 from cronoq_server.engine.placement.urgency import score
-from cronoq_server.engine.placement.waiting import HOT, OUT, Waiting
+from cronoq_server.engine.placement.waiting import OUT, URGENT, Waiting
 
 _DONE_MAX = 64
 
@@ -68,23 +68,23 @@ class _File:
 class Line(Row):
     """Waiting tasks of one (pool, class, tenant)."""
 
-    __slots__ = ("_files", "_finals", "_hot_files", "_hot_live", "hot")
+    __slots__ = ("_files", "_finals", "_urgent_files", "_urgent_live", "urgent")
 
     def __init__(self, masked: bool) -> None:
         super().__init__(masked)
-        self.hot: dict[Gate, Tournament] = {}
-        self._hot_live = 0
-        self._finals: Finals | None = None  # of what is in `hot`
+        self.urgent: dict[Gate, Tournament] = {}
+        self._urgent_live = 0
+        self._finals: Finals | None = None  # of what is in `urgent`
         self._files: dict[Demand, _File] = {}
-        self._hot_files: dict[Demand, Tournament] = {}
+        self._urgent_files: dict[Demand, Tournament] = {}
 
     def __len__(self) -> int:
-        return self.live + len(self.back) + self._hot_live
+        return self.live + len(self.back) + self._urgent_live
 
     @property
     def is_plain(self) -> bool:
         """True if the tasks stand in one list in their order, all behind one gate."""
-        return not (self.masked or self.hot or self.back)
+        return not (self.masked or self.urgent or self.back)
 
     def line_of(self, _task: Waiting) -> Line:
         """Returns the line a task stands in: this one."""
@@ -103,18 +103,18 @@ class Line(Row):
             self._join_file(task, task.p_real)
         super().push(task)
 
-    def heat(self, task: Waiting) -> None:
+    def push_urgent(self, task: Waiting) -> None:
         """Adds a task whose deadline presses."""
-        task.p_at = HOT
-        self._hot_live += 1
+        task.p_at = URGENT
+        self._urgent_live += 1
         real = task.p_real
         if real is None:
             self._enter_tournament((task.p_via or task.demand).gate, task)
             return
         task.p_via = None if real is task.demand else real
-        file = self._hot_files.get(real)
+        file = self._urgent_files.get(real)
         if file is None:
-            file = self._hot_files[real] = Tournament()
+            file = self._urgent_files[real] = Tournament()
             file.add(task)
             if not real.shut_accounts:
                 self._enter_tournament(real.gate, file)
@@ -125,21 +125,21 @@ class Line(Row):
         """Takes a task out, wherever it stands; its `p_at` becomes `OUT`."""
         at = task.p_at
         real = task.p_real
-        if at != HOT:
+        if at != URGENT:
             super().remove(task)
             if real is not None:
                 self._leave_file(task, real)
             return
         task.p_at = OUT
-        self._hot_live -= 1
+        self._urgent_live -= 1
         if real is None:
             self._leave_tournament((task.p_via or task.demand).gate, task)
             return
-        file = self._hot_files[real]
+        file = self._urgent_files[real]
         if len(file) == 1:
             if not real.shut_accounts:
                 self._leave_tournament(real.gate, file)
-            del self._hot_files[real]
+            del self._urgent_files[real]
         file.remove(task)
 
     def show(self, demand: Demand) -> None:
@@ -147,56 +147,56 @@ class Line(Row):
         file = self._files.get(demand)
         if file is not None and file.first is not None:
             self._light(file.first, demand)
-        hot = self._hot_files.get(demand)
-        if hot is not None:
+        urgent = self._urgent_files.get(demand)
+        if urgent is not None:
             if demand.shut_accounts:
-                self._leave_tournament(demand.gate, hot)
+                self._leave_tournament(demand.gate, urgent)
             else:
-                self._enter_tournament(demand.gate, hot)
+                self._enter_tournament(demand.gate, urgent)
 
     def first(self, open_bits: int, now: int) -> Waiting | None:
         """Returns the best task whose gate is in `open_bits`, None if there is none."""
         if self.masked and not self.root & open_bits:
             return None
-        found = self.first_cold(open_bits)
-        if self.hot:
-            found = self._hotter(found, open_bits, now)
+        found = self.first_fifo(open_bits)
+        if self.urgent:
+            found = self._best_with_urgent(found, open_bits, now)
         if found is None and self.masked:
             self._tighten_root()
         return found
 
-    def hot_tasks(self) -> list[Waiting]:
+    def urgent_tasks(self) -> list[Waiting]:
         """Returns the tasks whose deadlines press."""
-        tasks = [task for each in self.hot.values() for task in each.tasks()]
-        for file in self._hot_files.values():
+        tasks = [task for each in self.urgent.values() for task in each.tasks()]
+        for file in self._urgent_files.values():
             tasks += file.tasks()
         return tasks
 
     def newest(self) -> Waiting | None:
         """Returns the task that became ready last."""
-        cold = self.newest_cold()
-        found = [cold] if cold is not None else []
-        return max([*found, *self.hot_tasks()], key=place_of, default=None)
+        fifo = self.newest_fifo()
+        found = [fifo] if fifo is not None else []
+        return max([*found, *self.urgent_tasks()], key=place_of, default=None)
 
     def oldest(self) -> Waiting | None:
         """Returns the task that waits longest, whether it may run or not."""
-        cold = self.oldest_cold()
-        found = [cold] if cold is not None else []
-        return min([*found, *self.hot_tasks()], key=place_of, default=None)
+        fifo = self.oldest_fifo()
+        found = [fifo] if fifo is not None else []
+        return min([*found, *self.urgent_tasks()], key=place_of, default=None)
 
     def remask(self, masked: bool) -> None:
         """Builds the masks anew after gates changed, or drops them."""
-        hot = self.hot_tasks()
-        for task in hot:
+        urgent = self.urgent_tasks()
+        for task in urgent:
             assert task.p_window is not None
             task.p_window.leaf = -1
-        self.hot = {}
+        self.urgent = {}
         self._finals = None
-        self._hot_files = {}
-        self._hot_live = 0
+        self._urgent_files = {}
+        self._urgent_live = 0
         super().remask(masked)
-        for task in hot:
-            self.heat(task)
+        for task in urgent:
+            self.push_urgent(task)
 
     def _join_file(self, task: Waiting, real: Demand) -> None:
         file = self._files.get(real)
@@ -230,11 +230,11 @@ class Line(Row):
             self.remark(task)
 
     def _enter_tournament(self, gate: Gate, player: Waiting | Tournament) -> None:
-        tournament = self.hot.get(gate)
+        tournament = self.urgent.get(gate)
         if tournament is not None:
             tournament.add(player)
             return
-        tournament = self.hot[gate] = Tournament()
+        tournament = self.urgent[gate] = Tournament()
         tournament.add(player)
         if self._finals is None:
             self._finals = Finals()
@@ -243,20 +243,20 @@ class Line(Row):
             self.root |= gate.bit
 
     def _leave_tournament(self, gate: Gate, player: Waiting | Tournament) -> None:
-        tournament = self.hot[gate]
+        tournament = self.urgent[gate]
         if len(tournament) == 1:
             assert self._finals is not None
             self._finals.leave(tournament)
-            del self.hot[gate]
+            del self.urgent[gate]
         tournament.remove(player)
 
-    def _hotter(self, found: Waiting | None, open_bits: int, now: int) -> Waiting | None:
+    def _best_with_urgent(self, found: Waiting | None, open_bits: int, now: int) -> Waiting | None:
         assert self._finals is not None
-        hot = self._finals.best_open(now, open_bits)
-        if found is None or hot is None:
-            return found or hot
-        lead = score(hot, now) - score(found, now)
-        return hot if lead > 0 or (lead == 0 and place_of(hot) < place_of(found)) else found
+        urgent = self._finals.best_open(now, open_bits)
+        if found is None or urgent is None:
+            return found or urgent
+        lead = score(urgent, now) - score(found, now)
+        return urgent if lead > 0 or (lead == 0 and place_of(urgent) < place_of(found)) else found
 
     def _tighten_root(self) -> None:
         super()._tighten_root()

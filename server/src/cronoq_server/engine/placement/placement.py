@@ -24,7 +24,7 @@ from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, is
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.roster import Session
 from cronoq_server.engine.placement.urgency import deadline_window
-from cronoq_server.engine.placement.waiting import HOT, OUT, STARTED, Waiting
+from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, Waiting
 from cronoq_server.engine.placement.window_timers import WindowTimers
 
 __all__ = ["Demand", "Placement", "PoolRules", "Waiting"]
@@ -183,9 +183,9 @@ class Placement:
             pool.enter(task, False)
         else:
             window = task.p_window = deadline_window(latest_start, expected_ns)
-            is_hot = window.opens <= now
-            pool.enter(task, is_hot)
-            if not is_hot:
+            is_urgent = window.opens <= now
+            pool.enter(task, is_urgent)
+            if not is_urgent:
                 self._window_timers.add(task, window)
         if not pool.is_dirty:
             self._dispatcher.touch(pool)
@@ -235,13 +235,13 @@ class Placement:
         if not is_waiting(task):
             return
         pool = self._pools[task.demand.pool]
-        was_shut = task.p_window is not None and task.p_at != HOT
+        was_shut = task.p_window is not None and task.p_at != URGENT
         window = None if latest_start is None else deadline_window(latest_start, expected_ns)
-        is_hot = window is not None and window.opens <= now
-        pool.replan(task, window, is_hot)
+        is_urgent = window is not None and window.opens <= now
+        pool.replan(task, window, is_urgent)
         if was_shut:
             self._window_timers.drop()
-        if window is not None and not is_hot:
+        if window is not None and not is_urgent:
             self._window_timers.add(task, window)
         self._dispatcher.touch(pool)
 

@@ -21,7 +21,7 @@ from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.roster import Roster
 from cronoq_server.engine.placement.rows import ResourceWaiters
 from cronoq_server.engine.placement.turns import Turns
-from cronoq_server.engine.placement.waiting import HOT, OUT, STARTED, DeadlineWindow, Waiting
+from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, DeadlineWindow, Waiting
 
 PRIORITIES = (1, 2, 3, 4)  # critical, high, normal, low
 
@@ -92,13 +92,13 @@ class PoolQueues:
         for waiters in self.waiters:
             waiters.remask(masked)
 
-    def enter(self, task: Waiting, is_hot: bool) -> None:
+    def enter(self, task: Waiting, is_urgent: bool) -> None:
         """Puts a task in line behind `p_via`, or else behind its demand."""
         demand = task.demand
         if demand.private:
             task.p_real = task.p_via or demand
-        if is_hot:
-            self.queues[task.priority].heat(task)
+        if is_urgent:
+            self.queues[task.priority].push_urgent(task)
         else:
             self.queues[task.priority].push(task)
         if demand.needs:
@@ -124,17 +124,17 @@ class PoolQueues:
             if via is not task.demand:
                 self.gates.release(via)
 
-    def replan(self, task: Waiting, window: DeadlineWindow | None, is_hot: bool) -> None:
-        """Gives a task in line another deadline; `is_hot` says whether it presses now."""
-        if task.p_at != HOT and not is_hot:
+    def replan(self, task: Waiting, window: DeadlineWindow | None, is_urgent: bool) -> None:
+        """Gives a task in line another deadline; `is_urgent` says whether it presses now."""
+        if task.p_at != URGENT and not is_urgent:
             task.p_window = window
             return
         queue = self.queues[task.priority]
         line = queue.line_of(task)
         line.remove(task)
         task.p_window = window
-        if is_hot:
-            line.heat(task)
+        if is_urgent:
+            line.push_urgent(task)
         else:
             line.push(task)
         queue.marked(task)
@@ -151,7 +151,7 @@ class PoolQueues:
         if is_waiting(task):
             queue = self.queues[task.priority]
             line = queue.line_of(task)
-            was_hot = task.p_at == HOT
+            was_urgent = task.p_at == URGENT
             needs = task.demand.needs
             line.remove(task)
             if needs:
@@ -159,8 +159,8 @@ class PoolQueues:
             if task.p_real is not None:
                 task.p_real = after or task.demand
             task.p_via = after
-            if was_hot:
-                line.heat(task)
+            if was_urgent:
+                line.push_urgent(task)
             else:
                 line.push(task)
             queue.marked(task)

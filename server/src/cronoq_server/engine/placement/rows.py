@@ -3,7 +3,7 @@
 A row holds waiting tasks in the order (ready since, id). Each task stands behind a *gate*, a bit
 that says whether such a task may run now. While all tasks of a pool stand behind one gate, a row is
 a list. Else a tree of masks lies over the list: the OR of the gates per 32, 1024 and 32 768 places,
-and `first_cold` walks down to the leftmost open gate.
+and `first_fifo` walks down to the leftmost open gate.
 
 Rules a change must keep:
 
@@ -84,7 +84,7 @@ class Row:
         task.p_at = OUT
         self._take_out(task, at)
 
-    def first_cold(self, open_bits: int) -> Waiting | None:
+    def first_fifo(self, open_bits: int) -> Waiting | None:
         """Returns the first task whose gate is in `open_bits`, None if there is none.
 
         The caller has seen that the gate is open if the row has no masks, and that the root has
@@ -110,7 +110,7 @@ class Row:
         self.head = index
         self._shrink()
 
-    def newest_cold(self) -> Waiting | None:
+    def newest_fifo(self) -> Waiting | None:
         """Returns the last task in order."""
         tasks = self.tasks
         while tasks and tasks[-1] is None:
@@ -123,7 +123,7 @@ class Row:
                 return last
         return found
 
-    def oldest_cold(self) -> Waiting | None:
+    def oldest_fifo(self) -> Waiting | None:
         """Returns the first task in order, whether it may run or not."""
         found = self.tasks[self.head] if self.live else None
         return _earlier(self.back[0][2], found) if self.back else found
@@ -319,7 +319,7 @@ class ResourceWaiters(Row):
         """Returns the task that waits longest among those whose gate is in `bits`."""
         if not bits or (self.masked and not self.root & bits):
             return None
-        found = self.first_cold(bits)
+        found = self.first_fifo(bits)
         if found is None and self.masked:
             self._tighten_root()
         return found

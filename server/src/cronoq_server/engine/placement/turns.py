@@ -122,10 +122,10 @@ class Turns:
         seat.line.push(task)
         self._added(seat)
 
-    def heat(self, task: Waiting) -> None:
+    def push_urgent(self, task: Waiting) -> None:
         """Adds a task whose window is open to the line of its tenant."""
         seat = self._seat_of(task.demand.tenant)
-        seat.line.heat(task)
+        seat.line.push_urgent(task)
         self._added(seat)
 
     def remove(self, task: Waiting) -> None:

@@ -14,7 +14,7 @@ from cronoq_server.engine.placement.gates import Demand
 OUT = -1
 STARTED = -2
 BACK = -3
-HOT = -4
+URGENT = -4
 
 
 class DeadlineWindow(msgspec.Struct, gc=False, eq=False):
