@@ -336,7 +336,7 @@ class TestWorkers:
         for session in range(2, 500):
             desk.worker(session, labels=(f"host-{session}",))
             desk.placement.session_left(session)
-        assert len(desk.placement._pools[0].roster.profiles) < 64
+        assert len(desk.placement._pools[0].workers.profiles) < 64
         number = desk.push()
         assert desk.run() == [(number, 1)]
 

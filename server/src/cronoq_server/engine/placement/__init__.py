@@ -11,7 +11,7 @@
 | `turns` | whose turn it is among tenants |
 | `lines`, `rows`, `unions` | who is first in a line among those that can run |
 | `gates` | which kinds of task can run now, as bits |
-| `roster` | which session gets a task |
+| `worker_index` | which session gets a task |
 | `holds` | which slot is kept for a fixed start |
 | `resources` | how much of a limited thing is left |
 | `urgency`, `kinetic`, `window_timers` | what a task scores, who scores most as time passes |

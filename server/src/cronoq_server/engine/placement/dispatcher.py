@@ -218,18 +218,18 @@ class Dispatcher:
         line = head.queue
         assert isinstance(line, Line)
         pool = head.pool
-        roster = pool.roster
+        workers = pool.workers
         fits = task.demand.gate.fits
         rival = min(heap[1:3])[:3] if len(heap) > 1 else None
         tasks = line.tasks
         index = line.head
         count = len(started)
-        while fits & roster.free and index < len(tasks):
+        while fits & workers.free and index < len(tasks):
             following = tasks[index]
             if following is not None:
                 if rival is not None and _rank(following, now) > rival:
                     break
-                session = roster.take(fits)
+                session = workers.take(fits)
                 tasks[index] = None
                 following.p_at = STARTED
                 if following.p_window is not None:
@@ -344,7 +344,7 @@ class Dispatcher:
         return True
 
     def _start(self, task: Waiting, demand: Demand, pool: PoolQueues, started: Started) -> None:
-        roster = pool.roster
+        workers = pool.workers
         avoid = demand.avoid
         if pool.turns:
             pool.turns[task.priority].charge(task)
@@ -353,7 +353,7 @@ class Dispatcher:
         else:
             # Holds are served before others get a slot, so a task that waits for one has none.
             assert task not in pool.holds, task.id
-            session = roster.take(demand.gate.fits, avoid)
+            session = workers.take(demand.gate.fits, avoid)
             if not session.free:
                 pool.gates.refresh()
         needs = demand.needs

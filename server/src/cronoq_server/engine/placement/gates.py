@@ -22,8 +22,8 @@ from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
 from cronoq_server.engine.placement.resources import Needs, Resource, Resources
-from cronoq_server.engine.placement.roster import HELD_BIT, Profile, Roster
 from cronoq_server.engine.placement.unions import UnionTree
+from cronoq_server.engine.placement.worker_index import HELD_BIT, Profile, WorkerIndex
 
 IDLE_DEMANDS_MAX = 256
 
@@ -98,9 +98,9 @@ SHADOW.gate.bit = 0
 class Gates:
     """The demands and gates of one pool."""
 
-    def __init__(self, pool: int, roster: Roster, resources: Resources) -> None:
+    def __init__(self, pool: int, workers: WorkerIndex, resources: Resources) -> None:
         self._pool = pool
-        self._roster = roster
+        self._workers = workers
         self._resources = resources
         self._demands: dict[_Key, Demand] = {}
         self._idle = 0
@@ -129,12 +129,12 @@ class Gates:
     @property
     def connected_bits(self) -> int:
         """The gates that some connected session fits, free or not."""
-        connected = self._roster.connected
+        connected = self._workers.connected
         if connected != self._connected:
             self._connected = connected
             self._connected_bits = 0
             for at in _bits_of(connected):
-                self._connected_bits |= self._roster.reaches[at]
+                self._connected_bits |= self._workers.reaches[at]
             for gate in self._picky:
                 if gate.fits & connected:
                     self._connected_bits |= gate.bit
@@ -142,10 +142,10 @@ class Gates:
 
     def refresh(self) -> None:
         """Works out anew which gates are open, after slots or accounts changed."""
-        bits = self._roster.reach.root
+        bits = self._workers.reach.root
         for gate in self._picky:
-            free = gate.fits & self._roster.free
-            if free and self._roster.without(free, gate.avoid):
+            free = gate.fits & self._workers.free
+            if free and self._workers.without(free, gate.avoid):
                 bits |= gate.bit
         self.open_bits = bits & ~self._shut.root
 
@@ -206,8 +206,8 @@ class Gates:
             gate.fits |= profile.bit
             self._gates[(gate.fits, gate.avoid, gate.accounts)] = gate
             if gate.avoid == NOBODY:
-                self._roster.set_reach(
-                    profile.index, self._roster.reaches[profile.index] | gate.bit
+                self._workers.set_reach(
+                    profile.index, self._workers.reaches[profile.index] | gate.bit
                 )
         self._connected = 0
         self.refresh()
@@ -215,7 +215,7 @@ class Gates:
     def refit(self) -> None:
         """Makes all gates anew: a profile split one, or a resource changed its size."""
         self.purge()
-        self._roster.drop_empty()
+        self._workers.drop_empty()
         for gate in self._gates.values():
             self._drop_bits(gate)
         self._gates = {}
@@ -270,7 +270,7 @@ class Gates:
         elif demand.avoid == HOLDER:
             fits = HELD_BIT
         else:
-            fits = self._roster.fitting(demand.labels, demand.kind)
+            fits = self._workers.fitting(demand.labels, demand.kind)
         demand.fits = fits
         accounts = tuple(account for account, _ in demand.needs if account.template is None)
         avoid = NOBODY if demand.avoid == HOLDER else demand.avoid
@@ -289,7 +289,7 @@ class Gates:
             self.must_remask = True
         if avoid == NOBODY:
             for at in _bits_of(fits):
-                self._roster.set_reach(at, self._roster.reaches[at] | gate.bit)
+                self._workers.set_reach(at, self._workers.reaches[at] | gate.bit)
         else:
             self._picky.append(gate)
         for account in accounts:
@@ -320,8 +320,8 @@ class Gates:
         self._connected = 0
         if gate.avoid == NOBODY:
             for at in _bits_of(gate.fits):
-                if at < len(self._roster.reaches):
-                    self._roster.set_reach(at, self._roster.reaches[at] & ~gate.bit)
+                if at < len(self._workers.reaches):
+                    self._workers.set_reach(at, self._workers.reaches[at] & ~gate.bit)
         for account in gate.accounts:
             place = self._places[account]
             self._account_bits[place] &= ~gate.bit

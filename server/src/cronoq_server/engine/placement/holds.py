@@ -9,8 +9,8 @@ This module does not know when a hold begins or ends: the engine says so.
 
 from __future__ import annotations
 
-from cronoq_server.engine.placement.roster import HELD_BIT, Roster, Session
 from cronoq_server.engine.placement.waiting import Waiting
+from cronoq_server.engine.placement.worker_index import HELD_BIT, Session, WorkerIndex
 
 
 class Hold:
@@ -27,10 +27,10 @@ class Hold:
 class Holds:
     """The holds of one pool."""
 
-    __slots__ = ("_by_task", "_numbers", "_roster", "_waiting")
+    __slots__ = ("_by_task", "_numbers", "_waiting", "_workers")
 
-    def __init__(self, roster: Roster) -> None:
-        self._roster = roster
+    def __init__(self, workers: WorkerIndex) -> None:
+        self._workers = workers
         self._by_task: dict[int, Hold] = {}
         self._waiting: list[Hold] = []
         self._numbers = 0
@@ -69,7 +69,7 @@ class Holds:
             self._waiting.remove(hold)
             return False
         session.held -= 1
-        return self._roster.set_free(session, session.told - session.held)
+        return self._workers.set_free(session, session.told - session.held)
 
     def consume(self, task: Waiting) -> Session:
         """Ends a hold whose slot its task takes now."""
@@ -83,12 +83,12 @@ class Holds:
     def serve(self) -> list[Waiting]:
         """Keeps free slots for the holds that wait; returns the tasks that have one now."""
         served = []
-        if self._waiting and self._roster.free != HELD_BIT:
+        if self._waiting and self._workers.free != HELD_BIT:
             left = []
             for hold in self._waiting:
                 demand = hold.task.demand
-                if demand.fits & self._roster.free:
-                    session = self._roster.take(demand.fits)
+                if demand.fits & self._workers.free:
+                    session = self._workers.take(demand.fits)
                     session.held += 1
                     session.told += 1
                     hold.session = session

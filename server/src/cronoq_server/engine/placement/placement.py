@@ -22,10 +22,10 @@ from cronoq_server.engine.placement.dispatcher import Dispatcher
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
 from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, is_waiting
 from cronoq_server.engine.placement.resources import Resources
-from cronoq_server.engine.placement.roster import Session
 from cronoq_server.engine.placement.urgency import deadline_window
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, Waiting
 from cronoq_server.engine.placement.window_timers import WindowTimers
+from cronoq_server.engine.placement.worker_index import Session
 
 __all__ = ["Demand", "Placement", "PoolRules", "Waiting"]
 
@@ -123,8 +123,8 @@ class Placement:
         """Adds a worker session; no kinds means any kind."""
         assert session >= 0 and session not in self._sessions, session
         pool = self._by_name[pool_name]
-        profile, is_new = pool.roster.profile(labels, kinds)
-        self._sessions[session] = pool.roster.enlist(session, pool.index, profile)
+        profile, is_new = pool.workers.profile(labels, kinds)
+        self._sessions[session] = pool.workers.add_session(session, pool.index, profile)
         if is_new:
             pool.gates.admit_profile(profile)
             if pool.gates.must_remask:
@@ -136,8 +136,8 @@ class Placement:
         self.slots(session, 0)
         left = self._sessions.pop(session)
         pool = self._pools[left.pool]
-        pool.roster.forget(left)
-        if pool.roster.is_sparse:
+        pool.workers.forget(left)
+        if pool.workers.is_sparse:
             pool.gates.refit()
             pool.remask()
 
@@ -149,7 +149,7 @@ class Placement:
         if free > found.told:
             self._dispatcher.touch(pool)
         found.told = free
-        if pool.roster.set_free(found, free - found.held):
+        if pool.workers.set_free(found, free - found.held):
             pool.gates.refresh()
         if len(pool.holds):
             self._serve_holds(pool, lost)
@@ -371,12 +371,12 @@ def _via(task: Waiting) -> Demand:
 
 
 def _lacking_worker(pool: PoolQueues, demand: Demand) -> list[str]:
-    roster = pool.roster
-    if not roster.members:
+    workers = pool.workers
+    if not workers.members:
         return [f"pool {pool.rules.name}: no worker is connected"]
-    fits = roster.fitting(demand.labels, demand.kind)
-    if not fits & roster.connected:
-        profiles = [profile for profile in roster if profile.members]
+    fits = workers.fitting(demand.labels, demand.kind)
+    if not fits & workers.connected:
+        profiles = [profile for profile in workers if profile.members]
         lacks = [
             f"label {label}"
             for label in sorted(demand.labels)
@@ -385,8 +385,8 @@ def _lacking_worker(pool: PoolQueues, demand: Demand) -> list[str]:
         if not any(profile.fits(frozenset(), demand.kind) for profile in profiles):
             lacks.append(f"kind {demand.kind}: no worker serves it")
         return lacks or ["no worker has these labels and serves this kind"]
-    free = fits & roster.free
-    if demand.avoid == HOLDER or roster.without(free, demand.avoid):
+    free = fits & workers.free
+    if demand.avoid == HOLDER or workers.without(free, demand.avoid):
         return []
     if free:
         return ["the workers with a free slot have just refused it"]

@@ -18,10 +18,10 @@ from cronoq_server.engine.placement.gates import Gates
 from cronoq_server.engine.placement.holds import Holds
 from cronoq_server.engine.placement.lines import Line
 from cronoq_server.engine.placement.resources import Resources
-from cronoq_server.engine.placement.roster import Roster
 from cronoq_server.engine.placement.rows import ResourceWaiters
 from cronoq_server.engine.placement.turns import Turns
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, DeadlineWindow, Waiting
+from cronoq_server.engine.placement.worker_index import WorkerIndex
 
 PRIORITIES = (1, 2, 3, 4)  # critical, high, normal, low
 
@@ -60,19 +60,19 @@ class PoolQueues:
         "is_dirty",
         "paused",
         "queues",
-        "roster",
         "rules",
         "turns",
         "waiters",
+        "workers",
     )
 
     def __init__(self, index: int, rules: PoolRules, resources: Resources) -> None:
         self.index = index
         self.rules = rules
         self.paused = rules.paused
-        self.roster = Roster()
-        self.gates = Gates(index, self.roster, resources)
-        self.holds = Holds(self.roster)
+        self.workers = WorkerIndex()
+        self.gates = Gates(index, self.workers, resources)
+        self.holds = Holds(self.workers)
         self.is_dirty = False
         self.has_waiters = False
         # By priority; the first of each is never used. Without fair share there are no turns.

@@ -82,7 +82,7 @@ class Tier:
         self.last = 0  # index of the profile that was served last
 
 
-class Roster:
+class WorkerIndex:
     """The sessions of one pool."""
 
     __slots__ = (
@@ -160,7 +160,7 @@ class Roster:
             self._fitting[asked] = bits
         return bits
 
-    def enlist(self, number: int, pool: int, profile: Profile) -> Session:
+    def add_session(self, number: int, pool: int, profile: Profile) -> Session:
         """Adds a session without free slots."""
         profile.members += 1
         self.members += 1
