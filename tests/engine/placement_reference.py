@@ -139,7 +139,7 @@ class Reference:
         self.sessions: dict[int, RefSession] = {}
         self.resources: dict[str, RefResource] = {}
         self.waiting: list[RefTask] = []
-        self.turns: dict[tuple[str, int], RefTurns] = {}
+        self.fair_queues: dict[tuple[str, int], RefTurns] = {}
         self.holds: list[tuple[RefTask, int | None]] = []  # in the order they were asked for
 
     # Events
@@ -147,7 +147,7 @@ class Reference:
     def push(self, task: RefTask) -> None:
         """A task becomes ready."""
         if self.pools[task.pool].fair and not self._queue(task.pool, task.priority, task.tenant):
-            turns = self.turns.setdefault((task.pool, task.priority), RefTurns())
+            turns = self.fair_queues.setdefault((task.pool, task.priority), RefTurns())
             tag, _ = turns.tags.get(task.tenant, (0, 0))
             if task.tenant not in turns.tags or tag <= turns.time:
                 turns.numbers += 1
@@ -230,7 +230,7 @@ class Reference:
             for priority in (1, 2, 3, 4):
                 mine = [t for t in in_line if t.pool == pool.name and t.priority == priority]
                 if mine and pool.fair:
-                    tags = self.turns[(pool.name, priority)].tags
+                    tags = self.fair_queues[(pool.name, priority)].tags
                     turn = min({task.tenant for task in mine}, key=lambda tenant: tags[tenant])
                     mine = [task for task in mine if task.tenant == turn]
                 if mine:
@@ -277,7 +277,7 @@ class Reference:
         self._check_choice(task, chosen[1], fitting)
         pool = self.pools[task.pool]
         if pool.fair:
-            turns = self.turns[(task.pool, task.priority)]
+            turns = self.fair_queues[(task.pool, task.priority)]
             tag, number = turns.tags[task.tenant]
             turns.time = max(tag, turns.time)
             cost = (max(task.expected, 1_000_000) << 20) // pool.weights.get(task.tenant, 1)

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cronoq_server.engine.placement import Waiting, rows
+from cronoq_server.engine.placement.fair_queue import COST_MIN, IDLE_MAX, FairQueue
 from cronoq_server.engine.placement.gates import NOBODY, Demand, Gate
 from cronoq_server.engine.placement.kinetic import Finals, Tournament
 from cronoq_server.engine.placement.rows import Row
-from cronoq_server.engine.placement.turns import COST_MIN, IDLE_MAX, Turns
 from cronoq_server.engine.placement.unions import UnionTree
 from cronoq_server.engine.placement.urgency import FOREVER, SECOND, deadline_window, score
 from cronoq_server.engine.placement.waiting import OUT
@@ -247,7 +247,7 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
     """The next task is that of the tenant with the least (tag, appearance) behind an open gate."""
     chance = random.Random(seed)
     weights = {f"t{at}": at % 4 + 1 for at in range(80)}
-    turns = Turns(True, weights, 1)
+    turns = FairQueue(True, weights, 1)
     waiting: list[Waiting] = []
     tags: dict[str, tuple[int, int]] = {}
     time = numbers = 0
@@ -291,7 +291,7 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
 
 def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
     """Tenants that come once are forgotten, though one that is blocked holds up virtual time."""
-    turns = Turns(False, {}, 1)
+    turns = FairQueue(False, {}, 1)
     turns.push(Waiting(0, 3, 0, demand(1, "blocked")))
     for number in range(1, 5000):
         task = Waiting(number, 3, number, demand(0, f"once-{number}"))
@@ -303,7 +303,7 @@ def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
 
 def test_turns_forget_tenants_whose_tasks_are_cancelled_though_they_came_back() -> None:
     """Who was pushed out of the list of idle ones while waiting again is listed anew."""
-    turns = Turns(False, {}, 1)
+    turns = FairQueue(False, {}, 1)
     turns.push(Waiting(0, 3, 0, demand(1, "blocked")))
 
     def ran(tenant: str) -> None:

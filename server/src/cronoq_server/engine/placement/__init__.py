@@ -8,7 +8,7 @@
 | `waiting` | nothing: what is kept in each task that waits |
 | `dispatcher` | in which order tasks start within one step, and what they claim |
 | `pool_queues` | what one pool looks like: its sessions, lines, turns and holds |
-| `turns` | whose turn it is among tenants |
+| `fair_queue` | whose turn it is among tenants |
 | `lines`, `rows`, `unions` | who is first in a line among those that can run |
 | `gates` | which kinds of task can run now, as bits |
 | `worker_index` | which session gets a task |

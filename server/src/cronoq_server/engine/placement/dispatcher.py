@@ -257,7 +257,7 @@ class Dispatcher:
                 if task is not None:
                     head = _QueueHead(pool, queue, task)
                     heap.append((*_rank(task, now), task, head))
-                    if pool.turns:
+                    if pool.fair_queues:
                         fair.setdefault(pool.index, []).append(head)
         heapify(heap)
         return heap, fair
@@ -346,8 +346,8 @@ class Dispatcher:
     def _start(self, task: Waiting, demand: Demand, pool: PoolQueues, started: Started) -> None:
         workers = pool.workers
         avoid = demand.avoid
-        if pool.turns:
-            pool.turns[task.priority].charge(task)
+        if pool.fair_queues:
+            pool.fair_queues[task.priority].charge(task)
         if avoid == HOLDER:
             session = pool.holds.consume(task)
         else:

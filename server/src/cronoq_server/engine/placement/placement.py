@@ -101,7 +101,7 @@ class Placement:
         """
         pool = self._by_name[pool_name]
         gates = pool.gates
-        demand = gates.find((labels, kind, resources, tenant if pool.turns else "", NOBODY))
+        demand = gates.find((labels, kind, resources, tenant if pool.fair_queues else "", NOBODY))
         if gates.must_remask:
             pool.remask()
         return demand
@@ -173,7 +173,7 @@ class Placement:
         """
         assert task.p_at == OUT, task.id
         pool = self._pools[task.demand.pool]
-        if pool.turns:
+        if pool.fair_queues:
             task.p_cost = expected_ns
         if len(pool.holds) and task.p_via is None and pool.holds.session_for(task) is not None:
             task.p_via = pool.gates.variant(task.demand, HOLDER)
@@ -261,7 +261,7 @@ class Placement:
 
     def settle(self, task: Waiting, used_ns: int) -> None:
         """Charges the tenant of an ended attempt in a fair pool for the slot time it used."""
-        self._pools[task.demand.pool].turns[task.priority].settle(task, used_ns)
+        self._pools[task.demand.pool].fair_queues[task.priority].settle(task, used_ns)
 
     def run(self, now: int) -> list[tuple[Waiting, int]]:
         """Starts what can start now.

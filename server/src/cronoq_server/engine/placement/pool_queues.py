@@ -14,18 +14,18 @@ from typing import TypeAlias
 
 import msgspec
 
+from cronoq_server.engine.placement.fair_queue import FairQueue
 from cronoq_server.engine.placement.gates import Gates
 from cronoq_server.engine.placement.holds import Holds
 from cronoq_server.engine.placement.lines import Line
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.rows import ResourceWaiters
-from cronoq_server.engine.placement.turns import Turns
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, DeadlineWindow, Waiting
 from cronoq_server.engine.placement.worker_index import WorkerIndex
 
 PRIORITIES = (1, 2, 3, 4)  # critical, high, normal, low
 
-Queue: TypeAlias = Line | Turns
+Queue: TypeAlias = Line | FairQueue
 
 
 class PoolRules(msgspec.Struct, frozen=True):
@@ -53,6 +53,7 @@ class PoolQueues:
 
     __slots__ = (
         "classes",
+        "fair_queues",
         "gates",
         "has_waiters",
         "holds",
@@ -61,7 +62,6 @@ class PoolQueues:
         "paused",
         "queues",
         "rules",
-        "turns",
         "waiters",
         "workers",
     )
@@ -76,10 +76,12 @@ class PoolQueues:
         self.is_dirty = False
         self.has_waiters = False
         # By priority; the first of each is never used. Without fair share there are no turns.
-        self.turns: list[Turns] = []
+        self.fair_queues: list[FairQueue] = []
         if rules.fair_share:
-            self.turns = [Turns(False, rules.weights, rules.default_weight) for _ in range(5)]
-        self.queues: list[Queue] = [*self.turns] or [Line(False) for _ in range(5)]
+            self.fair_queues = [
+                FairQueue(False, rules.weights, rules.default_weight) for _ in range(5)
+            ]
+        self.queues: list[Queue] = [*self.fair_queues] or [Line(False) for _ in range(5)]
         self.classes = tuple(self.queues[1:])
         self.waiters = [ResourceWaiters(False) for _ in range(5)]
 

@@ -167,7 +167,7 @@ class Resources:
         return list(self._accounts.values())
 
     def needs(self, amounts: Iterable[tuple[str, int]]) -> Needs:
-        """Turns names and whole amounts into accounts to take from, sorted by name.
+        """FairQueue names and whole amounts into accounts to take from, sorted by name.
 
         Each account counts one more user until `unneed` gives it back.
 

@@ -10,9 +10,9 @@ used, so a wrong `duration_hint` gains nothing.
 
 Rules a change must keep:
 
-- Tenants with waiting tasks are *seated*: sorted by (tag, order of first appearance) in blocks,
+- Tenants with waiting tasks are *active*: sorted by (tag, order of first appearance) in blocks,
   each with the OR of the masks of its lines.
-- A tenant that is not seated and not ahead of the virtual time is forgotten; of those that are
+- A tenant that is not active and not ahead of the virtual time is forgotten; of those that are
   ahead, the ones that are least so when there are too many. They come back as newcomers.
 """
 
@@ -36,7 +36,7 @@ _FINENESS = 20  # bits of virtual time below a nanosecond
 _Key: TypeAlias = tuple[int, int]
 
 
-class _Seat:
+class _TenantEntry:
     """A tenant; `key` is (tag, number by first appearance), `block` None without waiting tasks."""
 
     __slots__ = ("block", "is_listed", "key", "line", "mean", "refund", "tenant", "weight")
@@ -53,35 +53,45 @@ class _Seat:
 
 
 class _Block:
-    """Some seats in order; `mask` has at least the bits of their lines."""
+    """Some entries in order; `mask` has at least the bits of their lines."""
 
-    __slots__ = ("keys", "mask", "seats")
+    __slots__ = ("entries", "keys", "mask")
 
-    def __init__(self, keys: list[_Key], seats: list[_Seat]) -> None:
+    def __init__(self, keys: list[_Key], entries: list[_TenantEntry]) -> None:
         self.keys = keys
-        self.seats = seats
+        self.entries = entries
         self.mask = 0
         self.unite()
 
     def unite(self) -> None:
         """Makes the mask exact as far as the lines are."""
         mask = 0
-        for seat in self.seats:
-            mask |= seat.line.root
+        for entry in self.entries:
+            mask |= entry.line.root
         self.mask = mask
 
 
-class Turns:
+class FairQueue:
     """The lines of one class of a pool that is shared fairly; stands in for a `Line`."""
 
-    __slots__ = ("_blocks", "_default_weight", "_idle", "_lasts", "_masked", "_numbers", "_seats",
-                 "_time", "_weights", "live")  # fmt: skip
+    __slots__ = (
+        "_blocks",
+        "_default_weight",
+        "_entries",
+        "_idle",
+        "_lasts",
+        "_masked",
+        "_numbers",
+        "_time",
+        "_weights",
+        "live",
+    )  # fmt: skip
 
     def __init__(self, masked: bool, weights: Mapping[str, int], default_weight: int) -> None:
         self._masked = masked
         self._weights = weights
         self._default_weight = default_weight
-        self._seats: dict[str, _Seat] = {}
+        self._entries: dict[str, _TenantEntry] = {}
         self._blocks: list[_Block] = []
         self._lasts: list[_Key] = []  # of each block
         self._idle: list[tuple[_Key, str]] = []  # tenants without tasks, ahead of the time
@@ -99,51 +109,51 @@ class Turns:
 
     def lines(self) -> tuple[Line, ...]:
         """Returns the line of every tenant that is known."""
-        return tuple(seat.line for seat in self._seats.values())
+        return tuple(entry.line for entry in self._entries.values())
 
     def line_of(self, task: Waiting) -> Line:
         """Returns the line a waiting task stands in."""
-        return self._seats[task.demand.tenant].line
+        return self._entries[task.demand.tenant].line
 
     def marked(self, task: Waiting) -> None:
         """Is told that a task was moved within its line: its block must know the gate."""
-        self._mark(self._seats[task.demand.tenant])
+        self._mark(self._entries[task.demand.tenant])
 
     def show(self, demand: Demand) -> None:
         """Is told that the private accounts of a demand were shut or opened."""
-        seat = self._seats.get(demand.tenant)
-        if seat is not None:
-            seat.line.show(demand)
-            self._mark(seat)
+        entry = self._entries.get(demand.tenant)
+        if entry is not None:
+            entry.line.show(demand)
+            self._mark(entry)
 
     def push(self, task: Waiting) -> None:
         """Adds a task to the line of its tenant."""
-        seat = self._seat_of(task.demand.tenant)
-        seat.line.push(task)
-        self._added(seat)
+        entry = self._entry_of(task.demand.tenant)
+        entry.line.push(task)
+        self._added(entry)
 
     def push_urgent(self, task: Waiting) -> None:
         """Adds a task whose window is open to the line of its tenant."""
-        seat = self._seat_of(task.demand.tenant)
-        seat.line.push_urgent(task)
-        self._added(seat)
+        entry = self._entry_of(task.demand.tenant)
+        entry.line.push_urgent(task)
+        self._added(entry)
 
     def remove(self, task: Waiting) -> None:
         """Takes a task out; its tenant gives up the turn if it was the last."""
-        seat = self._seats[task.demand.tenant]
-        seat.line.remove(task)
+        entry = self._entries[task.demand.tenant]
+        entry.line.remove(task)
         self.live -= 1
-        if not len(seat.line):
-            self._unseat(seat)
-            self._retire(seat)
+        if not len(entry.line):
+            self._deactivate(entry)
+            self._retire(entry)
 
     def first(self, open_bits: int, now: int) -> Waiting | None:
         """Returns the best task of the tenant whose turn it is among those that may run."""
         for block in self._blocks:
             if self._masked and not block.mask & open_bits:
                 continue
-            for seat in block.seats:
-                task = seat.line.first(open_bits, now)
+            for entry in block.entries:
+                task = entry.line.first(open_bits, now)
                 if task is not None:
                     return task
             block.unite()
@@ -151,18 +161,18 @@ class Turns:
 
     def charge(self, task: Waiting) -> None:
         """Moves the tag of a tenant on, whose task is about to start."""
-        seat = self._seats[task.demand.tenant]
-        now = self._time = max(self._time, seat.key[0])
-        estimate = task.p_cost = seat.mean or max(task.p_cost, COST_MIN)
-        cost = (estimate << _FINENESS) // seat.weight or 1
-        if seat.refund:
-            refunded = min(cost, seat.refund)
-            seat.refund -= refunded
+        entry = self._entries[task.demand.tenant]
+        now = self._time = max(self._time, entry.key[0])
+        estimate = task.p_cost = entry.mean or max(task.p_cost, COST_MIN)
+        cost = (estimate << _FINENESS) // entry.weight or 1
+        if entry.refund:
+            refunded = min(cost, entry.refund)
+            entry.refund -= refunded
             cost -= refunded
-        self._retag(seat, now + cost)
+        self._retag(entry, now + cost)
         while self._idle and self._idle[0][0][0] <= now:
             key, tenant = heappop(self._idle)
-            idle = self._seats.get(tenant)
+            idle = self._entries.get(tenant)
             if idle is not None and idle.key == key:
                 idle.is_listed = False
                 self._retire(idle)
@@ -170,136 +180,136 @@ class Turns:
     def settle(self, task: Waiting, used: int) -> None:
         """Replaces what a task was charged at its start by the nanoseconds it held its slot."""
         used = max(used, COST_MIN)
-        seat = self._seat_of(task.demand.tenant)
-        seat.mean = (3 * seat.mean + used) // 4 if seat.mean else used
-        tag = seat.key[0] + ((used - task.p_cost) << _FINENESS) // seat.weight
-        floor = min(self._time, seat.key[0])
+        entry = self._entry_of(task.demand.tenant)
+        entry.mean = (3 * entry.mean + used) // 4 if entry.mean else used
+        tag = entry.key[0] + ((used - task.p_cost) << _FINENESS) // entry.weight
+        floor = min(self._time, entry.key[0])
         if tag < floor:
-            most = (REFUND_MAX * seat.mean << _FINENESS) // seat.weight
-            seat.refund = min(seat.refund + floor - tag, most)
+            most = (REFUND_MAX * entry.mean << _FINENESS) // entry.weight
+            entry.refund = min(entry.refund + floor - tag, most)
             tag = floor
-        if tag != seat.key[0]:
-            self._retag(seat, tag)
-        self._retire(seat)
+        if tag != entry.key[0]:
+            self._retag(entry, tag)
+        self._retire(entry)
 
-    def _retag(self, seat: _Seat, tag: int) -> None:
-        key = (tag, seat.key[1])
-        if seat.block is None:
-            seat.key = key
+    def _retag(self, entry: _TenantEntry, tag: int) -> None:
+        key = (tag, entry.key[1])
+        if entry.block is None:
+            entry.key = key
         elif len(self._lasts) == 1 and len(self._blocks[0].keys) == 1:
-            seat.key = self._lasts[0] = self._blocks[0].keys[0] = key
+            entry.key = self._lasts[0] = self._blocks[0].keys[0] = key
         else:
-            self._unseat(seat)
-            seat.key = key
-            self._sit(seat)
-        seat.is_listed = False
+            self._deactivate(entry)
+            entry.key = key
+            self._activate(entry)
+        entry.is_listed = False
 
     def newest(self) -> Waiting | None:
         """Returns the task of any tenant that became ready last."""
-        found = [seat.line.newest() for block in self._blocks for seat in block.seats]
+        found = [entry.line.newest() for block in self._blocks for entry in block.entries]
         tasks = [task for task in found if task is not None]
         return max(tasks, key=lambda task: (task.since, task.id)) if tasks else None
 
     def oldest(self) -> Waiting | None:
         """Returns the task of any tenant that waits longest."""
-        found = [seat.line.oldest() for block in self._blocks for seat in block.seats]
+        found = [entry.line.oldest() for block in self._blocks for entry in block.entries]
         tasks = [task for task in found if task is not None]
         return min(tasks, key=lambda task: (task.since, task.id)) if tasks else None
 
     def remask(self, masked: bool) -> None:
         """Builds all masks anew after gates changed."""
         self._masked = masked
-        for seat in self._seats.values():
-            seat.line.remask(masked)
+        for entry in self._entries.values():
+            entry.line.remask(masked)
         for block in self._blocks:
             block.unite()
 
     @staticmethod
-    def _mark(seat: _Seat) -> None:
-        if seat.block is not None:
-            seat.block.mask |= seat.line.root
+    def _mark(entry: _TenantEntry) -> None:
+        if entry.block is not None:
+            entry.block.mask |= entry.line.root
 
-    def _seat_of(self, tenant: str) -> _Seat:
-        seat = self._seats.get(tenant)
-        if seat is not None and (seat.block is not None or seat.key[0] > self._time):
-            return seat
+    def _entry_of(self, tenant: str) -> _TenantEntry:
+        entry = self._entries.get(tenant)
+        if entry is not None and (entry.block is not None or entry.key[0] > self._time):
+            return entry
         self._numbers += 1
         weight = self._weights.get(tenant, self._default_weight)
-        line = Line(self._masked) if seat is None else seat.line
-        seat = _Seat(tenant, (self._time, self._numbers), weight, line)
-        self._seats[tenant] = seat
-        return seat
+        line = Line(self._masked) if entry is None else entry.line
+        entry = _TenantEntry(tenant, (self._time, self._numbers), weight, line)
+        self._entries[tenant] = entry
+        return entry
 
-    def _added(self, seat: _Seat) -> None:
+    def _added(self, entry: _TenantEntry) -> None:
         self.live += 1
-        if seat.block is None:
-            self._sit(seat)
+        if entry.block is None:
+            self._activate(entry)
         elif self._masked:
-            seat.block.mask |= seat.line.root
+            entry.block.mask |= entry.line.root
 
-    def _retire(self, seat: _Seat) -> None:
+    def _retire(self, entry: _TenantEntry) -> None:
         """Forgets a tenant without tasks, now or when the time has caught up with its tag."""
-        if seat.block is not None:
+        if entry.block is not None:
             return
-        if seat.key[0] <= self._time:
-            del self._seats[seat.tenant]
-        elif not seat.is_listed:
-            seat.is_listed = True
-            heappush(self._idle, (seat.key, seat.tenant))
+        if entry.key[0] <= self._time:
+            del self._entries[entry.tenant]
+        elif not entry.is_listed:
+            entry.is_listed = True
+            heappush(self._idle, (entry.key, entry.tenant))
             if len(self._idle) > IDLE_MAX:
                 key, tenant = heappop(self._idle)
-                least = self._seats.get(tenant)
+                least = self._entries.get(tenant)
                 if least is not None and least.key == key:
                     least.is_listed = False  # one that waits again must be listed again later
                     if least.block is None:
-                        del self._seats[tenant]
+                        del self._entries[tenant]
 
-    def _sit(self, seat: _Seat) -> None:
-        key = seat.key
+    def _activate(self, entry: _TenantEntry) -> None:
+        key = entry.key
         lasts = self._lasts
         if not lasts:
-            seat.block = _Block([key], [seat])
-            self._blocks.append(seat.block)
+            entry.block = _Block([key], [entry])
+            self._blocks.append(entry.block)
             lasts.append(key)
             return
         if key > lasts[-1]:
             at = len(lasts) - 1
             block = self._blocks[at]
             block.keys.append(key)
-            block.seats.append(seat)
+            block.entries.append(entry)
             lasts[at] = key
         else:
             at = bisect_left(lasts, key)
             block = self._blocks[at]
             place = bisect_left(block.keys, key)
             block.keys.insert(place, key)
-            block.seats.insert(place, seat)
-        seat.block = block
-        block.mask |= seat.line.root
+            block.entries.insert(place, entry)
+        entry.block = block
+        block.mask |= entry.line.root
         if len(block.keys) > BLOCK_MAX:
             self._split(at)
 
     def _split(self, at: int) -> None:
         block = self._blocks[at]
         half = len(block.keys) // 2
-        later = _Block(block.keys[half:], block.seats[half:])
+        later = _Block(block.keys[half:], block.entries[half:])
         del block.keys[half:]
-        del block.seats[half:]
-        for seat in later.seats:
-            seat.block = later
+        del block.entries[half:]
+        for entry in later.entries:
+            entry.block = later
         block.unite()
         self._blocks.insert(at + 1, later)
         self._lasts[at : at + 1] = [block.keys[-1], later.keys[-1]]
 
-    def _unseat(self, seat: _Seat) -> None:
-        key = seat.key
+    def _deactivate(self, entry: _TenantEntry) -> None:
+        key = entry.key
         at = bisect_left(self._lasts, key)
         block = self._blocks[at]
         keys = block.keys
         place = 0 if keys[0] == key else bisect_left(keys, key)
         del keys[place]
-        del block.seats[place]
-        seat.block = None
+        del block.entries[place]
+        entry.block = None
         if keys:
             if place == len(keys):
                 self._lasts[at] = keys[-1]
