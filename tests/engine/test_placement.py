@@ -16,8 +16,8 @@ from cronoq_server.engine.placement import Placement, PoolRules, Waiting
 from cronoq_server.engine.placement.gates import IDLE_DEMANDS_MAX, PICKY_MAX
 from cronoq_server.engine.placement.holds import Hold
 from cronoq_server.engine.placement.kinetic import Tournament
-from cronoq_server.engine.placement.lines import Line
 from cronoq_server.engine.placement.resources import NANO, ResourceRules, Resources
+from cronoq_server.engine.placement.task_queue import TaskQueue
 
 if TYPE_CHECKING:
     from _typeshed import TraceFunction
@@ -693,7 +693,7 @@ class TestBounds:
         """No cycle leads through the tasks, which the garbage collector does not track."""
 
         def living() -> int:
-            return sum(isinstance(each, Line | Tournament | Hold) for each in gc.get_objects())
+            return sum(isinstance(each, TaskQueue | Tournament | Hold) for each in gc.get_objects())
 
         gc.collect()
         before = living()

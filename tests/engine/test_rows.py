@@ -11,9 +11,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cronoq_server.engine.placement import Waiting, rows
 from cronoq_server.engine.placement.fair_queue import COST_MIN, IDLE_MAX, FairQueue
+from cronoq_server.engine.placement.fifo_queue import FifoQueue
 from cronoq_server.engine.placement.gates import NOBODY, Demand, Gate
 from cronoq_server.engine.placement.kinetic import Finals, Tournament
-from cronoq_server.engine.placement.rows import Row
 from cronoq_server.engine.placement.unions import UnionTree
 from cronoq_server.engine.placement.urgency import FOREVER, SECOND, deadline_window, score
 from cronoq_server.engine.placement.waiting import OUT
@@ -41,7 +41,7 @@ class RowMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.row = Row(True)
+        self.row = FifoQueue(True)
         self.tasks: list[Waiting] = []
         self.ids = 0
         self.now = 0
@@ -120,7 +120,7 @@ TestRow = RowMachine.TestCase
 def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) -> None:
     """A long-lived row keeps no more than a few places per living task."""
     monkeypatch.setattr(rows, "_CHOP_MIN", 32768)
-    row = Row(True)
+    row = FifoQueue(True)
     queue: list[Waiting] = []
     for number in range(150_000):
         task = Waiting(number, 3, number, DEMANDS[number % 6])
@@ -137,7 +137,7 @@ def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_row_takes_in_a_clock_that_was_set_back() -> None:
     """Many tasks with old places become a sorted list again, in their order."""
-    row = Row(True)
+    row = FifoQueue(True)
     tasks = [Waiting(n, 3, n if n < 500 else n - 1000, DEMANDS[n % 6]) for n in range(2000)]
     for task in tasks:
         row.push(task)
@@ -286,7 +286,7 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
             cost = (max(found.p_cost, COST_MIN) << 20) // weights[turn]
             tags[turn] = (time + cost, tags[turn][1])
     assert len(turns) == len(waiting)
-    assert len(turns.lines()) <= 80
+    assert len(turns.task_queues()) <= 80
 
 
 def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
@@ -298,7 +298,7 @@ def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
         turns.push(task)
         turns.charge(task)
         turns.remove(task)
-    assert len(turns.lines()) <= IDLE_MAX + 1
+    assert len(turns.task_queues()) <= IDLE_MAX + 1
 
 
 def test_turns_forget_tenants_whose_tasks_are_cancelled_though_they_came_back() -> None:
@@ -323,4 +323,4 @@ def test_turns_forget_tenants_whose_tasks_are_cancelled_though_they_came_back() 
             ran(f"once-{number}-{each}")
         for task in again:
             turns.remove(task)
-    assert len(turns.lines()) <= IDLE_MAX + 1
+    assert len(turns.task_queues()) <= IDLE_MAX + 1

@@ -9,7 +9,7 @@
 | `dispatcher` | in which order tasks start within one step, and what they claim |
 | `pool_queues` | what one pool looks like: its sessions, lines, turns and holds |
 | `fair_queue` | whose turn it is among tenants |
-| `lines`, `rows`, `unions` | who is first in a line among those that can run |
+| `task_queue`, `fifo_queue`, `unions` | who is first in a line among those that can run |
 | `gates` | which kinds of task can run now, as bits |
 | `worker_index` | which session gets a task |
 | `holds` | which slot is kept for a fixed start |

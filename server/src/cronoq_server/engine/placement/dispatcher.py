@@ -25,9 +25,9 @@ from heapq import heapify, heappop, heappush, heapreplace
 from typing import TypeAlias
 
 from cronoq_server.engine.placement.gates import HOLDER, Demand
-from cronoq_server.engine.placement.lines import Line
 from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues, Queue
 from cronoq_server.engine.placement.resources import Needs, Resource, Resources
+from cronoq_server.engine.placement.task_queue import TaskQueue
 from cronoq_server.engine.placement.urgency import SECOND, score
 from cronoq_server.engine.placement.waiting import STARTED, URGENT, Waiting
 from cronoq_server.engine.placement.window_timers import WindowTimers
@@ -216,7 +216,7 @@ class Dispatcher:
         """
         task, head = heap[0][3:]
         line = head.queue
-        assert isinstance(line, Line)
+        assert isinstance(line, TaskQueue)
         pool = head.pool
         workers = pool.workers
         fits = task.demand.gate.fits

@@ -11,7 +11,7 @@ used, so a wrong `duration_hint` gains nothing.
 Rules a change must keep:
 
 - Tenants with waiting tasks are *active*: sorted by (tag, order of first appearance) in blocks,
-  each with the OR of the masks of its lines.
+  each with the OR of the masks of its queues.
 - A tenant that is not active and not ahead of the virtual time is forgotten; of those that are
   ahead, the ones that are least so when there are too many. They come back as newcomers.
 """
@@ -24,7 +24,7 @@ from heapq import heappop, heappush
 from typing import TypeAlias
 
 from cronoq_server.engine.placement.gates import Demand
-from cronoq_server.engine.placement.lines import Line
+from cronoq_server.engine.placement.task_queue import TaskQueue
 from cronoq_server.engine.placement.waiting import Waiting
 
 BLOCK_MAX = 32
@@ -39,13 +39,13 @@ _Key: TypeAlias = tuple[int, int]
 class _TenantEntry:
     """A tenant; `key` is (tag, number by first appearance), `block` None without waiting tasks."""
 
-    __slots__ = ("block", "is_listed", "key", "line", "mean", "refund", "tenant", "weight")
+    __slots__ = ("block", "is_listed", "key", "mean", "queue", "refund", "tenant", "weight")
 
-    def __init__(self, tenant: str, key: _Key, weight: int, line: Line) -> None:
+    def __init__(self, tenant: str, key: _Key, weight: int, queue: TaskQueue) -> None:
         self.tenant = tenant
         self.key = key
         self.weight = weight
-        self.line = line
+        self.queue = queue
         self.block: _Block | None = None
         self.is_listed = False  # among the idle ones, with this very key
         self.mean = 0  # slot time of its recent attempts; 0 = none has ended
@@ -53,7 +53,7 @@ class _TenantEntry:
 
 
 class _Block:
-    """Some entries in order; `mask` has at least the bits of their lines."""
+    """Some entries in order; `mask` has at least the bits of their queues."""
 
     __slots__ = ("entries", "keys", "mask")
 
@@ -64,15 +64,15 @@ class _Block:
         self.unite()
 
     def unite(self) -> None:
-        """Makes the mask exact as far as the lines are."""
+        """Makes the mask exact as far as the queues are."""
         mask = 0
         for entry in self.entries:
-            mask |= entry.line.root
+            mask |= entry.queue.root
         self.mask = mask
 
 
 class FairQueue:
-    """The lines of one class of a pool that is shared fairly; stands in for a `Line`."""
+    """The queues of one class of a pool that is shared fairly; stands in for a `TaskQueue`."""
 
     __slots__ = (
         "_blocks",
@@ -107,43 +107,43 @@ class FairQueue:
         """Never True: tenants take turns."""
         return False
 
-    def lines(self) -> tuple[Line, ...]:
-        """Returns the line of every tenant that is known."""
-        return tuple(entry.line for entry in self._entries.values())
+    def task_queues(self) -> tuple[TaskQueue, ...]:
+        """Returns the queue of every tenant that is known."""
+        return tuple(entry.queue for entry in self._entries.values())
 
-    def line_of(self, task: Waiting) -> Line:
-        """Returns the line a waiting task stands in."""
-        return self._entries[task.demand.tenant].line
+    def queue_of(self, task: Waiting) -> TaskQueue:
+        """Returns the queue a waiting task stands in."""
+        return self._entries[task.demand.tenant].queue
 
     def marked(self, task: Waiting) -> None:
-        """Is told that a task was moved within its line: its block must know the gate."""
+        """Is told that a task was moved within its queue: its block must know the gate."""
         self._mark(self._entries[task.demand.tenant])
 
     def show(self, demand: Demand) -> None:
         """Is told that the private accounts of a demand were shut or opened."""
         entry = self._entries.get(demand.tenant)
         if entry is not None:
-            entry.line.show(demand)
+            entry.queue.show(demand)
             self._mark(entry)
 
     def push(self, task: Waiting) -> None:
-        """Adds a task to the line of its tenant."""
+        """Adds a task to the queue of its tenant."""
         entry = self._entry_of(task.demand.tenant)
-        entry.line.push(task)
+        entry.queue.push(task)
         self._added(entry)
 
     def push_urgent(self, task: Waiting) -> None:
-        """Adds a task whose window is open to the line of its tenant."""
+        """Adds a task whose window is open to the queue of its tenant."""
         entry = self._entry_of(task.demand.tenant)
-        entry.line.push_urgent(task)
+        entry.queue.push_urgent(task)
         self._added(entry)
 
     def remove(self, task: Waiting) -> None:
         """Takes a task out; its tenant gives up the turn if it was the last."""
         entry = self._entries[task.demand.tenant]
-        entry.line.remove(task)
+        entry.queue.remove(task)
         self.live -= 1
-        if not len(entry.line):
+        if not len(entry.queue):
             self._deactivate(entry)
             self._retire(entry)
 
@@ -153,7 +153,7 @@ class FairQueue:
             if self._masked and not block.mask & open_bits:
                 continue
             for entry in block.entries:
-                task = entry.line.first(open_bits, now)
+                task = entry.queue.first(open_bits, now)
                 if task is not None:
                     return task
             block.unite()
@@ -206,13 +206,13 @@ class FairQueue:
 
     def newest(self) -> Waiting | None:
         """Returns the task of any tenant that became ready last."""
-        found = [entry.line.newest() for block in self._blocks for entry in block.entries]
+        found = [entry.queue.newest() for block in self._blocks for entry in block.entries]
         tasks = [task for task in found if task is not None]
         return max(tasks, key=lambda task: (task.since, task.id)) if tasks else None
 
     def oldest(self) -> Waiting | None:
         """Returns the task of any tenant that waits longest."""
-        found = [entry.line.oldest() for block in self._blocks for entry in block.entries]
+        found = [entry.queue.oldest() for block in self._blocks for entry in block.entries]
         tasks = [task for task in found if task is not None]
         return min(tasks, key=lambda task: (task.since, task.id)) if tasks else None
 
@@ -220,14 +220,14 @@ class FairQueue:
         """Builds all masks anew after gates changed."""
         self._masked = masked
         for entry in self._entries.values():
-            entry.line.remask(masked)
+            entry.queue.remask(masked)
         for block in self._blocks:
             block.unite()
 
     @staticmethod
     def _mark(entry: _TenantEntry) -> None:
         if entry.block is not None:
-            entry.block.mask |= entry.line.root
+            entry.block.mask |= entry.queue.root
 
     def _entry_of(self, tenant: str) -> _TenantEntry:
         entry = self._entries.get(tenant)
@@ -235,8 +235,8 @@ class FairQueue:
             return entry
         self._numbers += 1
         weight = self._weights.get(tenant, self._default_weight)
-        line = Line(self._masked) if entry is None else entry.line
-        entry = _TenantEntry(tenant, (self._time, self._numbers), weight, line)
+        queue = TaskQueue(self._masked) if entry is None else entry.queue
+        entry = _TenantEntry(tenant, (self._time, self._numbers), weight, queue)
         self._entries[tenant] = entry
         return entry
 
@@ -245,7 +245,7 @@ class FairQueue:
         if entry.block is None:
             self._activate(entry)
         elif self._masked:
-            entry.block.mask |= entry.line.root
+            entry.block.mask |= entry.queue.root
 
     def _retire(self, entry: _TenantEntry) -> None:
         """Forgets a tenant without tasks, now or when the time has caught up with its tag."""
@@ -285,7 +285,7 @@ class FairQueue:
             block.keys.insert(place, key)
             block.entries.insert(place, entry)
         entry.block = block
-        block.mask |= entry.line.root
+        block.mask |= entry.queue.root
         if len(block.keys) > BLOCK_MAX:
             self._split(at)
 

@@ -15,17 +15,17 @@ from typing import TypeAlias
 import msgspec
 
 from cronoq_server.engine.placement.fair_queue import FairQueue
+from cronoq_server.engine.placement.fifo_queue import ResourceWaiters
 from cronoq_server.engine.placement.gates import Gates
 from cronoq_server.engine.placement.holds import Holds
-from cronoq_server.engine.placement.lines import Line
 from cronoq_server.engine.placement.resources import Resources
-from cronoq_server.engine.placement.rows import ResourceWaiters
+from cronoq_server.engine.placement.task_queue import TaskQueue
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, DeadlineWindow, Waiting
 from cronoq_server.engine.placement.worker_index import WorkerIndex
 
 PRIORITIES = (1, 2, 3, 4)  # critical, high, normal, low
 
-Queue: TypeAlias = Line | FairQueue
+Queue: TypeAlias = TaskQueue | FairQueue
 
 
 class PoolRules(msgspec.Struct, frozen=True):
@@ -81,7 +81,7 @@ class PoolQueues:
             self.fair_queues = [
                 FairQueue(False, rules.weights, rules.default_weight) for _ in range(5)
             ]
-        self.queues: list[Queue] = [*self.fair_queues] or [Line(False) for _ in range(5)]
+        self.queues: list[Queue] = [*self.fair_queues] or [TaskQueue(False) for _ in range(5)]
         self.classes = tuple(self.queues[1:])
         self.waiters = [ResourceWaiters(False) for _ in range(5)]
 
@@ -132,7 +132,7 @@ class PoolQueues:
             task.p_window = window
             return
         queue = self.queues[task.priority]
-        line = queue.line_of(task)
+        line = queue.queue_of(task)
         line.remove(task)
         task.p_window = window
         if is_urgent:
@@ -152,7 +152,7 @@ class PoolQueues:
             self.remask()
         if is_waiting(task):
             queue = self.queues[task.priority]
-            line = queue.line_of(task)
+            line = queue.queue_of(task)
             was_urgent = task.p_at == URGENT
             needs = task.demand.needs
             line.remove(task)

@@ -10,7 +10,7 @@ import msgspec
 
 from cronoq_server.engine.placement.gates import Demand
 
-# Values of `Waiting.p_at` that are no place in a row.
+# Values of `Waiting.p_at` that are no place in a FIFO queue.
 OUT = -1
 STARTED = -2
 BACK = -3
@@ -42,7 +42,7 @@ class Waiting(msgspec.Struct, gc=False, eq=False):
     priority: int
     since: int
     demand: Demand
-    p_at: int = OUT  # place in its line, or one of the codes of `rows`
+    p_at: int = OUT  # place in its line, or one of the codes of `fifo_queue`
     p_wait: int = OUT  # place among the waiters
     p_cost: int = 0  # expected duration, in pools that are shared fairly
     p_via: Demand | None = None  # stands in for `demand`: avoids sessions, or is in a shadow

@@ -1,9 +1,9 @@
-"""Decides who is first in a row: first come, first served among those whose gate is open.
+"""Decides who is first in a FIFO queue: first come, first served among those whose gate is open.
 
-A row holds waiting tasks in the order (ready since, id). Each task stands behind a *gate*, a bit
-that says whether such a task may run now. While all tasks of a pool stand behind one gate, a row is
-a list. Else a tree of masks lies over the list: the OR of the gates per 32, 1024 and 32 768 places,
-and `first_fifo` walks down to the leftmost open gate.
+A FIFO queue holds waiting tasks in the order (ready since, id). Each task stands behind a *gate*, a
+bit that says whether such a task may run now. While all tasks of a pool stand behind one gate, a
+FIFO queue is a list. Else a tree of masks lies over the list: the OR of the gates per 32, 1024 and
+32 768 places, and `first_fifo` walks down to the leftmost open gate.
 
 Rules a change must keep:
 
@@ -27,7 +27,7 @@ _SLACK = 64
 _CHOP_MIN = 1 << 16
 
 
-class Row:
+class FifoQueue:
     """Waiting tasks in the order (since, id), each with a bit."""
 
     __slots__ = (
@@ -87,8 +87,8 @@ class Row:
     def first_fifo(self, open_bits: int) -> Waiting | None:
         """Returns the first task whose gate is in `open_bits`, None if there is none.
 
-        The caller has seen that the gate is open if the row has no masks, and that the root has
-        one of the bits if it has.
+        The caller has seen that the gate is open if the FIFO queue has no masks, and that the root
+        has one of the bits if it has.
         """
         found = self.tasks[self.head] if self.live else None
         if found is not None and self.masked and not self.bit_of(found) & open_bits:
@@ -286,7 +286,7 @@ class Row:
         return union
 
 
-class ResourceWaiters(Row):
+class ResourceWaiters(FifoQueue):
     """The tasks of one class that want resources, all of them, by how long they wait.
 
     It is kept beside the lines to know who waits longest; a task has its place here in `p_wait`.

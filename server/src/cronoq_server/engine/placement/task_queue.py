@@ -1,33 +1,33 @@
-"""Decides who is first in the line of one (pool, class, tenant).
+"""Decides who is first in the queue of one (pool, class, tenant).
 
-Most tasks stand in a row, first come, first served (`rows`). Two kinds do not:
+Most tasks stand in a FIFO queue, first come, first served (`fifo_queue`). Two kinds do not:
 
 - A task whose deadline presses is *urgent*: its rank moves, so it stands in a tournament, one per
   gate, whose winners meet in the finals (`kinetic`).
-- A task that wants a private account (`name:value`) stands in the row, but in the *shadow* of the
-  first one that asks for the same: only that one shows its gate, and only while no private account
-  of theirs is closed. So a million values need no gates of their own. Its urgent ones play in a
-  tournament of their own, whose winner plays in the tournament of the gate.
+- A task that wants a private account (`name:value`) stands in the FIFO queue, but in the *shadow*
+  of the first one that asks for the same: only that one shows its gate, and only while no private
+  account of theirs is closed. So a million values need no gates of their own. Its urgent ones play
+  in a tournament of their own, whose winner plays in the tournament of the gate.
 
-A change must keep: a task is in the row or in a tournament, never in both; `p_real` of a task that
-wants a private account is what it asks for, whatever its `p_via` shows.
+A change must keep: a task is in the FIFO queue or in a tournament, never in both; `p_real` of a
+task that wants a private account is what it asks for, whatever its `p_via` shows.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 
+from cronoq_server.engine.placement.fifo_queue import FifoQueue, place_of
 from cronoq_server.engine.placement.gates import SHADOW, Demand, Gate
 from cronoq_server.engine.placement.kinetic import Finals, Tournament
-from cronoq_server.engine.placement.rows import Row, place_of
 from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import OUT, URGENT, Waiting
 
 _DONE_MAX = 64
 
 
-class _File:
-    """The tasks of one demand in one row, in order; what is before `head` has left."""
+class _DemandGroup:
+    """The tasks of one demand in one FIFO queue, in order; what is before `head` has left."""
 
     __slots__ = ("_head", "_keys", "_tasks")
 
@@ -65,18 +65,18 @@ class _File:
             self._head = 0
 
 
-class Line(Row):
+class TaskQueue(FifoQueue):
     """Waiting tasks of one (pool, class, tenant)."""
 
-    __slots__ = ("_files", "_finals", "_urgent_files", "_urgent_live", "urgent")
+    __slots__ = ("_finals", "_groups", "_urgent_groups", "_urgent_live", "urgent")
 
     def __init__(self, masked: bool) -> None:
         super().__init__(masked)
         self.urgent: dict[Gate, Tournament] = {}
         self._urgent_live = 0
         self._finals: Finals | None = None  # of what is in `urgent`
-        self._files: dict[Demand, _File] = {}
-        self._urgent_files: dict[Demand, Tournament] = {}
+        self._groups: dict[Demand, _DemandGroup] = {}
+        self._urgent_groups: dict[Demand, Tournament] = {}
 
     def __len__(self) -> int:
         return self.live + len(self.back) + self._urgent_live
@@ -86,21 +86,21 @@ class Line(Row):
         """True if the tasks stand in one list in their order, all behind one gate."""
         return not (self.masked or self.urgent or self.back)
 
-    def line_of(self, _task: Waiting) -> Line:
-        """Returns the line a task stands in: this one."""
+    def queue_of(self, _task: Waiting) -> TaskQueue:
+        """Returns the queue a task stands in: this one."""
         return self
 
     def marked(self, task: Waiting) -> None:
-        """Is told that a task was moved within its line: nothing else depends on it."""
+        """Is told that a task was moved within its queue: nothing else depends on it."""
 
-    def lines(self) -> tuple[Line, ...]:
-        """Returns all lines: this one."""
+    def task_queues(self) -> tuple[TaskQueue, ...]:
+        """Returns all queues: this one."""
         return (self,)
 
     def push(self, task: Waiting) -> None:
         """Adds a task whose deadline does not press, or that has none."""
         if task.p_real is not None:
-            self._join_file(task, task.p_real)
+            self._join_group(task, task.p_real)
         super().push(task)
 
     def push_urgent(self, task: Waiting) -> None:
@@ -112,14 +112,14 @@ class Line(Row):
             self._enter_tournament((task.p_via or task.demand).gate, task)
             return
         task.p_via = None if real is task.demand else real
-        file = self._urgent_files.get(real)
-        if file is None:
-            file = self._urgent_files[real] = Tournament()
-            file.add(task)
+        group = self._urgent_groups.get(real)
+        if group is None:
+            group = self._urgent_groups[real] = Tournament()
+            group.add(task)
             if not real.shut_accounts:
-                self._enter_tournament(real.gate, file)
+                self._enter_tournament(real.gate, group)
         else:
-            file.add(task)
+            group.add(task)
 
     def remove(self, task: Waiting) -> None:
         """Takes a task out, wherever it stands; its `p_at` becomes `OUT`."""
@@ -128,26 +128,26 @@ class Line(Row):
         if at != URGENT:
             super().remove(task)
             if real is not None:
-                self._leave_file(task, real)
+                self._leave_group(task, real)
             return
         task.p_at = OUT
         self._urgent_live -= 1
         if real is None:
             self._leave_tournament((task.p_via or task.demand).gate, task)
             return
-        file = self._urgent_files[real]
-        if len(file) == 1:
+        group = self._urgent_groups[real]
+        if len(group) == 1:
             if not real.shut_accounts:
-                self._leave_tournament(real.gate, file)
-            del self._urgent_files[real]
-        file.remove(task)
+                self._leave_tournament(real.gate, group)
+            del self._urgent_groups[real]
+        group.remove(task)
 
     def show(self, demand: Demand) -> None:
         """Is told that the private accounts of a demand were shut or opened."""
-        file = self._files.get(demand)
-        if file is not None and file.first is not None:
-            self._light(file.first, demand)
-        urgent = self._urgent_files.get(demand)
+        group = self._groups.get(demand)
+        if group is not None and group.first is not None:
+            self._light(group.first, demand)
+        urgent = self._urgent_groups.get(demand)
         if urgent is not None:
             if demand.shut_accounts:
                 self._leave_tournament(demand.gate, urgent)
@@ -168,8 +168,8 @@ class Line(Row):
     def urgent_tasks(self) -> list[Waiting]:
         """Returns the tasks whose deadlines press."""
         tasks = [task for each in self.urgent.values() for task in each.tasks()]
-        for file in self._urgent_files.values():
-            tasks += file.tasks()
+        for group in self._urgent_groups.values():
+            tasks += group.tasks()
         return tasks
 
     def newest(self) -> Waiting | None:
@@ -192,37 +192,37 @@ class Line(Row):
             task.p_window.leaf = -1
         self.urgent = {}
         self._finals = None
-        self._urgent_files = {}
+        self._urgent_groups = {}
         self._urgent_live = 0
         super().remask(masked)
         for task in urgent:
             self.push_urgent(task)
 
-    def _join_file(self, task: Waiting, real: Demand) -> None:
-        file = self._files.get(real)
-        if file is None:
-            file = self._files[real] = _File()
-        before = file.first
-        file.add(task)
+    def _join_group(self, task: Waiting, real: Demand) -> None:
+        group = self._groups.get(real)
+        if group is None:
+            group = self._groups[real] = _DemandGroup()
+        before = group.first
+        group.add(task)
         task.p_via = SHADOW
-        if file.first is task:
+        if group.first is task:
             if before is not None:
                 before.p_via = SHADOW
             if not real.shut_accounts:
                 task.p_via = None if real is task.demand else real
 
-    def _leave_file(self, task: Waiting, real: Demand) -> None:
-        file = self._files[real]
-        was_first = file.first is task
-        file.drop(task)
-        following = file.first
+    def _leave_group(self, task: Waiting, real: Demand) -> None:
+        group = self._groups[real]
+        was_first = group.first is task
+        group.drop(task)
+        following = group.first
         if following is None:
-            del self._files[real]
+            del self._groups[real]
         elif was_first:
             self._light(following, real)
 
     def _light(self, task: Waiting, real: Demand) -> None:
-        """Shows the gate of the first task of a file, or hides it."""
+        """Shows the gate of the first task of a group, or hides it."""
         if real.shut_accounts:
             task.p_via = SHADOW
         else:
