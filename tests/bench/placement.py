@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from cronoq_server.engine.placement import Placement, PoolRules, Waiting
+from cronoq_server.engine.placement import Placement, PoolRules, WaitingTask
 from cronoq_server.engine.placement.gates import Demand
 from cronoq_server.engine.placement.resources import ResourceRules, Resources
 from tests.bench.environment import describe, print_result, save
@@ -129,7 +129,7 @@ class Bench:
             self.placement.session_joined(session, "p", labels, kinds, 0)
         self.free = dict.fromkeys(range(1, len(mix.profiles) + 1), share)
         self.started = STEP
-        self.running: list[tuple[Waiting, int]] = []
+        self.running: list[tuple[WaitingTask, int]] = []
         self.made = [self._asks() for _ in range(10 * STEP)]
         self.push(waiting)
 
@@ -155,13 +155,13 @@ class Bench:
             self.now += SECOND // 1000
             self.ids += 1
             demand: Demand = placement.demand("p", labels, kind, needs, tenant)
-            task = Waiting(self.ids, priority, self.now, demand)
+            task = WaitingTask(self.ids, priority, self.now, demand)
             latest = None
             if mix.deadlines and chance.random() < mix.deadlines:
                 latest = self.now + chance.randrange(2000 * SECOND)
             placement.push(task, self.now, latest, 30 * SECOND)
 
-    def step(self, tasks: list[tuple[Waiting, int | None]]) -> int:
+    def step(self, tasks: list[tuple[WaitingTask, int | None]]) -> int:
         """One timed step: ends attempts, pushes, runs; returns how many were started."""
         placement = self.placement
         for task, latest in tasks:
@@ -180,9 +180,9 @@ class Bench:
         self.started = len(started)
         return len(started)
 
-    def prepare(self) -> list[tuple[Waiting, int | None]]:
+    def prepare(self) -> list[tuple[WaitingTask, int | None]]:
         """Makes the tasks of the next step, which is not timed."""
-        tasks: list[tuple[Waiting, int | None]] = []
+        tasks: list[tuple[WaitingTask, int | None]] = []
         for _ in range(min(self.started, STEP)):
             labels, kind, needs, tenant, priority = self._asks()
             self.now += SECOND // 1000
@@ -191,7 +191,7 @@ class Bench:
             latest = None
             if self.mix.deadlines and self.chance.random() < self.mix.deadlines:
                 latest = self.now + self.chance.randrange(2000 * SECOND)
-            tasks.append((Waiting(self.ids, priority, self.now, demand), latest))
+            tasks.append((WaitingTask(self.ids, priority, self.now, demand), latest))
         return tasks
 
 

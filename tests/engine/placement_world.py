@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from cronoq_server.engine.placement import Placement, PoolRules, Waiting
+from cronoq_server.engine.placement import Placement, PoolRules, WaitingTask
 from cronoq_server.engine.placement.resources import NANO, ResourceRules, Resources
 from tests.engine.placement_reference import (
     Mismatch,
@@ -30,7 +30,7 @@ KINDS = ("a", "b", "c")
 class Running:
     """A started task, as the engine would keep it."""
 
-    fast: Waiting
+    fast: WaitingTask
     plain: RefTask
     session: int
 
@@ -46,9 +46,9 @@ class World:
         self.next_id = 1
         self.next_session = 1
         self.started: list[tuple[int, int]] = []  # (task, session), in order
-        self.waiting: dict[int, tuple[Waiting, RefTask]] = {}
+        self.waiting: dict[int, tuple[WaitingTask, RefTask]] = {}
         self.running: list[Running] = []
-        self.planned: dict[int, tuple[Waiting, RefTask]] = {}  # held, not pushed yet
+        self.planned: dict[int, tuple[WaitingTask, RefTask]] = {}  # held, not pushed yet
         self.sizes: dict[int, int] = {}  # slots of each session
         self.reference = Reference()
         self.has_fair = chance.random() < 0.4
@@ -151,7 +151,7 @@ class World:
             fast, plain = self._make(since)
             self._push(fast, plain)
 
-    def _make(self, since: int) -> tuple[Waiting, RefTask]:
+    def _make(self, since: int) -> tuple[WaitingTask, RefTask]:
         chance = self.chance
         labels: tuple[str, ...] = ()
         kind = "a"
@@ -181,9 +181,9 @@ class World:
             plain.latest = self.now + chance.randint(-50, furthest) * SECOND
         self.next_id += 1
         demand = self.fast.demand(plain.pool, labels, kind, tuple(needs.items()), plain.tenant)
-        return Waiting(plain.id, plain.priority, since, demand), plain
+        return WaitingTask(plain.id, plain.priority, since, demand), plain
 
-    def _push(self, fast: Waiting, plain: RefTask) -> None:
+    def _push(self, fast: WaitingTask, plain: RefTask) -> None:
         self.fast.push(fast, self.now, plain.latest, plain.expected)
         self.reference.push(plain)
         self.waiting[plain.id] = (fast, plain)

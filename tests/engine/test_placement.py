@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from cronoq_server.engine.placement import Placement, PoolRules, Waiting
+from cronoq_server.engine.placement import Placement, PoolRules, WaitingTask
 from cronoq_server.engine.placement.gates import IDLE_DEMANDS_MAX, PICKY_MAX
 from cronoq_server.engine.placement.holds import Hold
 from cronoq_server.engine.placement.kinetic import Tournament
@@ -33,7 +33,7 @@ class Desk:
     def __init__(self, *pools: PoolRules, resources: Iterable[ResourceRules] = ()) -> None:
         self.placement = Placement(pools or [PoolRules("p")], Resources(resources))
         self.now = START
-        self.tasks: dict[int, Waiting] = {}
+        self.tasks: dict[int, WaitingTask] = {}
 
     def task(
         self,
@@ -44,10 +44,10 @@ class Desk:
         kind: str = "k",
         needs: dict[str, int] | None = None,
         tenant: str = "",
-    ) -> Waiting:
+    ) -> WaitingTask:
         """Makes a task that is not in line."""
         demand = self.placement.demand(pool, labels, kind, tuple((needs or {}).items()), tenant)
-        task = Waiting(len(self.tasks) + 1, priority, self.now, demand)
+        task = WaitingTask(len(self.tasks) + 1, priority, self.now, demand)
         self.tasks[task.id] = task
         return task
 

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from cronoq_server.engine.placement import Waiting, rows
+from cronoq_server.engine.placement import WaitingTask, rows
 from cronoq_server.engine.placement.fair_queue import COST_MIN, IDLE_MAX, FairQueue
 from cronoq_server.engine.placement.fifo_queue import FifoQueue
 from cronoq_server.engine.placement.gates import NOBODY, Demand, Gate
@@ -31,7 +31,7 @@ def demand(gate: int, tenant: str = "") -> Demand:
 DEMANDS = [demand(gate) for gate in range(len(GATES))]
 
 
-def place(task: Waiting) -> tuple[int, int]:
+def place(task: WaitingTask) -> tuple[int, int]:
     """What a row is sorted by."""
     return task.since, task.id
 
@@ -42,14 +42,14 @@ class RowMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.row = FifoQueue(True)
-        self.tasks: list[Waiting] = []
+        self.tasks: list[WaitingTask] = []
         self.ids = 0
         self.now = 0
 
     def add(self, since: int, gate: int) -> None:
         """Pushes one task into both."""
         self.ids += 1
-        task = Waiting(self.ids, 3, since, DEMANDS[gate])
+        task = WaitingTask(self.ids, 3, since, DEMANDS[gate])
         self.row.push(task)
         self.tasks.append(task)
 
@@ -78,7 +78,7 @@ class RowMachine(RuleBasedStateMachine):
             self.row.remove(found)
             self.tasks.remove(found)
 
-    def first(self, open_bits: int) -> Waiting | None:
+    def first(self, open_bits: int) -> WaitingTask | None:
         """What the row says, asked as lines ask it."""
         if self.row.masked and not self.row.root & open_bits:
             return None
@@ -121,9 +121,9 @@ def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) ->
     """A long-lived row keeps no more than a few places per living task."""
     monkeypatch.setattr(rows, "_CHOP_MIN", 32768)
     row = FifoQueue(True)
-    queue: list[Waiting] = []
+    queue: list[WaitingTask] = []
     for number in range(150_000):
-        task = Waiting(number, 3, number, DEMANDS[number % 6])
+        task = WaitingTask(number, 3, number, DEMANDS[number % 6])
         row.push(task)
         queue.append(task)
         if number >= 40_000:
@@ -138,7 +138,7 @@ def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) ->
 def test_row_takes_in_a_clock_that_was_set_back() -> None:
     """Many tasks with old places become a sorted list again, in their order."""
     row = FifoQueue(True)
-    tasks = [Waiting(n, 3, n if n < 500 else n - 1000, DEMANDS[n % 6]) for n in range(2000)]
+    tasks = [WaitingTask(n, 3, n if n < 500 else n - 1000, DEMANDS[n % 6]) for n in range(2000)]
     for task in tasks:
         row.push(task)
     assert len(row.back) <= 8 * rows.BACK_MAX
@@ -170,12 +170,12 @@ def test_tournament_knows_the_best_at_any_time(seed: int) -> None:
     chance = random.Random(seed)
     host = Tournament()
     nested = [Tournament() for _ in range(3)]
-    homes: dict[int, tuple[Waiting, Tournament]] = {}
+    homes: dict[int, tuple[WaitingTask, Tournament]] = {}
     now = 10**15
     for number in range(400):
         choice = chance.random()
         if choice < 0.5 or not homes:
-            task = Waiting(
+            task = WaitingTask(
                 number,
                 chance.choice((3, 3, 3, 4)),
                 now - chance.choice((0, 0, 7, 500, 1000, 3 * SECOND, 399 * SECOND)),
@@ -214,13 +214,13 @@ def test_finals_know_the_best_behind_open_gates(seed: int) -> None:
     """Of many tournaments behind gates, the best task of those whose gates are open wins."""
     chance = random.Random(seed)
     finals = Finals()
-    played: dict[int, tuple[Tournament, list[Waiting]]] = {}
+    played: dict[int, tuple[Tournament, list[WaitingTask]]] = {}
     now = 10**15
     for number in range(600):
         gate = chance.randrange(24)
         if chance.random() < 0.6 or gate not in played:
             since = now - chance.randrange(20) * SECOND
-            task = Waiting(number, chance.choice((3, 3, 4)), since, DEMANDS[0])
+            task = WaitingTask(number, chance.choice((3, 3, 4)), since, DEMANDS[0])
             task.p_window = deadline_window(now + chance.randint(-50, 100) * SECOND, 0)
             tournament, tasks = played.setdefault(gate, (Tournament(), []))
             tournament.add(task)
@@ -248,7 +248,7 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
     chance = random.Random(seed)
     weights = {f"t{at}": at % 4 + 1 for at in range(80)}
     turns = FairQueue(True, weights, 1)
-    waiting: list[Waiting] = []
+    waiting: list[WaitingTask] = []
     tags: dict[str, tuple[int, int]] = {}
     time = numbers = 0
     asks = [demand(at % 6, f"t{at}") for at in range(80)] + [
@@ -257,7 +257,7 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
     for number in range(1500):
         choice = chance.random()
         if choice < 0.5:
-            task = Waiting(number, 3, number, chance.choice(asks))
+            task = WaitingTask(number, 3, number, chance.choice(asks))
             task.p_cost = chance.choice((0, SECOND, 9 * SECOND))
             tenant = task.demand.tenant
             if not any(each.demand.tenant == tenant for each in waiting):
@@ -292,9 +292,9 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
 def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
     """Tenants that come once are forgotten, though one that is blocked holds up virtual time."""
     turns = FairQueue(False, {}, 1)
-    turns.push(Waiting(0, 3, 0, demand(1, "blocked")))
+    turns.push(WaitingTask(0, 3, 0, demand(1, "blocked")))
     for number in range(1, 5000):
-        task = Waiting(number, 3, number, demand(0, f"once-{number}"))
+        task = WaitingTask(number, 3, number, demand(0, f"once-{number}"))
         turns.push(task)
         turns.charge(task)
         turns.remove(task)
@@ -304,10 +304,10 @@ def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
 def test_turns_forget_tenants_whose_tasks_are_cancelled_though_they_came_back() -> None:
     """Who was pushed out of the list of idle ones while waiting again is listed anew."""
     turns = FairQueue(False, {}, 1)
-    turns.push(Waiting(0, 3, 0, demand(1, "blocked")))
+    turns.push(WaitingTask(0, 3, 0, demand(1, "blocked")))
 
     def ran(tenant: str) -> None:
-        task = Waiting(1, 3, 1, demand(0, tenant))
+        task = WaitingTask(1, 3, 1, demand(0, tenant))
         turns.push(task)
         turns.charge(task)
         turns.remove(task)
@@ -316,7 +316,7 @@ def test_turns_forget_tenants_whose_tasks_are_cancelled_though_they_came_back() 
         names = [f"back-{number}-{each}" for each in range(500)]
         for name in names:
             ran(name)
-        again = [Waiting(2 + i, 3, 2 + i, demand(0, name)) for i, name in enumerate(names)]
+        again = [WaitingTask(2 + i, 3, 2 + i, demand(0, name)) for i, name in enumerate(names)]
         for task in again:
             turns.push(task)
         for each in range(IDLE_MAX + 200):

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cronoq_server.engine.placement import Waiting
+from cronoq_server.engine.placement import WaitingTask
 from cronoq_server.engine.placement.gates import SHADOW
 from cronoq_server.engine.placement.urgency import (
     FOREVER,
@@ -24,9 +24,9 @@ NOW = 1_700_000_000 * SECOND
 
 def waiting(
     priority: int = 3, waited: int = 0, latest: int | None = None, expected: int = 0
-) -> Waiting:
+) -> WaitingTask:
     """A task that has waited so long at `NOW`, in nanoseconds."""
-    task = Waiting(1, priority, NOW - waited, SHADOW)
+    task = WaitingTask(1, priority, NOW - waited, SHADOW)
     if latest is not None:
         task.p_window = deadline_window(latest, expected)
     return task

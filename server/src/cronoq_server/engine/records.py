@@ -29,7 +29,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import StoredSchedule
 from cronoq_server.engine.placement import (
-    Waiting,
+    WaitingTask,
 )
 from cronoq_server.engine.policies import effective_retry
 from cronoq_server.engine.quality import Quality
@@ -39,7 +39,7 @@ HISTORY_MAX = 20
 """Past attempts kept with a task."""
 
 
-class Task(Waiting, gc=False, eq=False, kw_only=True):
+class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     """A live task. Instants named `*_at` are wall time; `since` and `backoff_until` are mono.
 
     Attributes:

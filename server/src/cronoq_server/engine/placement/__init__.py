@@ -24,7 +24,7 @@ from cronoq_server.engine.placement.placement import Placement
 from cronoq_server.engine.placement.pool_queues import PoolRules
 from cronoq_server.engine.placement.resources import NANO, Resource, ResourceRules, Resources
 from cronoq_server.engine.placement.urgency import score
-from cronoq_server.engine.placement.waiting import Waiting
+from cronoq_server.engine.placement.waiting import WaitingTask
 
 __all__ = [
     "NANO",
@@ -34,6 +34,6 @@ __all__ = [
     "Resource",
     "ResourceRules",
     "Resources",
-    "Waiting",
+    "WaitingTask",
     "score",
 ]

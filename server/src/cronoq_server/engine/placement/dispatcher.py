@@ -29,14 +29,14 @@ from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues, Q
 from cronoq_server.engine.placement.resources import Needs, Resource, Resources
 from cronoq_server.engine.placement.task_queue import TaskQueue
 from cronoq_server.engine.placement.urgency import SECOND, score
-from cronoq_server.engine.placement.waiting import STARTED, URGENT, Waiting
+from cronoq_server.engine.placement.waiting import STARTED, URGENT, WaitingTask
 from cronoq_server.engine.placement.window_timers import WindowTimers
 
 STARVATION_AGE = 60 * SECOND
 
 Rank: TypeAlias = tuple[int, int, int]
-Started: TypeAlias = list[tuple[Waiting, int]]
-_Candidate: TypeAlias = tuple[int, int, int, Waiting, "_QueueHead"]
+Started: TypeAlias = list[tuple[WaitingTask, int]]
+_Candidate: TypeAlias = tuple[int, int, int, WaitingTask, "_QueueHead"]
 
 
 class _QueueHead:
@@ -44,10 +44,10 @@ class _QueueHead:
 
     __slots__ = ("pool", "queue", "task")
 
-    def __init__(self, pool: PoolQueues, queue: Queue, task: Waiting) -> None:
+    def __init__(self, pool: PoolQueues, queue: Queue, task: WaitingTask) -> None:
         self.pool = pool
         self.queue = queue
-        self.task: Waiting | None = task
+        self.task: WaitingTask | None = task
 
 
 class Dispatcher:
@@ -91,7 +91,7 @@ class Dispatcher:
                 break
         return started
 
-    def leave(self, task: Waiting, pool: PoolQueues) -> None:
+    def leave(self, task: WaitingTask, pool: PoolQueues) -> None:
         """Takes a task out of its queue; the only way out."""
         was_urgent = task.p_at == URGENT
         pool.leave(task)
@@ -318,11 +318,11 @@ class Dispatcher:
             for account, amount in needs:
                 self._aside.setdefault(account, []).append((rank, amount))
 
-    def _starved_tasks(self, now: int) -> list[tuple[Rank, Waiting, PoolQueues]]:
-        starved_tasks: list[tuple[Rank, Waiting, PoolQueues]] = []
+    def _starved_tasks(self, now: int) -> list[tuple[Rank, WaitingTask, PoolQueues]]:
+        starved_tasks: list[tuple[Rank, WaitingTask, PoolQueues]] = []
         pools = [pool for pool in self._pools if pool.has_waiters and not pool.paused]
         for priority in PRIORITIES if pools else ():
-            oldest: tuple[int, int, Waiting, PoolQueues] | None = None
+            oldest: tuple[int, int, WaitingTask, PoolQueues] | None = None
             for pool in pools:
                 bits = pool.gates.connected_bits
                 task = pool.waiters[priority].first(bits)
@@ -343,7 +343,7 @@ class Dispatcher:
                 return False
         return True
 
-    def _start(self, task: Waiting, demand: Demand, pool: PoolQueues, started: Started) -> None:
+    def _start(self, task: WaitingTask, demand: Demand, pool: PoolQueues, started: Started) -> None:
         workers = pool.workers
         avoid = demand.avoid
         if pool.fair_queues:
@@ -366,5 +366,5 @@ class Dispatcher:
         started.append((task, session.number))
 
 
-def _rank(task: Waiting, now: int) -> Rank:
+def _rank(task: WaitingTask, now: int) -> Rank:
     return -score(task, now), task.since, task.id

@@ -25,7 +25,7 @@ from typing import TypeAlias
 
 from cronoq_server.engine.placement.gates import Demand
 from cronoq_server.engine.placement.task_queue import TaskQueue
-from cronoq_server.engine.placement.waiting import Waiting
+from cronoq_server.engine.placement.waiting import WaitingTask
 
 BLOCK_MAX = 32
 IDLE_MAX = 1024  # tenants without tasks whose tags are remembered
@@ -111,11 +111,11 @@ class FairQueue:
         """Returns the queue of every tenant that is known."""
         return tuple(entry.queue for entry in self._entries.values())
 
-    def queue_of(self, task: Waiting) -> TaskQueue:
+    def queue_of(self, task: WaitingTask) -> TaskQueue:
         """Returns the queue a waiting task stands in."""
         return self._entries[task.demand.tenant].queue
 
-    def marked(self, task: Waiting) -> None:
+    def marked(self, task: WaitingTask) -> None:
         """Is told that a task was moved within its queue: its block must know the gate."""
         self._mark(self._entries[task.demand.tenant])
 
@@ -126,19 +126,19 @@ class FairQueue:
             entry.queue.show(demand)
             self._mark(entry)
 
-    def push(self, task: Waiting) -> None:
+    def push(self, task: WaitingTask) -> None:
         """Adds a task to the queue of its tenant."""
         entry = self._entry_of(task.demand.tenant)
         entry.queue.push(task)
         self._added(entry)
 
-    def push_urgent(self, task: Waiting) -> None:
+    def push_urgent(self, task: WaitingTask) -> None:
         """Adds a task whose window is open to the queue of its tenant."""
         entry = self._entry_of(task.demand.tenant)
         entry.queue.push_urgent(task)
         self._added(entry)
 
-    def remove(self, task: Waiting) -> None:
+    def remove(self, task: WaitingTask) -> None:
         """Takes a task out; its tenant gives up the turn if it was the last."""
         entry = self._entries[task.demand.tenant]
         entry.queue.remove(task)
@@ -147,7 +147,7 @@ class FairQueue:
             self._deactivate(entry)
             self._retire(entry)
 
-    def first(self, open_bits: int, now: int) -> Waiting | None:
+    def first(self, open_bits: int, now: int) -> WaitingTask | None:
         """Returns the best task of the tenant whose turn it is among those that may run."""
         for block in self._blocks:
             if self._masked and not block.mask & open_bits:
@@ -159,7 +159,7 @@ class FairQueue:
             block.unite()
         return None
 
-    def charge(self, task: Waiting) -> None:
+    def charge(self, task: WaitingTask) -> None:
         """Moves the tag of a tenant on, whose task is about to start."""
         entry = self._entries[task.demand.tenant]
         now = self._time = max(self._time, entry.key[0])
@@ -177,7 +177,7 @@ class FairQueue:
                 idle.is_listed = False
                 self._retire(idle)
 
-    def settle(self, task: Waiting, used: int) -> None:
+    def settle(self, task: WaitingTask, used: int) -> None:
         """Replaces what a task was charged at its start by the nanoseconds it held its slot."""
         used = max(used, COST_MIN)
         entry = self._entry_of(task.demand.tenant)
@@ -204,13 +204,13 @@ class FairQueue:
             self._activate(entry)
         entry.is_listed = False
 
-    def newest(self) -> Waiting | None:
+    def newest(self) -> WaitingTask | None:
         """Returns the task of any tenant that became ready last."""
         found = [entry.queue.newest() for block in self._blocks for entry in block.entries]
         tasks = [task for task in found if task is not None]
         return max(tasks, key=lambda task: (task.since, task.id)) if tasks else None
 
-    def oldest(self) -> Waiting | None:
+    def oldest(self) -> WaitingTask | None:
         """Returns the task of any tenant that waits longest."""
         found = [entry.queue.oldest() for block in self._blocks for entry in block.entries]
         tasks = [task for task in found if task is not None]

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 
-from cronoq_server.engine.placement.waiting import BACK, OUT, Waiting
+from cronoq_server.engine.placement.waiting import BACK, OUT, WaitingTask
 
 BACK_MAX = 256
 _NEVER = -(1 << 100)  # before any instant
@@ -46,12 +46,12 @@ class FifoQueue:
     )
 
     def __init__(self, masked: bool) -> None:
-        self.tasks: list[Waiting | None] = []
+        self.tasks: list[WaitingTask | None] = []
         self.base = 0  # place of tasks[0]
         self.head = 0  # the first living task, if there is one
         self.live = 0  # tasks in the list, without `back`
         self.masked = masked
-        self.back: list[tuple[int, int, Waiting]] = []
+        self.back: list[tuple[int, int, WaitingTask]] = []
         self.root = 0
         self._last = _NEVER  # since and id of the last one appended
         self._last_id = 0
@@ -62,7 +62,7 @@ class FifoQueue:
     def __len__(self) -> int:
         return self.live + len(self.back)
 
-    def push(self, task: Waiting) -> None:
+    def push(self, task: WaitingTask) -> None:
         """Adds a task at its place: the end, or `back` if it comes with an old place."""
         since = task.since
         if since <= self._last and (since < self._last or task.id < self._last_id):
@@ -78,13 +78,13 @@ class FifoQueue:
         if self.masked:
             self._mark(index, (task.p_via or task.demand).gate.bit)
 
-    def remove(self, task: Waiting) -> None:
+    def remove(self, task: WaitingTask) -> None:
         """Takes a task out; its `p_at` becomes `OUT`."""
         at = task.p_at
         task.p_at = OUT
         self._take_out(task, at)
 
-    def first_fifo(self, open_bits: int) -> Waiting | None:
+    def first_fifo(self, open_bits: int) -> WaitingTask | None:
         """Returns the first task whose gate is in `open_bits`, None if there is none.
 
         The caller has seen that the gate is open if the FIFO queue has no masks, and that the root
@@ -110,7 +110,7 @@ class FifoQueue:
         self.head = index
         self._shrink()
 
-    def newest_fifo(self) -> Waiting | None:
+    def newest_fifo(self) -> WaitingTask | None:
         """Returns the last task in order."""
         tasks = self.tasks
         while tasks and tasks[-1] is None:
@@ -123,7 +123,7 @@ class FifoQueue:
                 return last
         return found
 
-    def oldest_fifo(self) -> Waiting | None:
+    def oldest_fifo(self) -> WaitingTask | None:
         """Returns the first task in order, whether it may run or not."""
         found = self.tasks[self.head] if self.live else None
         return _earlier(self.back[0][2], found) if self.back else found
@@ -133,7 +133,7 @@ class FifoQueue:
         self.masked = masked
         self._mask()
 
-    def remark(self, task: Waiting) -> None:
+    def remark(self, task: WaitingTask) -> None:
         """Adds the bit of a task whose gate changed while it stands here."""
         bit = self.bit_of(task)
         if task.p_at == BACK:
@@ -141,14 +141,14 @@ class FifoQueue:
         else:
             self._mark(task.p_at - self.base, bit)
 
-    def bit_of(self, task: Waiting) -> int:
+    def bit_of(self, task: WaitingTask) -> int:
         """Returns the bit of a task's gate."""
         return (task.p_via or task.demand).gate.bit
 
-    def _put(self, task: Waiting, at: int) -> None:
+    def _put(self, task: WaitingTask, at: int) -> None:
         task.p_at = at
 
-    def _take_out(self, task: Waiting, at: int) -> None:
+    def _take_out(self, task: WaitingTask, at: int) -> None:
         if at == BACK:
             del self.back[bisect_left(self.back, (task.since, task.id))]
             return
@@ -163,7 +163,7 @@ class FifoQueue:
         else:
             self._reset()
 
-    def _push_back(self, task: Waiting) -> None:
+    def _push_back(self, task: WaitingTask) -> None:
         self._put(task, BACK)
         insort(self.back, (task.since, task.id, task))
         if self.masked:
@@ -182,7 +182,7 @@ class FifoQueue:
         elif length > 5 * self.live + _SLACK:
             self._rebuild([task for task in self.tasks if task is not None])
 
-    def _rebuild(self, living: list[Waiting]) -> None:
+    def _rebuild(self, living: list[WaitingTask]) -> None:
         self.tasks = list(living)
         self.base = self.head = 0
         self.live = len(living)
@@ -241,7 +241,7 @@ class FifoQueue:
             self._m3[at] |= bit
         self.root |= bit
 
-    def _search(self, open_bits: int) -> Waiting | None:
+    def _search(self, open_bits: int) -> WaitingTask | None:
         m1, m2, m3 = self._m1, self._m2, self._m3
         head1, head2 = self.head >> 5, self.head >> 10
         for at3 in range(self.head >> 15, len(m3)):
@@ -261,7 +261,7 @@ class FifoQueue:
             m3[at3] = _union(m2[at3 << 5 : end2])
         return None
 
-    def _look(self, at1: int, open_bits: int) -> Waiting | None:
+    def _look(self, at1: int, open_bits: int) -> WaitingTask | None:
         """Looks at the 32 places of one block; in vain, its mask becomes exact."""
         union = 0
         for task in self.tasks[at1 << 5 : at1 + 1 << 5]:
@@ -278,7 +278,7 @@ class FifoQueue:
         for _, _, task in self.back:
             self.root |= self.bit_of(task)
 
-    def _union_of(self, tasks: list[Waiting | None]) -> int:
+    def _union_of(self, tasks: list[WaitingTask | None]) -> int:
         union = 0
         for task in tasks:
             if task is not None:
@@ -294,7 +294,7 @@ class ResourceWaiters(FifoQueue):
 
     __slots__ = ()
 
-    def push(self, task: Waiting) -> None:
+    def push(self, task: WaitingTask) -> None:
         """Adds a task at its place."""
         since = task.since
         if since <= self._last and (since < self._last or task.id < self._last_id):
@@ -309,13 +309,13 @@ class ResourceWaiters(FifoQueue):
         if self.masked:
             self._mark(index, self.bit_of(task))
 
-    def remove(self, task: Waiting) -> None:
+    def remove(self, task: WaitingTask) -> None:
         """Takes a task out; its `p_wait` becomes `OUT`."""
         at = task.p_wait
         task.p_wait = OUT
         self._take_out(task, at)
 
-    def first(self, bits: int) -> Waiting | None:
+    def first(self, bits: int) -> WaitingTask | None:
         """Returns the task that waits longest among those whose gate is in `bits`."""
         if not bits or (self.masked and not self.root & bits):
             return None
@@ -324,14 +324,14 @@ class ResourceWaiters(FifoQueue):
             self._tighten_root()
         return found
 
-    def bit_of(self, task: Waiting) -> int:
+    def bit_of(self, task: WaitingTask) -> int:
         """Returns the bit of a task's gate, also of one that stands in another's shadow."""
         return (task.p_real or task.p_via or task.demand).gate.bit
 
-    def _put(self, task: Waiting, at: int) -> None:
+    def _put(self, task: WaitingTask, at: int) -> None:
         task.p_wait = at
 
-    def _look(self, at1: int, open_bits: int) -> Waiting | None:
+    def _look(self, at1: int, open_bits: int) -> WaitingTask | None:
         union = 0
         for task in self.tasks[at1 << 5 : at1 + 1 << 5]:
             if task is not None:
@@ -343,12 +343,12 @@ class ResourceWaiters(FifoQueue):
         return None
 
 
-def place_of(task: Waiting) -> tuple[int, int]:
+def place_of(task: WaitingTask) -> tuple[int, int]:
     """Returns what rows are sorted by."""
     return task.since, task.id
 
 
-def _earlier(one: Waiting, other: Waiting | None) -> Waiting:
+def _earlier(one: WaitingTask, other: WaitingTask | None) -> WaitingTask:
     if other is None or place_of(one) < place_of(other):
         return one
     return other

@@ -9,7 +9,7 @@ This module does not know when a hold begins or ends: the engine says so.
 
 from __future__ import annotations
 
-from cronoq_server.engine.placement.waiting import Waiting
+from cronoq_server.engine.placement.waiting import WaitingTask
 from cronoq_server.engine.placement.worker_index import HELD_BIT, Session, WorkerIndex
 
 
@@ -18,7 +18,7 @@ class Hold:
 
     __slots__ = ("number", "session", "task")
 
-    def __init__(self, number: int, task: Waiting) -> None:
+    def __init__(self, number: int, task: WaitingTask) -> None:
         self.number = number
         self.task = task
         self.session: Session | None = None
@@ -38,7 +38,7 @@ class Holds:
     def __len__(self) -> int:
         return len(self._by_task)
 
-    def __contains__(self, task: Waiting) -> bool:
+    def __contains__(self, task: WaitingTask) -> bool:
         return task.id in self._by_task
 
     @property
@@ -46,12 +46,12 @@ class Holds:
         """How many slots are kept now."""
         return len(self._by_task) - len(self._waiting)
 
-    def session_for(self, task: Waiting) -> Session | None:
+    def session_for(self, task: WaitingTask) -> Session | None:
         """Returns the session that keeps a slot for a task."""
         hold = self._by_task.get(task.id)
         return None if hold is None else hold.session
 
-    def add(self, task: Waiting) -> None:
+    def add(self, task: WaitingTask) -> None:
         """Asks for a slot; `serve` gives it."""
         assert task.id not in self._by_task, task.id
         self._numbers += 1
@@ -59,7 +59,7 @@ class Holds:
         self._by_task[task.id] = hold
         self._waiting.append(hold)
 
-    def drop(self, task: Waiting) -> bool:
+    def drop(self, task: WaitingTask) -> bool:
         """Ends the hold of a task; returns True if a slot became free for others."""
         hold = self._by_task.pop(task.id, None)
         if hold is None:
@@ -71,7 +71,7 @@ class Holds:
         session.held -= 1
         return self._workers.set_free(session, session.told - session.held)
 
-    def consume(self, task: Waiting) -> Session:
+    def consume(self, task: WaitingTask) -> Session:
         """Ends a hold whose slot its task takes now."""
         hold = self._by_task.pop(task.id)
         session = hold.session
@@ -80,7 +80,7 @@ class Holds:
         session.told -= 1
         return session
 
-    def serve(self) -> list[Waiting]:
+    def serve(self) -> list[WaitingTask]:
         """Keeps free slots for the holds that wait; returns the tasks that have one now."""
         served = []
         if self._waiting and self._workers.free != HELD_BIT:
@@ -98,7 +98,7 @@ class Holds:
             self._waiting = left
         return served
 
-    def lose(self, session: Session, slots: int) -> list[Waiting]:
+    def lose(self, session: Session, slots: int) -> list[WaitingTask]:
         """Lets the newest holds of a session go until at most `slots` are left.
 
         Returns:

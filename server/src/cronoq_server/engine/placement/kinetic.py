@@ -13,12 +13,12 @@ from __future__ import annotations
 from typing import TypeAlias, Union
 
 from cronoq_server.engine.placement.urgency import FOREVER, piece
-from cronoq_server.engine.placement.waiting import Waiting
+from cronoq_server.engine.placement.waiting import WaitingTask
 
 _EXPIRED = -FOREVER
 _EMPTY = -1
 
-_Player: TypeAlias = Union["Waiting", "Tournament"]
+_Player: TypeAlias = Union["WaitingTask", "Tournament"]
 
 
 class Tournament:
@@ -53,7 +53,7 @@ class Tournament:
     def __len__(self) -> int:
         return self._size - len(self._spare)
 
-    def tasks(self) -> list[Waiting]:
+    def tasks(self) -> list[WaitingTask]:
         """Returns the tasks that play here themselves, in no meaningful but a fixed order."""
         return [
             player
@@ -93,7 +93,7 @@ class Tournament:
         self._spare.append(leaf)
         self._expire(leaf)
 
-    def best(self, now: int) -> Waiting:
+    def best(self, now: int) -> WaitingTask:
         """Returns the task with the highest score at `now`; there must be one."""
         if self._until[1] <= now:
             self._play(1, now)
@@ -206,7 +206,7 @@ class Finals(Tournament):
         self.remove(player)
         self._set_bit(leaf, 0)
 
-    def best_open(self, now: int, open_bits: int) -> Waiting | None:
+    def best_open(self, now: int, open_bits: int) -> WaitingTask | None:
         """Returns the task with the highest score at `now` among those behind open gates."""
         if not self._masks[1] & open_bits:
             return None

@@ -23,11 +23,11 @@ from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
 from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, is_waiting
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.urgency import deadline_window
-from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, Waiting
+from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, WaitingTask
 from cronoq_server.engine.placement.window_timers import WindowTimers
 from cronoq_server.engine.placement.worker_index import Session
 
-__all__ = ["Demand", "Placement", "PoolRules", "Waiting"]
+__all__ = ["Demand", "Placement", "PoolRules", "WaitingTask"]
 
 
 class Placement:
@@ -158,7 +158,7 @@ class Placement:
 
     def push(
         self,
-        task: Waiting,
+        task: WaitingTask,
         now: int,
         latest_start: int | None = None,
         expected_ns: int = 0,
@@ -192,7 +192,7 @@ class Placement:
 
     def push_back(
         self,
-        task: Waiting,
+        task: WaitingTask,
         now: int,
         latest_start: int | None = None,
         expected_ns: int = 0,
@@ -210,14 +210,14 @@ class Placement:
                 pool.remask()
         self.push(task, now, latest_start, expected_ns)
 
-    def forgive(self, task: Waiting, avoid: Sequence[int] = ()) -> None:
+    def forgive(self, task: WaitingTask, avoid: Sequence[int] = ()) -> None:
         """Lets the sessions that were passed over have the task again, but for some of them."""
         if _via(task).avoid not in (NOBODY, HOLDER):
             pool = self._pools[task.demand.pool]
             pool.turn_to(task, avoid)
             self._dispatcher.touch(pool)
 
-    def withdraw(self, task: Waiting) -> None:
+    def withdraw(self, task: WaitingTask) -> None:
         """Takes a waiting task out of its line, for whatever reason; ends its hold."""
         pool = self._pools[task.demand.pool]
         if is_waiting(task):
@@ -226,7 +226,7 @@ class Placement:
             self.unhold(task)
 
     def set_latest(
-        self, task: Waiting, now: int, latest_start: int | None, expected_ns: int = 0
+        self, task: WaitingTask, now: int, latest_start: int | None, expected_ns: int = 0
     ) -> None:
         """Gives a waiting task another deadline; place, hold and turn stay as they are.
 
@@ -245,13 +245,13 @@ class Placement:
             self._window_timers.add(task, window)
         self._dispatcher.touch(pool)
 
-    def restore_running(self, task: Waiting) -> None:
+    def restore_running(self, task: WaitingTask) -> None:
         """Accounts for a task that an earlier leader started; `finished` follows as usual."""
         assert task.p_at == OUT, task.id
         task.p_at = STARTED
         self.resources.occupy(task.demand.needs)
 
-    def finished(self, task: Waiting) -> None:
+    def finished(self, task: WaitingTask) -> None:
         """Gives back what a started task holds of its resources; its attempt has ended."""
         assert task.p_at == STARTED, task.id
         task.p_at = OUT
@@ -259,11 +259,11 @@ class Placement:
         if needs:
             self.resources.give(needs)
 
-    def settle(self, task: Waiting, used_ns: int) -> None:
+    def settle(self, task: WaitingTask, used_ns: int) -> None:
         """Charges the tenant of an ended attempt in a fair pool for the slot time it used."""
         self._pools[task.demand.pool].fair_queues[task.priority].settle(task, used_ns)
 
-    def run(self, now: int) -> list[tuple[Waiting, int]]:
+    def run(self, now: int) -> list[tuple[WaitingTask, int]]:
         """Starts what can start now.
 
         Returns:
@@ -284,7 +284,7 @@ class Placement:
 
     # Held slots
 
-    def hold(self, task: Waiting) -> None:
+    def hold(self, task: WaitingTask) -> None:
         """Keeps a suitable slot for a task: a free one now, or the next one there is.
 
         `run` gives that slot to this task only, once it is pushed. If its session goes, the next
@@ -294,7 +294,7 @@ class Placement:
         pool.holds.add(task)
         self._serve_holds(pool, [])
 
-    def unhold(self, task: Waiting) -> None:
+    def unhold(self, task: WaitingTask) -> None:
         """Ends the hold of a task, if it has one; it stays in line like any other."""
         pool = self._pools[task.demand.pool]
         if pool.holds.drop(task):
@@ -306,7 +306,7 @@ class Placement:
         """Returns how many slots of a pool are kept for fixed starts now."""
         return self._by_name[pool_name].holds.held
 
-    def held_by(self, task: Waiting) -> int | None:
+    def held_by(self, task: WaitingTask) -> int | None:
         """Returns the session that keeps a slot for a task now, None if there is none."""
         session = self._pools[task.demand.pool].holds.session_for(task)
         return None if session is None else session.number
@@ -322,7 +322,7 @@ class Placement:
         """Returns what the tasks of a pool ask for."""
         return self._by_name[pool_name].gates
 
-    def newest_of_lowest_class(self, pool_name: str, above: int) -> Waiting | None:
+    def newest_of_lowest_class(self, pool_name: str, above: int) -> WaitingTask | None:
         """Returns the newest waiting task of the lowest class below class `above`."""
         queues = self._by_name[pool_name].queues
         for priority in range(4, above, -1):
@@ -330,11 +330,11 @@ class Placement:
                 return queues[priority].newest()
         return None
 
-    def longest_waiting(self, pool_name: str, priority: int) -> Waiting | None:
+    def longest_waiting(self, pool_name: str, priority: int) -> WaitingTask | None:
         """Returns the task of a class that waits longest."""
         return self._by_name[pool_name].queues[priority].oldest()
 
-    def waiting_for(self, task: Waiting) -> tuple[str, ...]:
+    def waiting_for(self, task: WaitingTask) -> tuple[str, ...]:
         """Returns what a waiting task lacks, in words for people; empty if nothing."""
         pool = self._pools[task.demand.pool]
         demand = _via(task)
@@ -351,7 +351,7 @@ class Placement:
 
     # The inside
 
-    def _serve_holds(self, pool: PoolQueues, changed: list[Waiting]) -> None:
+    def _serve_holds(self, pool: PoolQueues, changed: list[WaitingTask]) -> None:
         """Gives free slots to holds that wait, and moves tasks in line whose hold changed."""
         served = pool.holds.serve()
         if served:
@@ -365,7 +365,7 @@ class Placement:
                 self._dispatcher.touch(pool)
 
 
-def _via(task: Waiting) -> Demand:
+def _via(task: WaitingTask) -> Demand:
     """Returns the demand a task stands behind, whatever it shows."""
     return task.p_real or task.p_via or task.demand
 

@@ -20,7 +20,7 @@ from cronoq_server.engine.placement.gates import Gates
 from cronoq_server.engine.placement.holds import Holds
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.task_queue import TaskQueue
-from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, DeadlineWindow, Waiting
+from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, DeadlineWindow, WaitingTask
 from cronoq_server.engine.placement.worker_index import WorkerIndex
 
 PRIORITIES = (1, 2, 3, 4)  # critical, high, normal, low
@@ -94,7 +94,7 @@ class PoolQueues:
         for waiters in self.waiters:
             waiters.remask(masked)
 
-    def enter(self, task: Waiting, is_urgent: bool) -> None:
+    def enter(self, task: WaitingTask, is_urgent: bool) -> None:
         """Puts a task in line behind `p_via`, or else behind its demand."""
         demand = task.demand
         if demand.private:
@@ -111,7 +111,7 @@ class PoolQueues:
             for account, _ in demand.needs:
                 account.waiting += 1
 
-    def leave(self, task: Waiting) -> None:
+    def leave(self, task: WaitingTask) -> None:
         """Takes a waiting task out of line."""
         self.queues[task.priority].remove(task)
         needs = task.demand.needs
@@ -126,7 +126,7 @@ class PoolQueues:
             if via is not task.demand:
                 self.gates.release(via)
 
-    def replan(self, task: Waiting, window: DeadlineWindow | None, is_urgent: bool) -> None:
+    def replan(self, task: WaitingTask, window: DeadlineWindow | None, is_urgent: bool) -> None:
         """Gives a task in line another deadline; `is_urgent` says whether it presses now."""
         if task.p_at != URGENT and not is_urgent:
             task.p_window = window
@@ -141,7 +141,7 @@ class PoolQueues:
             line.push(task)
         queue.marked(task)
 
-    def turn_to(self, task: Waiting, avoid: Sequence[int]) -> None:
+    def turn_to(self, task: WaitingTask, avoid: Sequence[int]) -> None:
         """Puts a task behind the variant of its demand that avoids sessions, in its place.
 
         `NOBODY` means its own demand again.
@@ -174,6 +174,6 @@ class PoolQueues:
             self.gates.release(before)
 
 
-def is_waiting(task: Waiting) -> bool:
+def is_waiting(task: WaitingTask) -> bool:
     """Returns True if a task stands in a line."""
     return task.p_at not in (OUT, STARTED)

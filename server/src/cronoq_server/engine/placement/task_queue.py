@@ -21,7 +21,7 @@ from cronoq_server.engine.placement.fifo_queue import FifoQueue, place_of
 from cronoq_server.engine.placement.gates import SHADOW, Demand, Gate
 from cronoq_server.engine.placement.kinetic import Finals, Tournament
 from cronoq_server.engine.placement.urgency import score
-from cronoq_server.engine.placement.waiting import OUT, URGENT, Waiting
+from cronoq_server.engine.placement.waiting import OUT, URGENT, WaitingTask
 
 _DONE_MAX = 64
 
@@ -33,15 +33,15 @@ class _DemandGroup:
 
     def __init__(self) -> None:
         self._keys: list[tuple[int, int]] = []
-        self._tasks: list[Waiting | None] = []
+        self._tasks: list[WaitingTask | None] = []
         self._head = 0
 
     @property
-    def first(self) -> Waiting | None:
+    def first(self) -> WaitingTask | None:
         """The first task, None if there is none."""
         return self._tasks[self._head] if self._head < len(self._tasks) else None
 
-    def add(self, task: Waiting) -> None:
+    def add(self, task: WaitingTask) -> None:
         """Adds a task at its place."""
         key = place_of(task)
         at = len(self._keys)
@@ -50,7 +50,7 @@ class _DemandGroup:
         self._keys.insert(at, key)
         self._tasks.insert(at, task)
 
-    def drop(self, task: Waiting) -> None:
+    def drop(self, task: WaitingTask) -> None:
         """Takes a task out."""
         at = bisect_left(self._keys, place_of(task), lo=self._head)
         if at != self._head:
@@ -86,24 +86,24 @@ class TaskQueue(FifoQueue):
         """True if the tasks stand in one list in their order, all behind one gate."""
         return not (self.masked or self.urgent or self.back)
 
-    def queue_of(self, _task: Waiting) -> TaskQueue:
+    def queue_of(self, _task: WaitingTask) -> TaskQueue:
         """Returns the queue a task stands in: this one."""
         return self
 
-    def marked(self, task: Waiting) -> None:
+    def marked(self, task: WaitingTask) -> None:
         """Is told that a task was moved within its queue: nothing else depends on it."""
 
     def task_queues(self) -> tuple[TaskQueue, ...]:
         """Returns all queues: this one."""
         return (self,)
 
-    def push(self, task: Waiting) -> None:
+    def push(self, task: WaitingTask) -> None:
         """Adds a task whose deadline does not press, or that has none."""
         if task.p_real is not None:
             self._join_group(task, task.p_real)
         super().push(task)
 
-    def push_urgent(self, task: Waiting) -> None:
+    def push_urgent(self, task: WaitingTask) -> None:
         """Adds a task whose deadline presses."""
         task.p_at = URGENT
         self._urgent_live += 1
@@ -121,7 +121,7 @@ class TaskQueue(FifoQueue):
         else:
             group.add(task)
 
-    def remove(self, task: Waiting) -> None:
+    def remove(self, task: WaitingTask) -> None:
         """Takes a task out, wherever it stands; its `p_at` becomes `OUT`."""
         at = task.p_at
         real = task.p_real
@@ -154,7 +154,7 @@ class TaskQueue(FifoQueue):
             else:
                 self._enter_tournament(demand.gate, urgent)
 
-    def first(self, open_bits: int, now: int) -> Waiting | None:
+    def first(self, open_bits: int, now: int) -> WaitingTask | None:
         """Returns the best task whose gate is in `open_bits`, None if there is none."""
         if self.masked and not self.root & open_bits:
             return None
@@ -165,20 +165,20 @@ class TaskQueue(FifoQueue):
             self._tighten_root()
         return found
 
-    def urgent_tasks(self) -> list[Waiting]:
+    def urgent_tasks(self) -> list[WaitingTask]:
         """Returns the tasks whose deadlines press."""
         tasks = [task for each in self.urgent.values() for task in each.tasks()]
         for group in self._urgent_groups.values():
             tasks += group.tasks()
         return tasks
 
-    def newest(self) -> Waiting | None:
+    def newest(self) -> WaitingTask | None:
         """Returns the task that became ready last."""
         fifo = self.newest_fifo()
         found = [fifo] if fifo is not None else []
         return max([*found, *self.urgent_tasks()], key=place_of, default=None)
 
-    def oldest(self) -> Waiting | None:
+    def oldest(self) -> WaitingTask | None:
         """Returns the task that waits longest, whether it may run or not."""
         fifo = self.oldest_fifo()
         found = [fifo] if fifo is not None else []
@@ -198,7 +198,7 @@ class TaskQueue(FifoQueue):
         for task in urgent:
             self.push_urgent(task)
 
-    def _join_group(self, task: Waiting, real: Demand) -> None:
+    def _join_group(self, task: WaitingTask, real: Demand) -> None:
         group = self._groups.get(real)
         if group is None:
             group = self._groups[real] = _DemandGroup()
@@ -211,7 +211,7 @@ class TaskQueue(FifoQueue):
             if not real.shut_accounts:
                 task.p_via = None if real is task.demand else real
 
-    def _leave_group(self, task: Waiting, real: Demand) -> None:
+    def _leave_group(self, task: WaitingTask, real: Demand) -> None:
         group = self._groups[real]
         was_first = group.first is task
         group.drop(task)
@@ -221,7 +221,7 @@ class TaskQueue(FifoQueue):
         elif was_first:
             self._light(following, real)
 
-    def _light(self, task: Waiting, real: Demand) -> None:
+    def _light(self, task: WaitingTask, real: Demand) -> None:
         """Shows the gate of the first task of a group, or hides it."""
         if real.shut_accounts:
             task.p_via = SHADOW
@@ -229,7 +229,7 @@ class TaskQueue(FifoQueue):
             task.p_via = None if real is task.demand else real
             self.remark(task)
 
-    def _enter_tournament(self, gate: Gate, player: Waiting | Tournament) -> None:
+    def _enter_tournament(self, gate: Gate, player: WaitingTask | Tournament) -> None:
         tournament = self.urgent.get(gate)
         if tournament is not None:
             tournament.add(player)
@@ -242,7 +242,7 @@ class TaskQueue(FifoQueue):
         if self.masked:
             self.root |= gate.bit
 
-    def _leave_tournament(self, gate: Gate, player: Waiting | Tournament) -> None:
+    def _leave_tournament(self, gate: Gate, player: WaitingTask | Tournament) -> None:
         tournament = self.urgent[gate]
         if len(tournament) == 1:
             assert self._finals is not None
@@ -250,7 +250,9 @@ class TaskQueue(FifoQueue):
             del self.urgent[gate]
         tournament.remove(player)
 
-    def _best_with_urgent(self, found: Waiting | None, open_bits: int, now: int) -> Waiting | None:
+    def _best_with_urgent(
+        self, found: WaitingTask | None, open_bits: int, now: int
+    ) -> WaitingTask | None:
         assert self._finals is not None
         urgent = self._finals.best_open(now, open_bits)
         if found is None or urgent is None:

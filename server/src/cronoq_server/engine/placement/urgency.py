@@ -10,7 +10,7 @@ Equal scores are ranked by the instant of becoming ready, then by id.
 
 from __future__ import annotations
 
-from cronoq_server.engine.placement.waiting import DeadlineWindow, Waiting
+from cronoq_server.engine.placement.waiting import DeadlineWindow, WaitingTask
 
 POINT = 10**15
 SECOND = 1_000_000_000
@@ -33,7 +33,7 @@ def deadline_window(latest_start: int, expected_ns: int) -> DeadlineWindow:
     return DeadlineWindow(latest_start - width, latest_start, URGENCY_MAX // width)
 
 
-def score(task: Waiting, now: int) -> int:
+def score(task: WaitingTask, now: int) -> int:
     """Returns the score of a waiting task at an instant."""
     waited = now - task.since
     total = BASES[task.priority]
@@ -49,7 +49,7 @@ def score(task: Waiting, now: int) -> int:
     return total
 
 
-def piece(task: Waiting, now: int) -> tuple[int, int, int]:
+def piece(task: WaitingTask, now: int) -> tuple[int, int, int]:
     """Returns the straight line a score follows from `now` on: (value at 0, slope, valid until)."""
     value = BASES[task.priority]
     slope = 0

@@ -10,7 +10,7 @@ import msgspec
 
 from cronoq_server.engine.placement.gates import Demand
 
-# Values of `Waiting.p_at` that are no place in a FIFO queue.
+# Values of `WaitingTask.p_at` that are no place in a FIFO queue.
 OUT = -1
 STARTED = -2
 BACK = -3
@@ -26,7 +26,7 @@ class DeadlineWindow(msgspec.Struct, gc=False, eq=False):
     leaf: int = -1  # its place in a tournament once the window is open
 
 
-class Waiting(msgspec.Struct, gc=False, eq=False):
+class WaitingTask(msgspec.Struct, gc=False, eq=False):
     """What placement keeps in each task. The engine's own task record extends it.
 
     Args:

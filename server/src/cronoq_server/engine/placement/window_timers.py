@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 
-from cronoq_server.engine.placement.waiting import DeadlineWindow, Waiting
+from cronoq_server.engine.placement.waiting import DeadlineWindow, WaitingTask
 
 _DEAD_MIN = 64
 
@@ -19,14 +19,14 @@ class WindowTimers:
     __slots__ = ("_count", "_dead", "_heap")
 
     def __init__(self) -> None:
-        self._heap: list[tuple[int, int, Waiting, DeadlineWindow]] = []
+        self._heap: list[tuple[int, int, WaitingTask, DeadlineWindow]] = []
         self._count = 0
         self._dead = 0
 
     def __len__(self) -> int:
         return len(self._heap) - self._dead
 
-    def add(self, task: Waiting, window: DeadlineWindow) -> None:
+    def add(self, task: WaitingTask, window: DeadlineWindow) -> None:
         """Adds a task in line; its `p_window` is `window`."""
         self._count += 1
         heappush(self._heap, (window.opens, self._count, task, window))
@@ -39,7 +39,7 @@ class WindowTimers:
             heapify(self._heap)
             self._dead = 0
 
-    def due(self, now: int) -> list[Waiting]:
+    def due(self, now: int) -> list[WaitingTask]:
         """Takes out the tasks whose windows are open at `now`."""
         found = []
         while self._heap and self._heap[0][0] <= now:
