@@ -208,7 +208,7 @@ class World:
                 return
             if self.chance.random() < 0.1:
                 running.fast.since = running.plain.since = self.now
-                running.plain.avoid = ()
+                running.plain.excluding = ()
                 self._push(running.fast, running.plain)
             else:
                 self.fast.release(running.fast.demand)
@@ -220,19 +220,19 @@ class World:
             return
         plain = running.plain
         if self.chance.random() < 0.8 and not self.is_plain:
-            others = [each for each in plain.avoid if each != running.session]
-            plain.avoid = (*others, running.session)
-        self.fast.push_back(running.fast, self.now, plain.latest, plain.expected, plain.avoid)
+            others = [each for each in plain.excluding if each != running.session]
+            plain.excluding = (*others, running.session)
+        self.fast.push_back(running.fast, self.now, plain.latest, plain.expected, plain.excluding)
         self.reference.push(plain)
         self.waiting[plain.id] = (running.fast, plain)
 
     def forgive(self) -> None:
         """A task may go to sessions that refused it again: to all of them, or to the first."""
-        avoiding = [pair for pair in self.waiting.values() if pair[1].avoid]
+        avoiding = [pair for pair in self.waiting.values() if pair[1].excluding]
         if avoiding:
             fast, plain = self.chance.choice(avoiding)
-            plain.avoid = self.chance.choice(((), plain.avoid[1:]))
-            self.fast.forgive(fast, plain.avoid)
+            plain.excluding = self.chance.choice(((), plain.excluding[1:]))
+            self.fast.forgive(fast, plain.excluding)
 
     def withdraw(self) -> None:
         """A waiting task is cancelled."""
@@ -270,7 +270,7 @@ class World:
                 if resource.permits is not None:
                     resource.held -= amount
             if self.chance.random() < 0.5:
-                running.plain.avoid = ()
+                running.plain.excluding = ()
                 self._push(running.fast, running.plain)
             else:
                 self.fast.release(running.fast.demand)

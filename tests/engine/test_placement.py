@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cronoq_server.engine.placement import Placement, PoolRules, WaitingTask
-from cronoq_server.engine.placement.gates import IDLE_DEMANDS_MAX, PICKY_MAX
+from cronoq_server.engine.placement.gates import EXCLUDING_MAX, IDLE_DEMANDS_MAX
 from cronoq_server.engine.placement.holds import Hold
 from cronoq_server.engine.placement.kinetic import Tournament
 from cronoq_server.engine.placement.resources import NANO, ResourceRules, Resources
@@ -273,7 +273,7 @@ class TestWorkers:
         refused = desk.push()
         assert desk.run() == [(refused, 1)]
         desk.finish(refused)
-        desk.placement.push_back(desk.tasks[refused], desk.now, avoid=(1,))
+        desk.placement.push_back(desk.tasks[refused], desk.now, excluding=(1,))
         desk.placement.slots(1, 1)
         assert desk.run() == []
         assert desk.placement.waiting_for(desk.tasks[refused]) == (
@@ -294,7 +294,7 @@ class TestWorkers:
         desk.run()
         desk.finish(refused)
         desk.worker(2, 1)
-        desk.placement.push_back(desk.tasks[refused], desk.now, avoid=(1,))
+        desk.placement.push_back(desk.tasks[refused], desk.now, excluding=(1,))
         assert desk.run() == [(refused, 2)]
 
     def test_all_sessions_that_refused_are_passed_over(self) -> None:
@@ -304,7 +304,7 @@ class TestWorkers:
         refused = desk.push()
         desk.run()
         desk.finish(refused)
-        desk.placement.push_back(desk.tasks[refused], desk.now, avoid=(2, 1))
+        desk.placement.push_back(desk.tasks[refused], desk.now, excluding=(2, 1))
         desk.placement.slots(1, 1)
         desk.worker(2, 1)
         assert desk.run() == []
@@ -321,13 +321,13 @@ class TestWorkers:
         desk.run()
         for number, (one, other) in zip(refused, combinations(sessions, 2), strict=False):
             desk.finish(number)
-            desk.placement.push_back(desk.tasks[number], desk.now, avoid=(one, other))
+            desk.placement.push_back(desk.tasks[number], desk.now, excluding=(one, other))
         gates = desk.placement._pools[0].gates
-        assert len({gate.avoid for gate in gates._gates.values()} - {()}) <= PICKY_MAX + 40
-        assert max(len(gate.avoid) for gate in gates._gates.values()) == 2
+        assert len({gate.excluding for gate in gates._gates.values()} - {()}) <= EXCLUDING_MAX + 40
+        assert max(len(gate.excluding) for gate in gates._gates.values()) == 2
         last = desk.tasks[refused[-1]]
         assert last.p_via is not None
-        assert len(last.p_via.avoid) == 1
+        assert len(last.p_via.excluding) == 1
 
     def test_profiles_that_are_gone_are_forgotten(self) -> None:
         """Workers with a label of their own come and go by hundreds without a trace."""

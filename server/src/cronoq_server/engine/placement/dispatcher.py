@@ -345,15 +345,15 @@ class Dispatcher:
 
     def _start(self, task: WaitingTask, demand: Demand, pool: PoolQueues, started: Started) -> None:
         workers = pool.workers
-        avoid = demand.avoid
+        excluding = demand.excluding
         if pool.fair_queues:
             pool.fair_queues[task.priority].charge(task)
-        if avoid == HOLDER:
+        if excluding == HOLDER:
             session = pool.holds.consume(task)
         else:
             # Holds are served before others get a slot, so a task that waits for one has none.
             assert task not in pool.holds, task.id
-            session = workers.take(demand.gate.fits, avoid)
+            session = workers.take(demand.gate.fits, excluding)
             if not session.free:
                 pool.gates.refresh()
         needs = demand.needs

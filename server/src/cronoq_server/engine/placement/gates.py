@@ -27,17 +27,17 @@ from cronoq_server.engine.placement.worker_index import HELD_BIT, Profile, Worke
 
 IDLE_DEMANDS_MAX = 256
 
-PICKY_MAX = 64
+EXCLUDING_MAX = 64
 """Gates that pass sessions over, beyond which a task passes over only the last that refused it."""
 
-Avoided: TypeAlias = tuple[int, ...]
+Excluded: TypeAlias = tuple[int, ...]
 """Numbers of sessions that are passed over, sorted."""
 
-NOBODY: Avoided = ()
-HOLDER: Avoided = (-1,)
+NOBODY: Excluded = ()
+HOLDER: Excluded = (-1,)
 """Instead of numbers: all sessions but the one that holds a slot for the task."""
 
-_Key: TypeAlias = tuple[tuple[str, ...], str, tuple[tuple[str, int], ...], str, Avoided]
+_Key: TypeAlias = tuple[tuple[str, ...], str, tuple[tuple[str, int], ...], str, Excluded]
 
 
 class Demand:
@@ -45,11 +45,11 @@ class Demand:
 
     `fits` has the bits of the profiles that may run it; none if it asks for more of a resource
     than there can be. `private` are the accounts it wants that were made by first use, of which
-    `shut_accounts` are closed. `avoid` are the sessions that are passed over, or `HOLDER` if only
-    the session that holds a slot for the task may have it.
+    `shut_accounts` are closed. `excluding` are the sessions that are passed over, or `HOLDER` if
+    only the session that holds a slot for the task may have it.
     """
 
-    __slots__ = ("arrived", "avoid", "fits", "gate", "is_possible", "key", "kind", "labels",
+    __slots__ = ("arrived", "excluding", "fits", "gate", "is_possible", "key", "kind", "labels",
                  "needs", "pool", "private", "refs", "shut_accounts", "tenant",
                  "waiting")  # fmt: skip
 
@@ -61,7 +61,7 @@ class Demand:
         self.labels = frozenset(key[0])
         self.kind = key[1]
         self.tenant = key[3]
-        self.avoid = key[4]
+        self.excluding = key[4]
         self.needs = needs
         self.fits = 0
         self.refs = 0
@@ -76,15 +76,15 @@ class Demand:
 class Gate:
     """A bit for all demands that are eligible at the same times."""
 
-    __slots__ = ("accounts", "avoid", "bit", "demands", "fits", "index")
+    __slots__ = ("accounts", "bit", "demands", "excluding", "fits", "index")
 
     def __init__(
-        self, index: int, fits: int, avoid: Avoided, accounts: tuple[Resource, ...]
+        self, index: int, fits: int, excluding: Excluded, accounts: tuple[Resource, ...]
     ) -> None:
         self.index = index
         self.bit = 1 << index
         self.fits = fits
-        self.avoid = avoid
+        self.excluding = excluding
         self.accounts = accounts
         self.demands = 0
 
@@ -104,9 +104,9 @@ class Gates:
         self._resources = resources
         self._demands: dict[_Key, Demand] = {}
         self._idle = 0
-        self._gates: dict[tuple[int, Avoided, tuple[Resource, ...]], Gate] = {}
+        self._gates: dict[tuple[int, Excluded, tuple[Resource, ...]], Gate] = {}
         self._spare: list[int] = []
-        self._picky: list[Gate] = []  # gates that pass sessions over
+        self._excluding: list[Gate] = []  # gates that pass sessions over
         self._private: dict[Resource, list[Demand]] = {}
         self._places: dict[Resource, int] = {}  # of shared accounts in the next three
         self._account_bits: list[int] = []  # gates behind each account
@@ -135,7 +135,7 @@ class Gates:
             self._connected_bits = 0
             for at in _bits_of(connected):
                 self._connected_bits |= self._workers.reaches[at]
-            for gate in self._picky:
+            for gate in self._excluding:
                 if gate.fits & connected:
                     self._connected_bits |= gate.bit
         return self._connected_bits
@@ -143,9 +143,9 @@ class Gates:
     def refresh(self) -> None:
         """Works out anew which gates are open, after slots or accounts changed."""
         bits = self._workers.reach.root
-        for gate in self._picky:
+        for gate in self._excluding:
             free = gate.fits & self._workers.free
-            if free and self._workers.without(free, gate.avoid):
+            if free and self._workers.without(free, gate.excluding):
                 bits |= gate.bit
         self.open_bits = bits & ~self._shut.root
 
@@ -159,18 +159,18 @@ class Gates:
         demand.refs += 1
         return demand
 
-    def variant(self, demand: Demand, avoid: Sequence[int]) -> Demand:
+    def variant(self, demand: Demand, excluding: Sequence[int]) -> Demand:
         """Returns the demand for the same things from other sessions, with one more user.
 
         Args:
             demand: Any demand for those things.
-            avoid: `HOLDER`, or the sessions to be passed over, the last one last. Where too many
-                sets are kept apart already, the last one counts alone.
+            excluding: `HOLDER`, or the sessions to be passed over, the last one last. Where too
+                many sets are kept apart already, the last one counts alone.
         """
-        avoided = tuple(sorted(avoid))
+        avoided = tuple(sorted(excluding))
         key = (*demand.key[:4], avoided)
-        if len(avoided) > 1 and len(self._picky) >= PICKY_MAX and key not in self._demands:
-            key = (*demand.key[:4], (avoid[-1],))
+        if len(avoided) > 1 and len(self._excluding) >= EXCLUDING_MAX and key not in self._demands:
+            key = (*demand.key[:4], (excluding[-1],))
         return self.find(key)
 
     def release(self, demand: Demand) -> None:
@@ -200,12 +200,12 @@ class Gates:
             self.refit()
             return
         for gate, demands in fitting.items():
-            del self._gates[(gate.fits, gate.avoid, gate.accounts)]
+            del self._gates[(gate.fits, gate.excluding, gate.accounts)]
             for demand in demands:
                 demand.fits |= profile.bit
             gate.fits |= profile.bit
-            self._gates[(gate.fits, gate.avoid, gate.accounts)] = gate
-            if gate.avoid == NOBODY:
+            self._gates[(gate.fits, gate.excluding, gate.accounts)] = gate
+            if gate.excluding == NOBODY:
                 self._workers.set_reach(
                     profile.index, self._workers.reaches[profile.index] | gate.bit
                 )
@@ -220,7 +220,7 @@ class Gates:
             self._drop_bits(gate)
         self._gates = {}
         self._spare = []
-        self._picky = []
+        self._excluding = []
         for demand in self._demands.values():
             self._enter(demand)
         self.must_remask = True
@@ -267,31 +267,31 @@ class Gates:
         demand.is_possible = _is_possible(demand)
         if not demand.is_possible:
             fits = 0
-        elif demand.avoid == HOLDER:
+        elif demand.excluding == HOLDER:
             fits = HELD_BIT
         else:
             fits = self._workers.fitting(demand.labels, demand.kind)
         demand.fits = fits
         accounts = tuple(account for account, _ in demand.needs if account.template is None)
-        avoid = NOBODY if demand.avoid == HOLDER else demand.avoid
-        gate = self._gates.get((fits, avoid, accounts))
+        excluding = NOBODY if demand.excluding == HOLDER else demand.excluding
+        gate = self._gates.get((fits, excluding, accounts))
         if gate is None:
-            gate = self._make_gate(fits, avoid, accounts)
+            gate = self._make_gate(fits, excluding, accounts)
         gate.demands += 1
         demand.gate = gate
 
-    def _make_gate(self, fits: int, avoid: Avoided, accounts: tuple[Resource, ...]) -> Gate:
+    def _make_gate(self, fits: int, excluding: Excluded, accounts: tuple[Resource, ...]) -> Gate:
         self._connected = 0
         index = self._spare.pop() if self._spare else len(self._gates)
-        gate = Gate(index, fits, avoid, accounts)
-        self._gates[(fits, avoid, accounts)] = gate
+        gate = Gate(index, fits, excluding, accounts)
+        self._gates[(fits, excluding, accounts)] = gate
         if len(self._gates) > 1 and not self.is_masked:
             self.must_remask = True
-        if avoid == NOBODY:
+        if excluding == NOBODY:
             for at in _bits_of(fits):
                 self._workers.set_reach(at, self._workers.reaches[at] | gate.bit)
         else:
-            self._picky.append(gate)
+            self._excluding.append(gate)
         for account in accounts:
             place = self._place_of(account)
             self._account_bits[place] |= gate.bit
@@ -309,16 +309,16 @@ class Gates:
         gate = demand.gate
         gate.demands -= 1
         if not gate.demands:
-            del self._gates[(gate.fits, gate.avoid, gate.accounts)]
+            del self._gates[(gate.fits, gate.excluding, gate.accounts)]
             self._drop_bits(gate)
             self._spare.append(gate.index)
-            if gate.avoid != NOBODY:
-                self._picky.remove(gate)
+            if gate.excluding != NOBODY:
+                self._excluding.remove(gate)
             self.refresh()
 
     def _drop_bits(self, gate: Gate) -> None:
         self._connected = 0
-        if gate.avoid == NOBODY:
+        if gate.excluding == NOBODY:
             for at in _bits_of(gate.fits):
                 if at < len(self._workers.reaches):
                     self._workers.set_reach(at, self._workers.reaches[at] & ~gate.bit)
@@ -352,7 +352,7 @@ class Gates:
     def _suits(demand: Demand, profile: Profile) -> bool:
         return (
             demand.is_possible
-            and demand.avoid != HOLDER
+            and demand.excluding != HOLDER
             and profile.fits(demand.labels, demand.kind)
         )
 

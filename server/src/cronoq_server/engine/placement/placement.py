@@ -196,25 +196,25 @@ class Placement:
         now: int,
         latest_start: int | None = None,
         expected_ns: int = 0,
-        avoid: Sequence[int] = (),
+        excluding: Sequence[int] = (),
     ) -> None:
         """Puts a task back in line in its old place, `task.since`.
 
-        The sessions `avoid`, the last that refused it last, are passed over until `forgive` is
+        The sessions `excluding`, the last that refused it last, are passed over until `forgive` is
         called.
         """
-        if avoid:
+        if excluding:
             pool = self._pools[task.demand.pool]
-            task.p_via = pool.gates.variant(task.demand, avoid)
+            task.p_via = pool.gates.variant(task.demand, excluding)
             if pool.gates.must_remask:
                 pool.remask()
         self.push(task, now, latest_start, expected_ns)
 
-    def forgive(self, task: WaitingTask, avoid: Sequence[int] = ()) -> None:
+    def forgive(self, task: WaitingTask, excluding: Sequence[int] = ()) -> None:
         """Lets the sessions that were passed over have the task again, but for some of them."""
-        if _via(task).avoid not in (NOBODY, HOLDER):
+        if _via(task).excluding not in (NOBODY, HOLDER):
             pool = self._pools[task.demand.pool]
-            pool.turn_to(task, avoid)
+            pool.turn_to(task, excluding)
             self._dispatcher.touch(pool)
 
     def withdraw(self, task: WaitingTask) -> None:
@@ -360,7 +360,7 @@ class Placement:
             if not is_waiting(task):
                 continue
             has_slot = pool.holds.session_for(task) is not None
-            if has_slot != (_via(task).avoid == HOLDER):
+            if has_slot != (_via(task).excluding == HOLDER):
                 pool.turn_to(task, HOLDER if has_slot else NOBODY)
                 self._dispatcher.touch(pool)
 
@@ -386,7 +386,7 @@ def _lacking_worker(pool: PoolQueues, demand: Demand) -> list[str]:
             lacks.append(f"kind {demand.kind}: no worker serves it")
         return lacks or ["no worker has these labels and serves this kind"]
     free = fits & workers.free
-    if demand.avoid == HOLDER or workers.without(free, demand.avoid):
+    if demand.excluding == HOLDER or workers.without(free, demand.excluding):
         return []
     if free:
         return ["the workers with a free slot have just refused it"]

@@ -141,13 +141,13 @@ class PoolQueues:
             line.push(task)
         queue.marked(task)
 
-    def turn_to(self, task: WaitingTask, avoid: Sequence[int]) -> None:
-        """Puts a task behind the variant of its demand that avoids sessions, in its place.
+    def turn_to(self, task: WaitingTask, excluding: Sequence[int]) -> None:
+        """Puts a task behind the variant of its demand that excludes sessions, in its place.
 
         `NOBODY` means its own demand again.
         """
         before = task.p_real or task.p_via
-        after = self.gates.variant(task.demand, avoid) if avoid else None
+        after = self.gates.variant(task.demand, excluding) if excluding else None
         if self.gates.must_remask:
             self.remask()
         if is_waiting(task):

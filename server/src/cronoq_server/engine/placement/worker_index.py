@@ -63,12 +63,12 @@ class Profile:
         """Returns True if a task that wants these labels and is of this kind may run here."""
         return labels <= self.labels and (not self.kinds or kind in self.kinds)
 
-    def next_session(self, avoid: Sequence[int]) -> Session:
+    def next_session(self, excluding: Sequence[int]) -> Session:
         """Returns the session whose turn it is; the caller knows that one is free."""
         queue = self.queue
         while not queue[0].free:
             queue.popleft().is_queued = False
-        return next(each for each in queue if each.free and each.number not in avoid)
+        return next(each for each in queue if each.free and each.number not in excluding)
 
 
 class Tier:
@@ -205,14 +205,14 @@ class WorkerIndex:
                 self.reach.set(profile.index, 0)
         return True
 
-    def take(self, fits: int, avoid: Sequence[int] = ()) -> Session:
+    def take(self, fits: int, excluding: Sequence[int] = ()) -> Session:
         """Takes a slot of the session that gets a task which fits these profiles.
 
-        The caller knows that there is one with a free slot, other than those to `avoid`.
+        The caller knows that there is one with a free slot, other than those to `excluding`.
         """
         candidates = fits & self.free
-        if avoid:
-            candidates = self.without(candidates, avoid)
+        if excluding:
+            candidates = self.without(candidates, excluding)
         if candidates & (candidates - 1):
             candidates = self._turn(candidates)
         profile = self.profiles[candidates.bit_length() - 1]
@@ -220,8 +220,8 @@ class WorkerIndex:
         profile.tier.last = profile.index
         queue = profile.queue
         session = queue[0]
-        if not session.free or session.number in avoid:
-            session = profile.next_session(avoid)
+        if not session.free or session.number in excluding:
+            session = profile.next_session(excluding)
         session.told -= 1
         if session.free > 1:
             session.free -= 1
@@ -256,10 +256,10 @@ class WorkerIndex:
                 break
         return candidates & -candidates
 
-    def without(self, bits: int, avoid: Sequence[int]) -> int:
-        """Drops the profiles in which only sessions to `avoid` have a free slot."""
+    def without(self, bits: int, excluding: Sequence[int]) -> int:
+        """Drops the profiles in which only sessions to `excluding` have a free slot."""
         avoided: dict[int, int] = {}
-        for number in avoid:
+        for number in excluding:
             session = self._sessions.get(number)
             if session is not None and session.free:
                 profile = session.profile
