@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cronoq_server.engine.placement import Placement, PoolRules, Waiting
+from cronoq_server.engine.placement import Placement, PoolRules, WaitingTask
 from cronoq_server.engine.placement.resources import NANO, Resource, ResourceRules, Resources
 
 
@@ -185,8 +185,8 @@ def test_accounts_never_leak(seed: int) -> None:
     semaphore = resources.find("s")
     assert semaphore is not None
     now, ids, sessions = 10**18, 0, 0
-    waiting: dict[int, Waiting] = {}
-    running: dict[int, tuple[Waiting, int]] = {}
+    waiting: dict[int, WaitingTask] = {}
+    running: dict[int, tuple[WaitingTask, int]] = {}
     slots: dict[int, int] = {}
 
     def tell(session: int) -> None:
@@ -199,7 +199,7 @@ def test_accounts_never_leak(seed: int) -> None:
         placement.finished(task)
         if chance.random() < 0.3:
             task.since = chance.choice((task.since, now))
-            placement.push_back(task, now, avoid=chance.choice(((), (session,))))
+            placement.push_back(task, now, excluding=chance.choice(((), (session,))))
             waiting[task.id] = task
         else:
             placement.release(task.demand)
@@ -217,7 +217,7 @@ def test_accounts_never_leak(seed: int) -> None:
             ids += 1
             needs = (("s", chance.randint(1, 2)), ("b", chance.randint(1, 3)))
             demand = placement.demand("p", (), "k", needs)
-            waiting[ids] = Waiting(ids, chance.randint(1, 4), now, demand)
+            waiting[ids] = WaitingTask(ids, chance.randint(1, 4), now, demand)
             placement.push(waiting[ids], now)
         if not slots or chance.random() < 0.1:
             sessions += 1
@@ -233,7 +233,7 @@ def test_accounts_never_leak(seed: int) -> None:
             placement.release(task.demand)
         for number in [n for n in waiting if chance.random() < 0.2]:
             placement.forgive(waiting[number])
-        for task, session in placement.run(now, now):
+        for task, session in placement.run(now):
             del waiting[task.id]
             running[task.id] = (task, session)
         held = sum(dict(task.demand.key[2])["s"] for task, _ in running.values())

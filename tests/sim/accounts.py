@@ -223,7 +223,7 @@ class Accounts:
             if task.status != Status.READY or task.p_via is not None or task.p_real is not None:
                 continue
             if task.deadline_at is not None and task.spec.resources:
-                continue  # an elder of its class goes before it, however it presses
+                continue  # a starved task of its class goes before it, however it presses
             if task.since >= mono:
                 continue  # got in after others had started and so made room for it
             found = worst.get(self._group(task))
@@ -231,7 +231,7 @@ class Accounts:
                 self._broken(
                     "first in, first out within equal demand",
                     f"{found[1].id} started with {found[0]}, {task.id} waits with "
-                    f"{(-score(task, mono), task.since, task.id)}, at {task.p_at}, {task.p_rush}, "
+                    f"{(-score(task, mono), task.since, task.id)}, at {task.p_at}, {task.p_window}, "
                     f"{task.spec}",
                 )
 

@@ -7,7 +7,7 @@ import pytest
 from cronoq_server.engine.cron import occurrence_key
 from cronoq_server.engine.model import SECOND, PoolSettings, ScheduleSpec
 from cronoq_server.engine.mutations import Mutation, ScheduleSaved, StoredSchedule, TaskInserted
-from cronoq_server.engine.placement.fair_queue import Turns
+from cronoq_server.engine.placement.fair_queue import FairQueue
 from cronoq_server.stores.base import Batch
 from tests.engine.harness import WALL_ZERO, World, spec
 from tests.sim.accounts import Accounts
@@ -113,9 +113,9 @@ def test_tenant_that_waits_all_the_time_and_gets_nothing_is_noticed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The same line, with a tenant that is never charged for what it starts."""
-    charge = Turns.charge
+    charge = FairQueue.charge
     monkeypatch.setattr(
-        Turns, "charge", lambda self, task: task.demand.tenant == "few" and charge(self, task)
+        FairQueue, "charge", lambda self, task: task.demand.tenant == "few" and charge(self, task)
     )
     world = Watched(max_pending=40)
     world.wait_in_line("many", 20)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from cronoq_server.engine import admission, attempts, ids, recovery, workers
-from cronoq_server.engine.placement.fifo_queue import Row
+from cronoq_server.engine.placement.fifo_queue import FifoQueue
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.timers import TimerHeap
 
@@ -39,14 +39,14 @@ def attempt_not_counted(patch: Patch) -> None:
 
 def fifo_broken(patch: Patch) -> None:
     """A task that comes back to its old place is put at the end of the line."""
-    push = Row.push
+    push = FifoQueue.push
 
-    def push_last(self: Row, task: Any) -> None:
+    def push_last(self: FifoQueue, task: Any) -> None:
         if task.since <= self._last:
             self._last, self._last_id = task.since, task.id - 1
         push(self, task)
 
-    patch(Row, "push", push_last)
+    patch(FifoQueue, "push", push_last)
 
 
 def id_reuse(patch: Patch) -> None:

@@ -308,7 +308,7 @@ class Dispatcher:
         return bool(claimed)
 
     def _start_starved_tasks(self, now: int, started: Started) -> None:
-        """Starts the starved tasks that can; keeps what the others want from those ranked after them."""
+        """Starts starved tasks that can; keeps what the others want from lower ranks."""
         for rank, task, pool in self._starved_tasks(now):
             demand = task.p_real or task.p_via or task.demand
             needs = demand.needs

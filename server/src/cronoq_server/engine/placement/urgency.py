@@ -28,7 +28,7 @@ FOREVER = 1 << 100  # later than any instant
 
 
 def deadline_window(latest_start: int, expected_ns: int) -> DeadlineWindow:
-    """Returns the rise of urgency before a latest start, in nanoseconds of the wall clock."""
+    """Returns the rise of urgency before a latest start, in nanoseconds of the monotonic clock."""
     width = min(max(WINDOW_MIN, expected_ns), WINDOW_MAX)
     return DeadlineWindow(latest_start - width, latest_start, URGENCY_MAX // width)
 

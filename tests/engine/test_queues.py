@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from cronoq_server.engine.placement import WaitingTask, rows
+from cronoq_server.engine.placement import WaitingTask, fifo_queue
 from cronoq_server.engine.placement.fair_queue import COST_MIN, IDLE_MAX, FairQueue
 from cronoq_server.engine.placement.fifo_queue import FifoQueue
 from cronoq_server.engine.placement.gates import NOBODY, Demand, Gate
@@ -119,7 +119,7 @@ TestRow = RowMachine.TestCase
 
 def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) -> None:
     """A long-lived row keeps no more than a few places per living task."""
-    monkeypatch.setattr(rows, "_CHOP_MIN", 32768)
+    monkeypatch.setattr(fifo_queue, "_CHOP_MIN", 32768)
     row = FifoQueue(True)
     queue: list[WaitingTask] = []
     for number in range(150_000):
@@ -141,7 +141,7 @@ def test_row_takes_in_a_clock_that_was_set_back() -> None:
     tasks = [WaitingTask(n, 3, n if n < 500 else n - 1000, DEMANDS[n % 6]) for n in range(2000)]
     for task in tasks:
         row.push(task)
-    assert len(row.back) <= 8 * rows.BACK_MAX
+    assert len(row.back) <= 8 * fifo_queue.BACK_MAX
     for expected in sorted(tasks, key=place):
         found = row.first_fifo(63)
         assert found is expected
@@ -198,10 +198,6 @@ def test_tournament_knows_the_best_at_any_time(seed: int) -> None:
             now = host._until[1] - chance.randrange(2)
         else:
             now += chance.choice((0, 0, 1, 500, SECOND, 30 * SECOND))
-        if chance.random() < 0.05:
-            now -= 100 * SECOND
-            for tournament in (host, *nested):
-                tournament.reset()
         if homes:
             best = min(
                 (task for task, _ in homes.values()), key=lambda t: (-score(t, now), *place(t))
