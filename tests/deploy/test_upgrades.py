@@ -35,15 +35,14 @@ def steps(dialect):
     )
     return [*found, migrations.Step(len(found) + 1, more)]
 migrations.steps = steps
-from cronoq_server.stores import postgres, sqlite_file
-in_file, in_schema = sqlite_file._migrate, postgres.migrate
-def change_file(db):
-    in_file(db)
+from cronoq_server.ha.leadership import Candidate
+ask = Candidate.ask
+async def ask_and_tell(candidate):
+    Candidate.ask = ask
+    leadership = await ask(candidate)
     print("tables changed", flush=True)
-async def change_schema(connection, schema):
-    await in_schema(connection, schema)
-    print("tables changed", flush=True)
-sqlite_file._migrate, postgres.migrate = change_file, change_schema
+    return leadership
+Candidate.ask = ask_and_tell
 from cronoq_server.cli import main
 sys.exit(main(sys.argv[1:]))
 """
