@@ -2,7 +2,8 @@
 
 Rules a change must keep:
 
-* cheap parts come first; ``WIDTH`` parts run side by side, each in a process group of its own
+* quick checks come first, then the long parts, so that none of those runs alone at the end
+* ``WIDTH`` parts run side by side, each in a process group of its own
 * a part that passes says one line; one that fails shows all of its output
 * the last line is ``N passed, N failed`` over all parts and nothing follows it
 * a part that is cut off, runs no test, or skips one where CI asked for it counts as failed
@@ -21,7 +22,7 @@ import tempfile
 import time
 import xml.etree.ElementTree as ElementTree
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -34,11 +35,15 @@ TESTS_TIMEOUT_S = 1500
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One thing to check: a recipe with its arguments, or a set of pytest paths."""
+    """One thing to check: a recipe with its arguments, or a set of pytest paths.
+
+    ``after`` names an earlier part that must not run at the same time.
+    """
 
     name: str
     command: tuple[str, ...]
     counts_tests: bool = False
+    after: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,9 +62,11 @@ def check(name: str, *command: str) -> Part:
     return Part(name, command)
 
 
-def tests(name: str, *paths: str) -> Part:
+def tests(name: str, *paths: str, after: str = "") -> Part:
     """Describe a part whose tests are counted one by one."""
-    return Part(name, (sys.executable, "-m", "pytest", "-q", *paths), counts_tests=True)
+    return Part(
+        name, (sys.executable, "-m", "pytest", "-q", *paths), counts_tests=True, after=after
+    )
 
 
 def found(folder: str, with_: str = "", without: str | None = None) -> list[str]:
@@ -71,7 +78,10 @@ def found(folder: str, with_: str = "", without: str | None = None) -> list[str]
     )
 
 
-# In CI order, cheap first.
+# This part reinstalls node_modules, which others build with.
+TYPESCRIPT = "sdk-typescript"
+
+# In the order in which they start.
 PARTS = (
     check("fmt", "just", "fmt", "--check"),
     check("lint", "just", "lint"),
@@ -80,36 +90,32 @@ PARTS = (
     check("generated code", "just", "gen-check"),
     check("proto lint", "just", "proto-lint"),
     check("proto breaking", "just", "proto-breaking"),
-    tests("tidy", "tests/tidy"),
+    check(TYPESCRIPT, "just", "sdk-typescript"),
+    check("sdk-rust", "just", "sdk-rust"),
+    check("sdk-go", "just", "sdk-go"),
+    tests("e2e", "tests/e2e"),
+    Part("conformance", ("just", "conformance", "--quiet"), counts_tests=True, after=TYPESCRIPT),
+    tests("deploy", "tests/deploy", after=TYPESCRIPT),
+    tests("campaigns", "tests/campaigns"),
+    check("install", "just", "install-check"),
+    tests("released", "tests/released", after=TYPESCRIPT),
     tests("docs", "tests/docs"),
-    tests(
-        "server",
-        "tests/test_config.py",
-        "tests/test_embedded.py",
-        "tests/test_reloading.py",
-        "tests/test_telemetry.py",
-    ),
-    tests("engine", "tests/engine"),
-    tests("stores", *found("tests/stores", without="postgres")),
+    tests("sdk-python", "sdk-python/tests", "tests/cli"),
+    tests("api", "tests/api"),
+    tests("sim", "tests/sim"),
     tests("stores postgres", *found("tests/stores", with_="postgres")),
+    tests("console", "tests/console"),
+    tests("bench", "tests/bench"),
+    tests("engine", "tests/engine"),
+    tests("sharding", "tests/sharding"),
+    tests("stores", *found("tests/stores", without="postgres")),
+    tests("tidy", "tests/tidy"),
+    tests("new language", "tests/conformance"),
+    tests("parsers", "tests/parsers"),
+    check("history", "just", "history"),
+    tests("server", *found("tests")),
     tests("runtime", "tests/runtime"),
     tests("ha", "tests/ha"),
-    tests("sharding", "tests/sharding"),
-    tests("api", "tests/api"),
-    tests("parsers", "tests/parsers"),
-    tests("sim", "tests/sim"),
-    tests("sdk-python", "sdk-python/tests", "tests/cli"),
-    check("sdk-go", "just", "sdk-go"),
-    check("history", "just", "history"),
-    check("sdk-typescript", "just", "sdk-typescript"),
-    check("sdk-rust", "just", "sdk-rust"),
-    tests("console", "tests/console"),
-    Part("conformance", ("just", "conformance", "--quiet"), counts_tests=True),
-    tests("new language", "tests/conformance"),
-    tests("bench", "tests/bench"),
-    tests("deploy", "tests/deploy"),
-    tests("campaigns", "tests/campaigns"),
-    tests("e2e", "tests/e2e"),
 )
 
 
@@ -181,6 +187,13 @@ def run_part(part: Part, reports: Path) -> Outcome:
     return Outcome(passed, failed, skipped, time.monotonic() - begun, output)
 
 
+def run_after(earlier: Future[Outcome] | None, part: Part, reports: Path) -> Outcome:
+    """Run a part once an earlier one, if there is one, has ended."""
+    if earlier is not None:
+        wait([earlier])
+    return run_part(part, reports)
+
+
 def announce(part: Part, outcome: Outcome) -> None:
     """Print a part's line, after its output if it failed."""
     if outcome.failed:
@@ -209,9 +222,11 @@ def main(names: Sequence[str]) -> int:
     parts = select(names)
     passed = failed = 0
     with tempfile.TemporaryDirectory() as reports, ThreadPoolExecutor(WIDTH) as pool:
-        runs = [pool.submit(run_part, part, Path(reports)) for part in parts]
-        for part, run in zip(parts, runs, strict=True):
-            outcome = run.result()
+        runs: dict[str, Future[Outcome]] = {}
+        for part in parts:
+            runs[part.name] = pool.submit(run_after, runs.get(part.after), part, Path(reports))
+        for part in parts:
+            outcome = runs[part.name].result()
             announce(part, outcome)
             passed += outcome.passed
             failed += outcome.failed

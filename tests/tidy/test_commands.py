@@ -2,6 +2,8 @@
 
 import os
 import re
+import shutil
+import subprocess
 import tomllib
 from pathlib import Path
 
@@ -115,3 +117,27 @@ def test_a_part_that_fails_shows_its_output(
 def test_a_missing_report_counts_nothing(tmp_path: Path) -> None:
     """A runner that died before its report leaves no numbers."""
     assert count_tests(tmp_path / "none.xml") == (0, 0, 0)
+
+
+def test_parts_wait_for_earlier_parts_only() -> None:
+    """A later or misspelled part would not be waited for."""
+    for index, part in enumerate(PARTS):
+        assert part.after in {"", *(earlier.name for earlier in PARTS[:index])}
+
+
+def test_justw_replaces_the_environment_of_a_copied_checkout(tmp_path: Path) -> None:
+    """Its programs would run the original's code."""
+    for name in (
+        "justw", ".venv/pyvenv.cfg", ".venv/.cronoq-stamp", "requirements/tools.txt",
+        "requirements/dev.txt", "server/pyproject.toml", "sdk-python/pyproject.toml",
+    ):  # fmt: skip
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    (tmp_path / ".venv/bin").mkdir()
+    for name in ("just", "python"):
+        (tmp_path / ".venv/bin" / name).symlink_to(ROOT / ".venv/bin" / name)
+    # With `true` as Python, the set-up stops before it downloads anything.
+    env = os.environ | {"CRONOQ_PYTHON": "true", "XDG_CACHE_HOME": str(tmp_path)}
+    done = subprocess.run([tmp_path / "justw"], env=env, capture_output=True, text=True)
+    assert f"making {tmp_path}/.venv" in done.stderr
+    assert not (tmp_path / ".venv/bin/just").exists()
