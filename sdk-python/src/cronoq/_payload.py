@@ -9,16 +9,20 @@ a worker fails such an attempt permanently, since no retry can change the bytes.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
+import math
+import re
 import sys
 import typing
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import msgspec
 
+from ._pydantic import dump_model, model_base, validator
 from .errors import PayloadError
 
 BYTES_TYPE = "application/octet-stream"
@@ -61,16 +65,16 @@ class _ValueCodec:
 
     content_type: str
 
-    def __init__(self, encoder: msgspec.json.Encoder | msgspec.msgpack.Encoder) -> None:
-        self._encoder = encoder
+    def __init__(self, encode: Callable[[Any], bytes]) -> None:
+        self._encode = encode
 
     def encode(self, value: Any) -> tuple[bytes, str]:
         """Returns `value` in the codec's format, bytes as they are, and the content type."""
         if isinstance(value, _BYTES):
             return bytes(value), BYTES_TYPE
         try:
-            return self._encoder.encode(value), self.content_type
-        except (TypeError, ValueError, RecursionError) as error:
+            return self._encode(value), self.content_type
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
             raise PayloadError(f"cannot encode {type(value).__name__}: {error}") from error
 
     def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:
@@ -82,13 +86,14 @@ class JsonCodec(_ValueCodec):
     """JSON for values, bytes as they are.
 
     Reads and writes what msgspec knows (numbers, strings, lists, dicts, dates, enums, dataclasses,
-    `msgspec.Struct`) and pydantic models where pydantic is installed.
+    `msgspec.Struct`) and pydantic models; writes NumPy numbers and arrays.
+    Refuses NaN and infinity.
     """
 
     content_type = JSON_TYPE
 
     def __init__(self) -> None:
-        super().__init__(msgspec.json.Encoder(enc_hook=_encode_model))
+        super().__init__(_encode_json)
 
 
 class MsgpackCodec(_ValueCodec):
@@ -97,7 +102,7 @@ class MsgpackCodec(_ValueCodec):
     content_type = MSGPACK_TYPE
 
     def __init__(self) -> None:
-        super().__init__(msgspec.msgpack.Encoder(enc_hook=_encode_model))
+        super().__init__(_encode_msgpack)
 
 
 class TransformingCodec:
@@ -212,16 +217,14 @@ def plain_type(content_type: str) -> str:
 def reader(media: str, wanted: Any) -> Any:
     """Returns the function that reads one type; made once, since making it is dear."""
     module = msgspec.json if media == JSON_TYPE else msgspec.msgpack
-    model = _pydantic_base()
+    model = model_base()
     if model is None or not _mentions(wanted, model):
         return module.Decoder(wanted).decode
-    from pydantic import TypeAdapter
-
-    adapter = TypeAdapter(wanted)
+    validate = validator(wanted, from_json=media == JSON_TYPE)
     if media == JSON_TYPE:
-        return adapter.validate_json
+        return validate
     loads = msgspec.msgpack.Decoder().decode
-    return lambda payload: adapter.validate_python(loads(payload))
+    return lambda payload: validate(loads(payload))
 
 
 def _mentions(wanted: Any, model: type, seen: frozenset[Any] = frozenset()) -> bool:
@@ -235,15 +238,45 @@ def _mentions(wanted: Any, model: type, seen: frozenset[Any] = frozenset()) -> b
     return any(_mentions(part, model, seen) for part in parts)
 
 
-def _pydantic_base() -> type | None:
-    """The base class of models, if the program uses pydantic at all; never imports it."""
-    pydantic = sys.modules.get("pydantic")
-    base = getattr(pydantic, "BaseModel", None)
-    return base if isinstance(base, type) else None
-
-
-def _encode_model(value: Any) -> Any:
-    base = _pydantic_base()
+def _to_plain(value: Any) -> Any:
+    """Converts what msgspec does not know: pydantic models, NumPy scalars and arrays."""
+    base = model_base()
     if base is not None and isinstance(value, base):
-        return value.model_dump(mode="json")  # type: ignore[attr-defined]
+        return dump_model(value)
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and isinstance(value, numpy.generic | numpy.ndarray):
+        # Times would become bare integers, and a long double has no Python type.
+        if value.dtype.kind not in "biufUSTO" or value.dtype.char == "g":
+            raise TypeError(f"NumPy's {value.dtype} has no JSON form")
+        return value.tolist()
     raise TypeError(f"{type(value).__name__} has no JSON form")
+
+
+_write_json = msgspec.json.Encoder(enc_hook=_to_plain).encode
+_encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
+# A MessagePack float64 with all exponent bits set; other bytes may match by chance.
+_NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+
+
+def _encode_json(value: Any) -> bytes:
+    """Refuses NaN and the infinities, which msgspec writes as null."""
+    encoded = _write_json(value)
+    if value is None or b"null" not in encoded:
+        return encoded
+    # A second pass in C is much cheaper than a walk in Python.
+    with contextlib.suppress(OverflowError):
+        if not _NON_FINITE.search(_encode_msgpack(value)):
+            return encoded
+    _require_finite(msgspec.to_builtins(value, builtin_types=[msgspec.Raw], enc_hook=_to_plain), [])
+    return encoded
+
+
+def _require_finite(value: Any, path: list[object]) -> None:
+    if isinstance(value, float) and not math.isfinite(value):
+        where = "".join(f"[{key!r}]" for key in path)
+        raise ValueError(f"value{where} is {value}, which JSON cannot hold; MsgpackCodec can")
+    if isinstance(value, dict | list | tuple):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            path.append(key)
+            _require_finite(item, path)
+            path.pop()

@@ -1,0 +1,114 @@
+"""Converts pydantic models to plain values that validate back into equal models.
+
+`model_dump` alone does not give that: it writes field names where validation wants aliases, adds
+computed fields that a model may forbid, masks secrets and drops NaN. Pydantic is optional, and is
+imported only if the program has imported it.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import functools
+import math
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+_SCALARS = frozenset({str, int, bool, type(None)})
+_COLLECTIONS = (list, tuple, set, frozenset, collections.deque)
+
+
+def model_base() -> type | None:
+    """Returns the base class of models, if the program uses pydantic."""
+    base = getattr(sys.modules.get("pydantic"), "BaseModel", None)
+    return base if isinstance(base, type) else None
+
+
+def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
+    """Returns the function that validates JSON text, or plain values, into a type."""
+    import pydantic
+
+    adapter = pydantic.TypeAdapter(wanted)
+    validate = adapter.validate_json if from_json else adapter.validate_python
+    if "validate_by_name" not in pydantic.ConfigDict.__annotations__:  # before pydantic 2.11
+        return validate
+    # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
+    return functools.partial(validate, by_name=True)
+
+
+def dump_model(model: Any) -> Any:
+    """Returns a model as plain values; raises ValueError if a field would lose its value."""
+    return _restore(model, model.model_dump(mode="json"), type(model).__name__)
+
+
+def _restore(value: Any, dumped: Any, field: str) -> Any:
+    """Corrects the dump of a value; where a serializer changed its shape, it stays as it is."""
+    if type(value) in _SCALARS:
+        return dumped
+    if isinstance(value, float):
+        return float(value) if dumped is None and not math.isfinite(value) else dumped
+    if getattr(value, "__pydantic_root_model__", False):
+        return _restore(value.root, dumped, field)
+    if isinstance(dumped, list):
+        if isinstance(value, _COLLECTIONS) and len(value) == len(dumped):
+            return [_restore(item, part, field) for item, part in zip(value, dumped, strict=True)]
+    elif isinstance(dumped, dict):
+        if hasattr(value, "__pydantic_fields__") or dataclasses.is_dataclass(value):
+            return _restore_fields(value, dumped)
+        if isinstance(value, Mapping) and len(value) == len(dumped):
+            pairs = zip(value.values(), dumped.items(), strict=True)
+            return {key: _restore(value.get(key, item), part, field) for item, (key, part) in pairs}
+    elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), "*" * 10):
+        raise ValueError(
+            f"{field} is a secret and would arrive as asterisks; to store it with the task, "
+            "give the field a serializer that returns get_secret_value()"
+        )
+    return dumped
+
+
+def _restore_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
+    layout = _layout(model.__class__)
+    extra = getattr(model, "__pydantic_extra__", None) or {}
+    restored = {}
+    for key, part in dumped.items():
+        if key not in layout:
+            restored[key] = _restore(extra.get(key), part, key)
+        elif (field := layout[key]) is not None:
+            value = None if field.has_serializer else getattr(model, field.name)
+            restored[field.key] = _restore(value, part, field.name)
+    return restored
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Field:
+    name: str
+    key: str
+    has_serializer: bool = False
+
+
+@functools.lru_cache(maxsize=1024)
+def _layout(model: Any) -> dict[str, _Field | None]:
+    """The fields of a model or dataclass by their key in its dump; None for keys to leave out."""
+    import pydantic
+
+    if not hasattr(model, "__pydantic_fields__"):
+        return {field.name: _Field(field.name, field.name) for field in dataclasses.fields(model)}
+    config = getattr(model, "model_config", None) or getattr(model, "__pydantic_config__", {})
+    decorators = model.__pydantic_decorators__
+    custom = {name for each in decorators.field_serializers.values() for name in each.info.fields}
+    serializers = (pydantic.PlainSerializer, pydantic.WrapSerializer)
+    layout: dict[str, _Field | None] = {}
+    if config.get("extra") in ("forbid", "allow"):
+        for name, computed in decorators.computed_fields.items():
+            layout[name] = layout[computed.info.alias or name] = None
+    for name, info in model.__pydantic_fields__.items():
+        dumped_key = key = name
+        if config.get("serialize_by_alias") and info.serialization_alias:
+            dumped_key = key = info.serialization_alias
+        elif config.get("validate_by_alias", True):
+            choices = getattr(info.validation_alias, "choices", [info.validation_alias])
+            key = next((choice for choice in choices if isinstance(choice, str)), name)
+        is_annotated = any(isinstance(item, serializers) for item in info.metadata)
+        layout[dumped_key] = _Field(name, key, is_annotated or name in custom or "*" in custom)
+    return layout
