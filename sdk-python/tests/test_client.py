@@ -476,7 +476,12 @@ async def test_everything_said_about_a_task_is_on_the_wire(
         task_pb2.Dep(target=task_pb2.TaskRef(id=8), cond=task_pb2.EDGE_COND_ON_FAILURE),
     ]
     retry = task_pb2.RetryPolicy(
-        max_attempts=5, initial_backoff_s=0.5, multiplier=3, max_backoff_s=9, jitter=True
+        max_attempts=5,
+        initial_backoff_s=0.5,
+        multiplier=3,
+        max_backoff_s=9,
+        jitter=True,
+        inherit_jitter=True,
     )
     assert request.tasks[0] == task_pb2.TaskSpec(
         payload='{"a":[1,"é"]}'.encode(),

@@ -190,7 +190,7 @@ async def test_a_second_signal_ends_the_drain(server: ScriptedServer) -> None:
     await stream.expect("set_slots")
     program.send_signal(signal.SIGTERM)
     (report,) = await stream.reports(1)
-    assert report.fail == workers_pb2.Fail(lease=1, message="worker stopped")
+    assert report.fail == workers_pb2.Fail(lease=1, message="worker stopped", interrupted=True)
     await stream.end_of_worker()
     stream.end()
     assert await _exit_code(program) == 0

@@ -92,6 +92,19 @@ async def test_a_client_trusts_the_authority_it_is_given(secure: ScriptedServer)
             assert (await client.get(1)).id == 1
 
 
+@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "SSL_CERT_DIR"])
+async def test_without_an_authority_the_systems_roots_count(
+    secure: ScriptedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    """Not the bundle that gRPC brings along."""
+    _play_get(secure)
+    root = shutil.copy(CERTS / "ca.pem", tmp_path / "0123abcd.0")
+    monkeypatch.delenv("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", raising=False)
+    monkeypatch.setenv(variable, str(root if variable == "SSL_CERT_FILE" else tmp_path))
+    async with Client(secure.url, deadline=PATIENCE_S) as client:
+        assert (await client.get(1)).id == 1
+
+
 async def test_a_client_does_not_trust_strangers(secure: ScriptedServer) -> None:
     """Without that authority there is no connection."""
     _play_get(secure)

@@ -1212,7 +1212,7 @@ async def test_a_drain_that_runs_out_of_time_reports_the_rest(server: ScriptedSe
     stopping = asyncio.create_task(worker.stop())
     await stream.expect("set_slots")
     (report,) = await stream.reports(1)
-    assert report.fail == workers_pb2.Fail(lease=1, message="worker stopped")
+    assert report.fail == workers_pb2.Fail(lease=1, message="worker stopped", interrupted=True)
     await stream.end_of_worker()
     stream.end()
     await stopping
@@ -1239,7 +1239,7 @@ async def test_a_thread_that_does_not_end_is_reported_and_left(
     stopping = asyncio.create_task(worker.stop())
     await stream.expect("set_slots")
     (report,) = await stream.reports(1)
-    assert report.fail == workers_pb2.Fail(lease=1, message="worker stopped")
+    assert report.fail == workers_pb2.Fail(lease=1, message="worker stopped", interrupted=True)
     await stream.end_of_worker()
     stream.end()
     await stopping

@@ -26,7 +26,7 @@ from .operations import (
     WorkerGroup,
     WorkerInfo,
 )
-from .options import Seconds, seconds
+from .options import Seconds, checked_seconds
 from .spec import CatchUp, Fold, Gap, Overlap, ScheduleSpec
 
 SNAPSHOT = Method("Admin", "Snapshot", admin_pb2.SnapshotResponse)
@@ -54,13 +54,13 @@ class AdminCalls:
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
-        self._deadline = seconds(caller.options.deadline)
+        self._deadline = checked_seconds("deadline", caller.options.deadline)
         self._is_closed = False
 
     def _ends_at(self, deadline: Seconds | None) -> float:
         if self._is_closed:
             raise ClosedError("the client is closed")
-        length = self._deadline if deadline is None else seconds(deadline)
+        length = self._deadline if deadline is None else checked_seconds("call_deadline", deadline)
         return asyncio.get_running_loop().time() + length
 
     async def snapshot(self, *, call_deadline: Seconds | None = None) -> Snapshot:

@@ -12,6 +12,7 @@ import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import Any, TypeVar
 
+from ._gevent import run_loop
 from .errors import ClosedError
 
 T = TypeVar("T")
@@ -36,7 +37,7 @@ class LoopThread:
             if self._loop is None:
                 loop = self._loop = asyncio.new_event_loop()
                 self._thread = threading.Thread(
-                    target=loop.run_forever, name="cronoq-blocking", daemon=True
+                    target=run_loop, args=(loop,), name="cronoq-blocking", daemon=True
                 )
                 self._thread.start()
             # Under the lock: what is begun before the end of the loop ends with it.

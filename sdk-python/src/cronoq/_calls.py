@@ -93,10 +93,10 @@ class Caller:
         while (left := ends_at - loop.time()) > 0:
             try:
                 return await self.connection.channel().unary(method, request, left)
-            except DeadlineError as error:
+            except DeadlineError:
                 if last_error is None:
                     raise
-                raise _out_of_time(method, last_error) from error
+                raise _out_of_time(method, last_error) from last_error
             except CronoqError as error:
                 left = ends_at - loop.time()
                 if not may_repeat(error, idempotent=idempotent) or left < LAST_TRY_S:
@@ -111,5 +111,12 @@ def _out_of_time(method: Method[Any], last_error: CronoqError | None) -> CronoqE
     """What to say when the deadline passes: what stood in the way, if anything did."""
     if last_error is None:
         return DeadlineError(f"{method.name}: the deadline passed")
-    text = f"{method.name}: no server answered before the deadline: {last_error}"
-    return UnavailableError(text, reason=last_error.reason)
+    return no_answer(method.name, last_error)
+
+
+def no_answer(operation: str, cause: CronoqError) -> UnavailableError:
+    """The error of a call whose deadline passed while it was being retried."""
+    text = f"{operation}: no server answered before the deadline: {cause}"
+    error = UnavailableError(text, reason=cause.reason, details=cause.details)
+    error.__cause__ = cause
+    return error

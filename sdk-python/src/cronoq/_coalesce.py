@@ -17,11 +17,12 @@ import collections
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
-from ._calls import SUBMIT, SUBMIT_MANY, BackoffSeries, Caller, may_repeat
+from ._calls import SUBMIT, SUBMIT_MANY, BackoffSeries, Caller, may_repeat, no_answer
 from ._convert import fill_spec
 from ._proto import task_pb2, tasks_pb2
 from ._transport import client_closed, status_error
 from .errors import (
+    BatchTooLargeError,
     CronoqError,
     DeadlineError,
     QueueFullError,
@@ -35,6 +36,8 @@ from .spec import TaskSpec
 IN_FLIGHT_MAX = 2
 # Calls that park for a full pool occupy the server each; the rest wait here in order.
 PARKED_MAX = 64
+# With less time left, another try would only turn "queue full" into "outcome unknown".
+PARK_MIN_S = 0.1
 # Pools beyond which those are forgotten for which nothing is under way.
 BATCHERS_KEPT = 64
 
@@ -44,10 +47,11 @@ Admitted = tuple[int, bool]
 class _Member(asyncio.Future[Admitted]):
     """One caller's place in a request: tells the task's id and whether it was there."""
 
-    __slots__ = ("batcher", "ends_at", "keyed")
+    __slots__ = ("batcher", "ends_at", "keyed", "queue_full")
 
     ends_at: float
     keyed: bool
+    queue_full: QueueFullError | None  # Set while that refusal is the last word on the task.
     batcher: _PoolBatcher
 
     def settle(self, admitted: Admitted) -> None:
@@ -87,7 +91,6 @@ class _PoolBatcher:
         options = caller.options
         self._caller = caller
         self._loop = loop
-        self._codec = options.codec
         self._count_max = options.max_tasks_per_batch
         self._size_max = options.max_message_bytes // 2
         self._task_size_max = options.max_message_bytes - MESSAGE_ROOM
@@ -111,28 +114,22 @@ class _PoolBatcher:
         """Whether nothing is under way."""
         return not (self._queue or self._running or self._is_scheduled)
 
-    def enqueue(self, spec: TaskSpec, ends_at: float) -> _Member:
+    def enqueue(self, message: task_pb2.TaskSpec, ends_at: float) -> _Member:
         """See `SubmitCoalescer.enqueue`."""
+        size = message.ByteSize()
+        if size > self._task_size_max:
+            raise TooLargeError(f"task too large ({size} > {self._task_size_max} bytes)")
         batch = self._open
-        if batch is None or len(batch.members) >= self._count_max or batch.size >= self._size_max:
+        if (
+            batch is None
+            or len(batch.members) >= self._count_max
+            or batch.size + size > self._size_max
+        ):
             batch = self._begin()
-        tasks = batch.request.tasks
-        message = tasks.add()
-        try:
-            fill_spec(message, spec, self._codec)
-            size = message.ByteSize()
-            if size > self._task_size_max:
-                raise TooLargeError(f"task too large ({size} > {self._task_size_max} bytes)")
-        except CronoqError:
-            del tasks[-1]
-            raise
-        if batch.members and batch.size + size > self._size_max:
-            moved = self._begin()
-            moved.request.tasks.append(message)
-            del tasks[-1]
-            batch = moved
+        batch.request.tasks.add().CopyFrom(message)
         member = _Member(loop=self._loop)
-        member.keyed = bool(spec.key)
+        member.keyed = bool(message.key)
+        member.queue_full = None
         member.ends_at = ends_at
         member.batcher = self
         batch.members.append(member)
@@ -140,15 +137,16 @@ class _PoolBatcher:
         self._schedule()
         return member
 
-    def expire(self, future: asyncio.Future[Admitted]) -> None:
+    def expire(self, member: _Member) -> None:
         """See `SubmitCoalescer.expire`."""
-        if future.done():
+        if member.done():
             return
-        if self._last_error is not None:
-            text = f"submit: no server answered before the deadline: {self._last_error}"
-            future.set_exception(UnavailableError(text, reason=self._last_error.reason))
+        if member.queue_full is not None:
+            member.fail(member.queue_full)
+        elif self._last_error is not None:
+            member.fail(no_answer("submit", self._last_error))
         else:
-            future.set_exception(DeadlineError("submit: the deadline passed, outcome unknown"))
+            member.fail(DeadlineError("submit: the deadline passed, outcome unknown"))
 
     def _begin(self) -> _Batch:
         batch = self._open = _Batch()
@@ -186,8 +184,13 @@ class _PoolBatcher:
                 await self._try(batch)
                 if batch.members:
                     await asyncio.sleep(backoff.next_delay(self._last_error))
+        except Exception as error:  # noqa: BLE001 - nobody else would answer these callers
+            for member in batch.members:
+                member.fail(error)
         finally:
             self._in_flight.discard(batch)
+            if not self._in_flight and not self._queue:
+                self._last_error = None  # It says nothing about later submits.
             self._schedule()
 
     async def _try(self, batch: _Batch) -> None:
@@ -214,6 +217,11 @@ class _PoolBatcher:
             batch.keep([False] * len(batch.members))
             return
         except CronoqError as error:
+            if isinstance(error, TooLargeError | BatchTooLargeError) and len(batch.members) > 1:
+                # The server's limits are below this client's; each task may fit alone.
+                self._park_all(batch)
+                batch.keep([False] * len(batch.members))
+                return
             again = [may_repeat(error, idempotent=member.keyed) for member in batch.members]
             for member, is_repeated in zip(batch.members, again, strict=True):
                 if not is_repeated:
@@ -221,11 +229,6 @@ class _PoolBatcher:
             batch.keep(again)
             # Any other answer came from a server that is there.
             self._last_error = error if isinstance(error, UnavailableError) else None
-            return
-        except OSError as error:  # a certificate file
-            for member in batch.members:
-                member.fail(error)
-            batch.keep([False] * len(batch.members))
             return
         self._last_error = None
         batch.keep(self._settle(batch, response))
@@ -244,6 +247,7 @@ class _PoolBatcher:
             is_repeated = may_repeat(error, idempotent=member.keyed)
             again.append(is_repeated)
             if isinstance(error, QueueFullError):
+                member.queue_full = error
                 self._park(member, batch.request.tasks[index])
             elif not is_repeated:
                 member.fail(error)
@@ -266,6 +270,10 @@ class _PoolBatcher:
                 member, message = self._parked.popleft()
                 if member.done():
                     continue
+                if member.queue_full and member.ends_at - self._loop.time() < PARK_MIN_S:
+                    self.expire(member)
+                    continue
+                member.queue_full = None
                 request = tasks_pb2.SubmitRequest(task=message)
                 await self._submit_one(member, request)
         finally:
@@ -279,9 +287,7 @@ class _PoolBatcher:
         member.add_done_callback(lambda _: call.cancel())
         try:
             response = await call
-        except CronoqError as error:
-            member.fail(error)
-        except OSError as error:  # a certificate file
+        except Exception as error:  # noqa: BLE001 - nobody else would answer this caller
             member.fail(error)
         except asyncio.CancelledError:
             if not member.done():
@@ -325,14 +331,17 @@ class SubmitCoalescer:
             PayloadError: The payload cannot be encoded.
             TooLargeError: The task is larger than a message may be.
         """
-        batcher = self._batchers.get(spec.pool)
+        # Complete before it joins a request: a half-filled task would shift everyone's answers.
+        message = task_pb2.TaskSpec()
+        fill_spec(message, spec, self._caller.options.codec)
+        batcher = self._batchers.get(message.pool)
         if batcher is None:
             if len(self._batchers) >= BATCHERS_KEPT:
                 self._batchers = {
                     pool: batcher for pool, batcher in self._batchers.items() if not batcher.is_idle
                 }
-            batcher = self._batchers[spec.pool] = _PoolBatcher(self._caller, self._loop)
-        return batcher.enqueue(spec, ends_at)
+            batcher = self._batchers[message.pool] = _PoolBatcher(self._caller, self._loop)
+        return batcher.enqueue(message, ends_at)
 
     def expire(self, future: asyncio.Future[Admitted]) -> None:
         """Ends one caller's wait: its deadline has passed."""

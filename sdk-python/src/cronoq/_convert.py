@@ -5,12 +5,15 @@ Filling a message sets only what the caller said: building protobuf is the deare
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import operator
+import reprlib
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from ._payload import Codec
 from ._proto import task_pb2, tasks_pb2
-from .errors import InvalidFieldError
+from .errors import CronoqError, InvalidFieldError, PayloadError
 from .options import seconds
 from .spec import (
     NO_PAYLOAD,
@@ -20,6 +23,7 @@ from .spec import (
     MissPolicy,
     Priority,
     RetryPolicy,
+    Target,
     TaskFilter,
     TaskSpec,
     TaskStatus,
@@ -38,6 +42,14 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 # Statuses by number; a number that a newer server invents is an error that names it.
 STATUSES = {int(status): status for status in TaskStatus}
+# For fields where protobuf's own message does not help.
+_EXPECTED = {
+    **dict.fromkeys(("kind", "content_type", "pool", "key", "tenant"), "expected Unicode text"),
+    **dict.fromkeys(("tags", "labels", "trace_context"), "expected a mapping of text to text"),
+    "resources": "expected a mapping of names to positive integers",
+    "priority": "expected a Priority",
+    "on_miss": "expected a MissPolicy",
+}
 
 
 def unix_ns(instant: datetime) -> int:
@@ -46,6 +58,7 @@ def unix_ns(instant: datetime) -> int:
     Raises:
         InvalidFieldError: The datetime is naive, or further away than the wire can say.
     """
+    _require_type(instant, datetime)
     if instant.tzinfo is None:
         raise InvalidFieldError("instants need a time zone, such as datetime.now(UTC)")
     found = (instant - _EPOCH) // _MICROSECOND * 1000
@@ -59,30 +72,77 @@ def instant_of(unix_nanoseconds: int) -> datetime:
     return _EPOCH + timedelta(microseconds=unix_nanoseconds // 1000)
 
 
-def fill_ref(ref: task_pb2.TaskRef, target: int | str) -> None:
-    """Says which task, by id or key."""
+def _require_type(value: object, wanted: type) -> None:
+    if not isinstance(value, wanted):
+        raise InvalidFieldError(f"expected a {wanted.__name__}, got {type(value).__name__}")
+
+
+def task_id_of(target: Any) -> int:
+    """Returns an id, or the id of a handle.
+
+    Raises:
+        InvalidFieldError: It is neither, or no task can have that id.
+    """
+    try:
+        task_id = operator.index(getattr(target, "id", target))
+    except TypeError:
+        task_id = 0
+    if not 0 < task_id < 1 << 64 or target is True:
+        raise InvalidFieldError(f"id: {reprlib.repr(target)} is not a task id (1 to 2**64 - 1)")
+    return task_id
+
+
+def one_or_many(given: Any) -> Iterable[Any]:
+    """Takes a single value where several may stand: a string is never its letters."""
+    return (given,) if isinstance(given, str | bytes) or not isinstance(given, Iterable) else given
+
+
+def fill_ref(ref: task_pb2.TaskRef, target: Target) -> None:
+    """Says which task, by id, key or handle."""
     if isinstance(target, str):
         ref.key = target
     else:
-        ref.id = target
+        ref.id = task_id_of(target)
 
 
 def fill_spec(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:
-    """Puts a spec into a message.
+    """Puts a spec into a message, which must be discarded if this fails.
 
     Raises:
-        InvalidFieldError: A value has a type or range that the wire does not hold.
+        InvalidFieldError: A value has a type or range that the wire does not hold; names the field.
         PayloadError: The payload cannot be encoded.
     """
-    payload = spec.payload
-    if payload is not NO_PAYLOAD:
-        message.payload, message.content_type = codec.encode(payload)
+    _require_type(spec, TaskSpec)
+    if spec.payload is not NO_PAYLOAD:
+        try:
+            message.payload, message.content_type = codec.encode(spec.payload)
+        except CronoqError:
+            raise
+        except Exception as error:
+            raise PayloadError(f"payload: the codec failed: {error!r}") from error
     try:
-        _fill_often(message, spec)
-        _fill_times(message, spec)
-        _fill_seldom(message, spec)
-    except (TypeError, ValueError) as error:
-        raise InvalidFieldError(f"task of kind {spec.kind!r}: {error}") from error
+        _fill_fields(message, spec)
+    except Exception as error:
+        raise _field_error(spec, error) from error
+
+
+def _fill_fields(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
+    _fill_often(message, spec)
+    _fill_times(message, spec)
+    _fill_seldom(message, spec)
+
+
+def _field_error(spec: TaskSpec, cause: Exception) -> InvalidFieldError:
+    """Finds the field at fault by trying each alone, so that valid specs pay nothing for it."""
+    for name in TaskSpec.__struct_fields__:
+        value = getattr(spec, name)
+        try:
+            _fill_fields(task_pb2.TaskSpec(), TaskSpec(**{name: value}))
+        except Exception as error:  # noqa: BLE001 - the caller's values may raise anything
+            problem = _EXPECTED.get(name, error)
+            text = f"task of kind {spec.kind!r}: {name}: {problem}"
+            return InvalidFieldError(text, details={"field": name})
+    return InvalidFieldError(f"task of kind {spec.kind!r}: {cause}")
 
 
 def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
@@ -97,16 +157,20 @@ def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         message.priority = spec.priority  # type: ignore[assignment]
     if spec.timeout is not None:
         message.timeout_s = seconds(spec.timeout)
+        if not message.timeout_s > 0:
+            raise InvalidFieldError("must be above 0; None means no limit")
     if spec.retry is not None:
         _fill_retry(message.retry, spec.retry)
 
 
 def _fill_retry(message: task_pb2.RetryPolicy, retry: RetryPolicy) -> None:
+    _require_type(retry, RetryPolicy)
     message.max_attempts = retry.max_attempts
     message.initial_backoff_s = seconds(retry.initial_backoff)
     message.multiplier = retry.multiplier
     message.max_backoff_s = seconds(retry.max_backoff)
-    message.jitter = retry.jitter
+    message.inherit_jitter = retry.jitter is None
+    message.jitter = retry.jitter is None or retry.jitter  # Older servers read only this.
 
 
 def _fill_times(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
@@ -148,27 +212,32 @@ def _fill_seldom(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
 
 
 def _fill_deps(message: task_pb2.TaskSpec, deps: Sequence[Dep | HasId | int | str]) -> None:
-    for dep in deps:
+    for dep in one_or_many(deps):
         edge = message.deps.add()
         if isinstance(dep, Dep):
             fill_ref(edge.target, dep.target)
             edge.cond = dep.cond  # type: ignore[assignment]
         else:
-            fill_ref(edge.target, dep if isinstance(dep, int | str) else dep.id)
+            fill_ref(edge.target, dep)
 
 
 def fill_filter(
     message: tasks_pb2.TaskFilter | tasks_pb2.ListTasksRequest, wanted: TaskFilter
 ) -> None:
     """Puts a filter into a listing or bulk request, which number its fields alike."""
-    message.pools.extend(wanted.pools)
-    message.statuses.extend(wanted.statuses)  # type: ignore[arg-type]
-    message.kinds.extend(wanted.kinds)
-    message.keys.extend(wanted.keys)
-    if wanted.tags:
-        message.tags.update(wanted.tags)
-    message.tenants.extend(wanted.tenants)
-    message.schedule = wanted.schedule
+    _require_type(wanted, TaskFilter)
+    for name in TaskFilter.__struct_fields__:
+        value = getattr(wanted, name)
+        try:
+            if name == "schedule":
+                message.schedule = value
+            elif name == "tags":
+                message.tags.update(value or {})
+            else:
+                getattr(message, name).extend(one_or_many(value))
+        except (TypeError, ValueError) as error:
+            text = f"filter: {name}: {_EXPECTED.get(name, error)}"
+            raise InvalidFieldError(text, details={"field": name}) from error
 
 
 def read_status(number: int) -> TaskStatus:
@@ -286,7 +355,7 @@ def _read_retry(message: task_pb2.RetryPolicy) -> RetryPolicy:
         initial_backoff=message.initial_backoff_s,
         multiplier=message.multiplier,
         max_backoff=message.max_backoff_s,
-        jitter=message.jitter,
+        jitter=None if message.inherit_jitter else message.jitter,
     )
 
 

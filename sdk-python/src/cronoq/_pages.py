@@ -1,14 +1,15 @@
-"""Decides how a listing is read: page by page, while someone iterates."""
+"""Decides how listings and bulk calls go from page to page."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
-from ._calls import LIST_TASKS, Caller
+from ._calls import BULK, LIST_TASKS, Caller
 from ._convert import read_info
 from ._proto import tasks_pb2
-from .views import TaskInfo
+from .errors import CronoqError
+from .views import BulkOutcome, TaskInfo
 
 
 class TaskPages:
@@ -51,3 +52,30 @@ class TaskPages:
             if not page.next_after:
                 return
             request.after = page.next_after
+
+
+async def run_bulk(
+    caller: Caller, request: tasks_pb2.BulkRequest, ends_at: Callable[[], float]
+) -> BulkOutcome:
+    """Makes one request if it has a limit, else as many as it takes, each with its own deadline."""
+    matched = changed = 0
+    unavailable: set[str] = set()
+    while True:
+        try:
+            page = await caller.call(BULK, request, idempotent=request.dry_run, ends_at=ends_at())
+        except CronoqError as error:
+            if changed:
+                error.executed = None
+                error.add_note(f"{changed} tasks were changed; continue with after={request.after}")
+            raise
+        matched += page.matched
+        changed += page.changed
+        unavailable.update(page.unavailable_shards)
+        if request.limit or not page.next_after:
+            return BulkOutcome(
+                matched=matched,
+                changed=changed,
+                next_after=page.next_after,
+                unavailable_shards=tuple(sorted(unavailable)),
+            )
+        request.after = page.next_after

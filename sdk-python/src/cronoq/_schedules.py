@@ -95,4 +95,9 @@ def _says_the_same(wanted: ScheduleSpec, there: ScheduleSpec, codec: Codec) -> b
         if not getattr(template, name):
             known = getattr(there.template, name)
             template = msgspec.structs.replace(template, **{name: known})
+    retry = template.retry
+    if retry and retry.jitter is None and there.template.retry and there.template.retry.jitter:
+        # That is how older servers and SDKs store a jitter that was left to the pool.
+        retry = msgspec.structs.replace(retry, jitter=True)
+        template = msgspec.structs.replace(template, retry=retry)
     return template == there.template

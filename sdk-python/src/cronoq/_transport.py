@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import functools
+import logging
 import os
 import threading
 import time
@@ -29,6 +30,9 @@ import grpc
 from google.rpc import error_details_pb2, status_pb2
 
 from ._endpoint import Endpoint
+from ._gevent import prepare_grpc
+from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
+from ._trust import system_roots
 from .errors import (
     ClosedError,
     CronoqError,
@@ -48,6 +52,8 @@ STREAM_BUFFER = 64
 # A connection is this old, in seconds, before a client leaves it because nobody leads there: so it
 # makes at most ten in a second while nobody leads anywhere.
 LEAVE_AFTER_S = 0.1
+# How often an open call looks at a connection that is not known to work, seconds.
+POLL_S = 0.25
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -107,12 +113,18 @@ class Dialer:
         Raises:
             OSError: A certificate file cannot be read.
         """
+        prepare_grpc()
+        # To a proxy, a loopback address is the proxy's own machine.
+        options = [
+            *self._channel_options,
+            ("grpc.enable_http_proxy", int(not endpoint.is_loopback)),
+        ]
         if not endpoint.is_encrypted:
-            plain = grpc.insecure_channel(endpoint.target, options=self._channel_options)
-            return Channel(plain, token)
+            plain = grpc.insecure_channel(endpoint.target, options=options)
+            return Channel(plain, token, str(endpoint))
         credentials = _credentials(self._tls or TlsOptions())
-        secure = grpc.secure_channel(endpoint.target, credentials, options=self._channel_options)
-        return Channel(secure, token)
+        secure = grpc.secure_channel(endpoint.target, credentials, options=options)
+        return Channel(secure, token, str(endpoint))
 
     def certificates_version(self) -> tuple[int, ...]:
         """Changes when a certificate file does."""
@@ -124,7 +136,7 @@ class Dialer:
 
 
 def _ms(duration: Any) -> int:
-    return max(1, round(seconds(duration) * 1000))
+    return max(1, round(min(seconds(duration) * 1000, 2**31 - 1)))
 
 
 def _modified(path: str | Path) -> int:
@@ -138,13 +150,16 @@ def _credentials(tls: TlsOptions) -> grpc.ChannelCredentials:
     def read(path: str | Path | None) -> bytes | None:
         return None if path is None else Path(path).read_bytes()
 
-    return grpc.ssl_channel_credentials(read(tls.ca), read(tls.key), read(tls.cert))
+    roots = system_roots() if tls.ca is None else read(tls.ca)
+    return grpc.ssl_channel_credentials(roots, read(tls.key), read(tls.cert))
 
 
 class Channel:
     """Calls over one connection, of the process that made it."""
 
-    def __init__(self, channel: grpc.Channel, token: str | None) -> None:
+    def __init__(self, channel: grpc.Channel, token: str | None, endpoint: str) -> None:
+        self.reachability: Reachability | None = None
+        self._endpoint = endpoint
         self.made_at = time.monotonic()
         self.on_not_leader: Callable[[Channel], None] = lambda _: None
         self._channel = channel
@@ -179,6 +194,7 @@ class Channel:
         except ValueError as error:
             raise self._closed() from error
         self._count(call)
+        self._observe(call)
         call.add_done_callback(functools.partial(_wake, loop, done))
         try:
             await done
@@ -187,6 +203,7 @@ class Channel:
             raise
         if call.code() is not grpc.StatusCode.OK:
             raise self._failed(call)
+        self._reached()
         return call.result()  # type: ignore[no-any-return]
 
     def blocking_unary(
@@ -218,11 +235,41 @@ class Channel:
         except ValueError as error:
             raise self._closed() from error
         self._count(call)
-        return ServerStream(call, asyncio.get_running_loop(), self._failed)
+        self._observe(call)
+        return ServerStream(call, asyncio.get_running_loop(), self._failed, self._reached)
 
     def exchange(self, method: Method[Response], requests: Iterator[_Message]) -> Any:
         """Opens a stream in both directions; the caller iterates over it on its own thread."""
         return self._callable("stream_stream", method)(requests, metadata=self._metadata)
+
+    def _observe(self, call: Any) -> None:
+        """An open call alone does not tell a silent network from a server with nothing to say."""
+        if self.reachability and (self.reachability.is_failing or not self._is_connected()):
+            asyncio.get_running_loop().call_later(POLL_S, self._poll, call, POLL_S)
+
+    def _poll(self, call: Any, waited: float) -> None:
+        if call.done() or self.reachability is None:
+            return
+        if self._is_connected():
+            self._reached()
+            return
+        if waited >= NO_ANSWER_S:
+            self.reachability.failed(self._endpoint, NO_ANSWER)
+        asyncio.get_running_loop().call_later(POLL_S, self._poll, call, waited + POLL_S)
+
+    def _is_connected(self) -> bool:
+        # The public way, subscribe(), starts a thread that raises when the channel is closed.
+        try:
+            state = self._channel._channel.check_connectivity_state(False)  # type: ignore[attr-defined]
+        except ValueError:  # closed
+            return False
+        except AttributeError:  # wrapped by instrumentation: only failed calls tell then
+            return True
+        return bool(state == grpc.ChannelConnectivity.READY.value[0])
+
+    def _reached(self) -> None:
+        if self.reachability:
+            self.reachability.reached(self._endpoint)
 
     def _count(self, call: Any) -> None:
         with self._lock:
@@ -243,8 +290,14 @@ class Channel:
         if self._is_over:
             return client_closed()
         error = call_error(call)
-        if isinstance(error, NotLeaderError | StoppingError):
+        is_standby = isinstance(error, NotLeaderError | StoppingError)
+        if is_standby:
             self.on_not_leader(self)
+        if error.reason is not None and not is_standby:
+            self._reached()
+        elif self.reachability and call.code() is grpc.StatusCode.UNAVAILABLE:
+            may_be_brief = is_standby or error.executed is None
+            self.reachability.failed(self._endpoint, error.message, may_be_brief=may_be_brief)
         return error
 
     @property
@@ -273,7 +326,8 @@ class Connection:
 
     def __init__(self, options: ConnectOptions, endpoint: Endpoint) -> None:
         self._dialer = Dialer(options)
-        self._endpoint = endpoint
+        self.endpoint = endpoint
+        self.reachability = Reachability(logging.getLogger("cronoq.client"))
         self._token = options.token
         self._lock = threading.Lock()
         self._channel: Channel | None = None
@@ -294,7 +348,7 @@ class Connection:
         if self._pid != os.getpid():
             self._adopt_process()
         channel = self._channel
-        if channel is not None and not self._endpoint.is_encrypted:
+        if channel is not None and not self.endpoint.is_encrypted:
             return channel
         with self._lock:
             return self._renewed()
@@ -316,7 +370,7 @@ class Connection:
         if self._channel is not None and version == self._certificates:
             return self._channel
         try:
-            fresh = self._dialer.dial(self._endpoint, self._token)
+            fresh = self._dialer.dial(self.endpoint, self._token)
         except OSError:
             if self._channel is None:
                 raise
@@ -325,6 +379,7 @@ class Connection:
         if self._channel is not None:
             # Calls under way go on there; it is closed with the connection.
             self._retired.append(self._channel)
+        fresh.reachability = self.reachability
         self._channel = fresh
         self._channel.on_not_leader = self._leave
         self._certificates = version
@@ -382,10 +437,12 @@ class ServerStream(Generic[Response]):
         call: Any,
         loop: asyncio.AbstractEventLoop,
         failed: Callable[[Any], CronoqError] | None = None,
+        on_message: Callable[[], None] = lambda: None,
     ) -> None:
         self._call = call
         self._loop = loop
         self._failed = failed or call_error
+        self._on_message = on_message
         self._items: collections.deque[Response] = collections.deque()
         self._room = threading.Semaphore(STREAM_BUFFER)
         self._ended = False
@@ -422,6 +479,7 @@ class ServerStream(Generic[Response]):
             while self._items:
                 message = self._items.popleft()
                 self._room.release()
+                self._on_message()
                 yield message
             if ended and not self._items:
                 break
@@ -450,6 +508,12 @@ def call_error(call: Any) -> CronoqError:
             details.update(found)
         elif key.startswith("cronoq-"):
             details[key] = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
+    if (
+        not is_answer
+        and code is grpc.StatusCode.RESOURCE_EXHAUSTED
+        and "larger than max" in message
+    ):
+        reason = ErrorReason.TOO_LARGE  # gRPC's own size limit: no retry can help.
     # What has status details came from a server, whatever its text quotes.
     executed = False if not is_answer and _was_never_sent(code, message) else None
     return error_for(code.name, message, reason=reason, details=details, executed=executed)
@@ -509,6 +573,7 @@ _NEVER_SENT = (
     "failed to connect to all addresses",
     "connections to all backends failing",
     "dns resolution failed",
+    "errors resolving",
     "name resolution",
     "connection refused",
 )

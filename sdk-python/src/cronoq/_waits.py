@@ -15,10 +15,11 @@ from typing import Any
 
 from ._calls import WAIT, WAIT_MANY, BackoffSeries, Caller
 from ._convert import read_result
+from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from ._proto import tasks_pb2
 from ._transport import ServerStream, client_closed, is_unavailable, status_error
 from .errors import CronoqError, DeadlineError, UnsupportedError
-from .options import seconds
+from .options import checked_seconds
 from .views import TaskResult
 
 STREAMS_MAX = 4
@@ -48,12 +49,13 @@ class SharedWaits:
     def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
         self._caller = caller
         self._loop = loop
-        self._slice = seconds(caller.options.max_wait)
+        self._slice = checked_seconds("max_wait", caller.options.max_wait)
         self._waiting: dict[int, list[asyncio.Future[TaskResult]]] = {}
         self._fresh: set[int] = set()
         self._streams: set[_Stream] = set()
         self._timer: asyncio.Handle | None = None
         self._knows_many = True
+        self._is_checking_clock = False
         self._singles = asyncio.Semaphore(SINGLE_MAX)
         self._running: set[asyncio.Task[None]] = set()
 
@@ -80,12 +82,24 @@ class SharedWaits:
 
     def _open_fresh(self) -> None:
         self._timer = None
+        clock = FROZEN_CLOCKS.get(self._caller.connection.endpoint)
+        if clock is not None and not self._is_checking_clock:
+            self._is_checking_clock = True
+            self._spawn(self._fail_stalled(clock))
         if not self._knows_many:
             self._wait_singly(self._take_fresh())
         elif len(self._streams) < STREAMS_MAX:
             self._open(self._take_fresh())
         else:
             self._timer = self._loop.call_later(GATHER_S, self._join_smallest)
+
+    async def _fail_stalled(self, clock: FrozenClock) -> None:
+        try:
+            while self._waiting:
+                for target, error in await clock.stalled(self._caller, tuple(self._waiting)):
+                    self._fail((target,), error)
+        finally:
+            self._is_checking_clock = False
 
     def _take_fresh(self) -> set[int]:
         fresh, self._fresh = self._fresh, set()
@@ -136,7 +150,7 @@ class SharedWaits:
                         self._fail(stream.targets, error)
                         return
                     needs_pause, last_error = True, error
-                except OSError as error:  # a certificate file
+                except Exception as error:  # noqa: BLE001 - nobody else would end these waits
                     self._fail(stream.targets, error)
                     return
                 if needs_pause and self._still_owed(stream):
@@ -225,7 +239,7 @@ class SharedWaits:
                         self._fail((target,), error)
                         return
                     await asyncio.sleep(backoff.next_delay(error))
-                except OSError as error:  # a certificate file
+                except Exception as error:  # noqa: BLE001 - nobody else would end these waits
                     self._fail((target,), error)
                 else:
                     self._deliver(read_result(answer))

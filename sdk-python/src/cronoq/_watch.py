@@ -51,7 +51,11 @@ async def _read_batches(
     stream = caller.connection.channel().stream(WATCH_BATCHES, request, None)
     try:
         async for message in stream:
-            for item in message.events:
+            for number, item in enumerate(message.events, start=1):
+                if not item.cursor:
+                    # Older servers send one cursor per message, which lies after its last event.
+                    is_last = number == len(message.events)
+                    item.cursor = (is_last and message.cursor) or request.after_cursor
                 event = read_event(item)
                 yield event
                 # Moved only after the reader took the event: a break resumes before it.
@@ -69,7 +73,8 @@ async def _read_singles(
     stream: Any = caller.connection.channel().stream(WATCH, request, None)
     try:
         async for item in stream:
-            yield read_event(item)
+            if item.id:  # Otherwise it is only a bookmark.
+                yield read_event(item)
             if item.cursor:
                 request.after_cursor = item.cursor
     finally:

@@ -20,7 +20,9 @@ import grpc
 from ._calls import GET_OUTPUT
 from ._endpoint import Endpoint
 from ._proto import workers_pb2
+from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
 from ._reconnect import (
+    FATAL_CODES,
     Connect,
     Decision,
     Elapsed,
@@ -34,7 +36,7 @@ from ._reconnect import (
     Stay,
     Wait,
 )
-from ._session import RunningAttempt, Session
+from ._session import RunningAttempt, Session, Stop
 from ._transport import SHARD_ENDPOINT_KEY, Channel, Dialer, Method, call_error
 from .errors import ErrorReason, UnavailableError
 
@@ -43,6 +45,8 @@ logger = logging.getLogger("cronoq.worker")
 WORK = Method("Workers", "Work", workers_pb2.ServerMessage)
 # How long the server gets to end a stream that this side has half-closed, seconds.
 END_S = 2.0
+# The heartbeat timer wakes at least this often, to notice a closed event loop; seconds.
+TICK_MAX_S = 1.0
 OUTPUT_TIMEOUT_S = 30.0
 # Pauses between tries to fetch a parent's output, about 20 s together.
 OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
@@ -72,6 +76,9 @@ class Listener(Protocol):
     def changed(self) -> None:
         """Something that a stop waits for may have come."""
 
+    def is_gone(self) -> bool:
+        """Whether the handlers' event loop was closed without a stop."""
+
 
 class WorkerConnection:
     """One worker's way to its servers."""
@@ -91,11 +98,13 @@ class WorkerConnection:
         self._token = token
         self._listener = listener
         self._clock = clock
+        self._reachability = Reachability(logger)
         self._wake = threading.Event()
         self._timer_wake = threading.Event()
         self._is_closing = False
         self._is_over = False
         self.is_ended = False
+        self.is_registering = False
         self._send_queue: queue.SimpleQueue[workers_pb2.WorkerMessage | None] | None = None
         self._call: Any = None
         self._channel: Channel | None = None
@@ -132,7 +141,9 @@ class WorkerConnection:
         while not self._may_end():
             match decision:
                 case Connect(endpoint, may_send_token):
+                    self.is_registering = True
                     event = self._attempt(endpoint, may_send_token)
+                    self.is_registering = False
                 case Wait(until):
                     event = self._await(until)
                 case GiveUp(code, message):
@@ -165,22 +176,30 @@ class WorkerConnection:
         try:
             channel = self._dialer.dial(endpoint, self._token if may_send_token else None)
         except OSError as error:
-            logger.warning("cannot connect to %s: %s", endpoint, error)
+            self._reachability.failed(str(endpoint), str(error))
             return Ended("UNAVAILABLE", message=str(error))
         send_queue: queue.SimpleQueue[workers_pb2.WorkerMessage | None] = queue.SimpleQueue()
         send_queue.put(self._session.opening(self._clock()))
         self._send_queue = send_queue
         self._channel = channel
         self._call = channel.exchange(WORK, iter(send_queue.get, None))
+        if self._is_over:
+            self._call.cancel()  # It was ended while dialing, when there was no call to end.
+        silence = threading.Timer(
+            NO_ANSWER_S, self._reachability.failed, (str(endpoint), NO_ANSWER)
+        )
+        silence.daemon = True
         try:
-            return self._follow(str(endpoint))
+            silence.start()
+            return self._follow(str(endpoint), silence)
         finally:
+            silence.cancel()
             self._session.broken()
             send_queue.put(None)  # Ends the thread that writes.
             self._call = self._channel = self._send_queue = None
             channel.close()
 
-    def _follow(self, endpoint: str) -> Event:
+    def _follow(self, endpoint: str, silence: threading.Timer) -> Event:
         call = self._call
         is_registered = False
         reason = "the server ended the stream"
@@ -192,6 +211,7 @@ class WorkerConnection:
                     if message.WhichOneof("message") != "registered":
                         continue
                     is_registered = True
+                    silence.cancel()
                     self._accepted(message.registered, endpoint)
                 else:
                     self._take(message)
@@ -205,13 +225,18 @@ class WorkerConnection:
             self._listener.disconnected(endpoint, reason)
         else:
             logger.debug("no session at %s: %s", endpoint, reason)
+            if isinstance(event, Ended) and event.code not in FATAL_CODES and not self._is_over:
+                self._reachability.failed(endpoint, reason, may_be_brief=event.not_leader)
         return event
 
     def _accepted(self, answer: workers_pb2.Registered, endpoint: str) -> None:
         self._policy.decide(Registered(), self._clock())
         assert self._send_queue is not None
         lost = self._session.registered(answer, self._send_queue.put, self._clock())
+        self.is_registering = False
         self._timer_wake.set()
+        if not self._reachability.reached(endpoint):
+            logger.info("connected to %s", endpoint)
         self._listener.connected(endpoint)
         if lost:
             self._listener.stop_runs(lost)
@@ -245,14 +270,30 @@ class WorkerConnection:
     # --- time -----------------------------------------------------------------------------------
 
     def _run_heartbeat_timer(self) -> None:
+        try:
+            self._tick_until_over()
+        # Without heartbeats the worker would go on taking tasks, and lose each long one.
+        except Exception as error:
+            logger.exception("the heartbeat thread failed")
+            self._listener.gave_up("INTERNAL", f"the heartbeat thread failed: {error!r}")
+            self._drop_leases()
+
+    def _drop_leases(self) -> None:
+        self.abandon()
+        self._listener.stop_runs(self._session.stop_runs(Stop.LOST))
+
+    def _tick_until_over(self) -> None:
         while True:
+            if not self._is_over and self._listener.is_gone():
+                logger.warning("the worker's event loop was closed without stop(); disconnecting")
+                self._drop_leases()
             now = self._clock()
             if not self.is_ended:
                 due = self._session.next_tick(now)
             # No server is left to hear heartbeats, but leases still run out (WP-24).
             elif (due := self._session.next_expiry()) == math.inf:
                 return
-            if self._timer_wake.wait(min(max(due - now, 0.0), threading.TIMEOUT_MAX)):
+            if self._timer_wake.wait(min(max(due - now, 0.0), TICK_MAX_S)):
                 self._timer_wake.clear()
             expired = self._session.tick(self._clock())
             if expired:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import concurrent.futures
 import contextlib
 import logging
 import os
@@ -71,6 +72,8 @@ class WorkerRun:
         self._connection: WorkerConnection | None = None
         self.failure: CronoqError | None = None
         self.is_stopped = False
+        self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._stopped.set_running_or_notify_cancel()  # So that no waiter can cancel it.
         self._pid = os.getpid()
 
     @property
@@ -122,7 +125,6 @@ class WorkerRun:
         post(self._loop, self._cancel, runs)
 
     def connected(self, endpoint: str) -> None:
-        logger.info("connected to %s", endpoint)
         post(self._loop, self._hook, "on_connect", endpoint)
 
     def disconnected(self, endpoint: str, reason: str) -> None:
@@ -142,6 +144,9 @@ class WorkerRun:
 
     def changed(self) -> None:
         post(self._loop, self._change_event.set)
+
+    def is_gone(self) -> bool:
+        return self._loop.is_closed()
 
     def note_progress(self) -> None:
         self.connection.note_progress()
@@ -274,15 +279,23 @@ class WorkerRun:
                 await self._change_event.wait()
 
     async def stop(self, drain_timeout: float) -> None:
+        """Stops the worker, from its own event loop or any other."""
+        if asyncio.get_running_loop() is self._loop:
+            # Whoever waits may be cancelled; the stop itself goes on.
+            await asyncio.shield(self._begin_stop(drain_timeout))
+        elif post(self._loop, self._begin_stop, drain_timeout):
+            await asyncio.wrap_future(self._stopped)
+
+    def _begin_stop(self, drain_timeout: float) -> asyncio.Task[None]:
         ends_at = self._loop.time() + drain_timeout
         if self._stopping is None:
             self._drain_ends_at = ends_at
             self._stopping = self._loop.create_task(self._stop())
+            self._stopping.add_done_callback(lambda _: self._stopped.set_result(None))
         elif ends_at < self._drain_ends_at:
             self._drain_ends_at = ends_at
             self._change_event.set()
-        # Whoever waits may be cancelled; the stop itself goes on.
-        await asyncio.shield(self._stopping)
+        return self._stopping
 
     async def _stop(self) -> None:
         self.session.drain()
@@ -296,6 +309,11 @@ class WorkerRun:
             await self._cancel_rest()
         self._drain_ends_at = max(self._drain_ends_at, self._loop.time() + STOP_GRACE_S)
         self.connection.close()
+        # Leases may be under way already. The server takes them back unused only after
+        # SetSlots(0), which follows its answer to Register.
+        await self._until(
+            lambda: not self.connection.is_registering, self._loop.time() + STOP_GRACE_S
+        )
         await self._until_drained(lambda: self.session.is_settled or self.connection.is_over)
         await self._close_connection()
         self._threads.close()

@@ -26,6 +26,7 @@ from ._payload import Codec, JsonCodec, Transform, TransformingCodec
 from ._schedules import Cron, put_if_new
 from ._shutdown import run_with_signals
 from ._task_function import Async, TaskFunction, task_function
+from ._transport import post
 from .attempt import Interceptor
 from .client import Client, TaskOptions
 from .errors import CronoqError
@@ -236,7 +237,7 @@ class App:
 
         def noted() -> Iterable[TaskSpec]:
             for spec in calls:
-                kinds.append(spec.kind)
+                kinds.append(getattr(spec, "kind", ""))
                 yield spec
 
         answers = await self.client.submit_many(noted(), call_deadline=call_deadline)
@@ -251,6 +252,7 @@ class App:
         self, calls: Sequence[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[AppHandle[Any]]:
         """Submits calls as one: all are admitted, or none; they may depend on each other's keys."""
+        calls = list(calls)
         handles = await self.client.submit_batch(calls, call_deadline=call_deadline)
         return [
             AppHandle(self.client, handle, self.returns_of(spec.kind))
@@ -413,8 +415,8 @@ class App:
             drain_timeout: Time for running calls, seconds, instead of the option's.
         """
         self._is_stopping = True
-        if self._putting is not None:
-            self._putting.cancel()
+        if (putting := self._putting) is not None:
+            post(putting.get_loop(), putting.cancel)  # It may be another thread's.
         await asyncio.gather(*(w.stop(drain_timeout=drain_timeout) for w in self._workers))
 
     def run_forever(self, *pools: str) -> None:

@@ -14,7 +14,6 @@ from typing import Any, Self, TypeVar, Unpack, overload
 from . import client as _client
 from ._blocking import LoopThread
 from ._payload import Codec
-from .client import TaskOptions
 from .errors import CronoqError
 from .operations import (
     Backfill,
@@ -27,7 +26,16 @@ from .operations import (
     WorkerInfo,
 )
 from .options import Backoff, Keepalive, OnSubmit, Seconds, TlsOptions
-from .spec import NO_PAYLOAD, BulkAction, HasId, ScheduleSpec, TaskFilter, TaskSpec
+from .spec import (
+    NO_PAYLOAD,
+    BulkAction,
+    HasId,
+    ScheduleSpec,
+    Target,
+    TaskFilter,
+    TaskOptions,
+    TaskSpec,
+)
 from .views import BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult
 
 T = TypeVar("T")
@@ -139,7 +147,7 @@ class Client:
         """Submits one task; concurrent submits share requests.
 
         Args:
-            task: Kind of the task, or a whole spec (then without payload and options).
+            task: Kind of the task, or a whole spec (payload and options then replace its own).
             payload: Value for the handler.
             call_deadline: Time for this call, seconds; the client's deadline when None.
             options: What else to say about the task, see `TaskSpec`.
@@ -185,11 +193,11 @@ class Client:
             )
         ]
 
-    def get(self, target: int | str, *, call_deadline: Seconds | None = None) -> TaskInfo:
+    def get(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskInfo:
         """Returns where a task stands, by id or key."""
         return self._thread.run(self._client.get(target, call_deadline=call_deadline))
 
-    def detail(self, target: int | str, *, call_deadline: Seconds | None = None) -> TaskDetail:
+    def detail(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskDetail:
         """Returns all that is known about a task: spec, payload, attempts, parents, children.
 
         Raises:
@@ -197,11 +205,11 @@ class Client:
         """
         return self._thread.run(self._client.detail(target, call_deadline=call_deadline))
 
-    def wait(self, target: int | str, *, timeout: Seconds | None = None) -> TaskResult:
+    def wait(self, target: Target, *, timeout: Seconds | None = None) -> TaskResult:
         """Waits until a task has ended, however it did; concurrent waits share streams.
 
         Args:
-            target: Id or key.
+            target: Id, key or handle.
             timeout: Longest wait, seconds; for ever when None.
 
         Raises:
@@ -222,18 +230,14 @@ class Client:
         return self._thread.run(self._client.wait_many(targets, timeout=timeout))
 
     @overload
-    def result(self, target: int | str, *, timeout: Seconds | None = None) -> Any: ...
+    def result(self, target: Target, *, timeout: Seconds | None = None) -> Any: ...
     @overload
-    def result(
-        self, target: int | str, as_type: type[T], *, timeout: Seconds | None = None
-    ) -> T: ...
-    def result(
-        self, target: int | str, as_type: Any = Any, *, timeout: Seconds | None = None
-    ) -> Any:
+    def result(self, target: Target, as_type: type[T], *, timeout: Seconds | None = None) -> T: ...
+    def result(self, target: Target, as_type: Any = Any, *, timeout: Seconds | None = None) -> Any:
         """Waits for a task to succeed and returns its output.
 
         Args:
-            target: Id or key.
+            target: Id, key or handle.
             as_type: Type to decode into; whatever is there when not given.
             timeout: Longest wait, seconds; for ever when None.
 
@@ -249,11 +253,11 @@ class Client:
         """Returns the output in a result, as `result` does."""
         return self._client.decode(result, as_type)
 
-    def cancel(self, target: int | str, *, call_deadline: Seconds | None = None) -> bool:
+    def cancel(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Cancels a task; True if it is cancelled, by whichever call."""
         return self._thread.run(self._client.cancel(target, call_deadline=call_deadline))
 
-    def retry(self, target: int | str, *, call_deadline: Seconds | None = None) -> bool:
+    def retry(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Puts a task that ended without success back, with fresh attempts.
 
         Raises:
@@ -263,7 +267,7 @@ class Client:
         """
         return self._thread.run(self._client.retry(target, call_deadline=call_deadline))
 
-    def delete(self, target: int | str, *, call_deadline: Seconds | None = None) -> bool:
+    def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Forgets a finished task; True if it was there.
 
         Raises:
@@ -281,15 +285,16 @@ class Client:
         dry_run: bool = False,
         call_deadline: Seconds | None = None,
     ) -> BulkOutcome:
-        """Cancels or retries all tasks that a filter finds, at most `limit` of them per call.
+        """Cancels or retries all tasks that a filter finds.
 
         Args:
             action: What to do.
             wanted: Which tasks.
-            limit: Most tasks to change; 0 is the server's limit.
+            limit: 0 is all. Otherwise one request changes at most so many, within the server's
+                limit, and `next_after` says where to continue.
             after: Only tasks with a higher id.
             dry_run: Count, but change nothing.
-            call_deadline: Time for this call, seconds.
+            call_deadline: Time for each request, seconds.
         """
         return self._thread.run(
             self._client.bulk(

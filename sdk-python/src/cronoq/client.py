@@ -11,9 +11,8 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
 from types import TracebackType
-from typing import Any, Self, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Self, TypeVar, Unpack, overload
 
 import msgspec
 
@@ -21,9 +20,17 @@ from . import _calls
 from ._admin import AdminCalls
 from ._calls import Caller
 from ._coalesce import Admitted, SubmitCoalescer
-from ._convert import fill_filter, fill_ref, fill_spec, read_detail, read_info
+from ._convert import (
+    fill_filter,
+    fill_ref,
+    fill_spec,
+    one_or_many,
+    read_detail,
+    read_info,
+    task_id_of,
+)
 from ._endpoint import parse_configured
-from ._pages import TaskPages
+from ._pages import TaskPages, run_bulk
 from ._payload import Codec
 from ._proto import tasks_pb2
 from ._transport import Connection
@@ -37,6 +44,7 @@ from .errors import (
     WaitTimeoutError,
 )
 from .options import (
+    FOREVER_S,
     Backoff,
     ClientOptions,
     Keepalive,
@@ -44,54 +52,25 @@ from .options import (
     Seconds,
     Submission,
     TlsOptions,
-    seconds,
+    checked_seconds,
 )
 from .spec import (
     NO_PAYLOAD,
     BulkAction,
-    Dep,
     HasId,
-    MissPolicy,
-    Priority,
-    RetryPolicy,
+    Target,
     TaskFilter,
+    TaskOptions,
     TaskSpec,
     TaskStatus,
 )
 from .views import BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult
 
+__all__ = ["Client", "TaskHandle", "TaskOptions"]
+
 T = TypeVar("T")
-# For waits, which have no deadline of their own.
-FOREVER_S = 365 * 86_400.0
 # How many requests submit_many fills ahead of the two that are in flight.
 _FILL_AHEAD = 2
-
-
-class TaskOptions(TypedDict, total=False):
-    """What can be said about a task beside kind and payload; see `TaskSpec`."""
-
-    content_type: str
-    pool: str
-    priority: Priority | None
-    key: str
-    deadline_in: Seconds | None
-    deadline_at: datetime | None
-    start_in: Seconds | None
-    start_at: datetime | None
-    tolerance: Seconds | None
-    on_miss: MissPolicy | None
-    duration_hint: Seconds | None
-    timeout: Seconds | None
-    retry: RetryPolicy | None
-    deps: Sequence[Dep | HasId | int | str]
-    resources: Mapping[str, int] | None
-    tags: Mapping[str, str] | None
-    labels: Mapping[str, str] | None
-    tenant: str
-    trace_context: Mapping[str, str] | None
-    delay: Seconds | None
-    not_before: datetime | None
-    expires_in: Seconds | None
 
 
 class TaskHandle:
@@ -129,6 +108,10 @@ class TaskHandle:
     async def cancel(self) -> bool:
         """Cancels the task; True if it is cancelled now."""
         return await self._client.cancel(self.id)
+
+
+def _time_limit(timeout: Seconds | None) -> asyncio.Timeout:
+    return asyncio.timeout(None if timeout is None else checked_seconds("timeout", timeout))
 
 
 class _Shared:
@@ -240,7 +223,7 @@ class Client(AdminCalls):
         """Submits one task; concurrent submits share requests.
 
         Args:
-            task: Kind of the task, or a whole spec (then without payload and options).
+            task: Kind of the task, or a whole spec (payload and options then replace its own).
             payload: Value for the handler.
             call_deadline: Time for this call, seconds; the client's deadline when None.
             options: What else to say about the task, see `TaskSpec`.
@@ -253,7 +236,12 @@ class Client(AdminCalls):
             QueueFullError: There was no room before the deadline.
             InvalidRequestError: The task is refused.
         """
-        spec = task if isinstance(task, TaskSpec) else TaskSpec(task, payload, **options)
+        if not isinstance(task, TaskSpec):
+            spec = TaskSpec(task, payload, **options)
+        elif payload is not NO_PAYLOAD:
+            spec = msgspec.structs.replace(task, payload=payload, **options)
+        else:
+            spec = msgspec.structs.replace(task, **options) if options else task
         ends_at = self._ends_at(call_deadline)
         if self.options.on_submit is None:
             return await self._submit(self._traced(spec), ends_at)
@@ -284,9 +272,7 @@ class Client(AdminCalls):
         specs: list[TaskSpec] = []
         with self._watched("submit_many", specs) as submission:
             places = await self._submit_each(tasks, specs, ends_at, submission)
-            handles = [
-                self._handle(spec.key, place) for spec, place in zip(specs, places, strict=True)
-            ]
+            handles = [self._handle(spec, place) for spec, place in zip(specs, places, strict=True)]
             submission.task_ids = [
                 handle.id if isinstance(handle, TaskHandle) else 0 for handle in handles
             ]
@@ -350,7 +336,8 @@ class Client(AdminCalls):
 
     def _traced(self, spec: TaskSpec, submission: Submission | None = None) -> TaskSpec:
         """The spec with the present trace context, if it names none and the program wants it."""
-        if spec.trace_context is not None:
+        # What is no spec is refused when it is encoded.
+        if getattr(spec, "trace_context", ()) is not None:
             return spec
         if submission is not None and submission.trace_context is not None:
             return msgspec.structs.replace(spec, trace_context=submission.trace_context)
@@ -358,7 +345,7 @@ class Client(AdminCalls):
         return spec if ask is None else msgspec.structs.replace(spec, trace_context=ask())
 
     def _handle(
-        self, key: str, place: asyncio.Future[Admitted] | CronoqError
+        self, spec: TaskSpec, place: asyncio.Future[Admitted] | CronoqError
     ) -> TaskHandle | CronoqError:
         if isinstance(place, CronoqError):
             return place
@@ -366,7 +353,7 @@ class Client(AdminCalls):
             task_id, duplicate = place.result()
         except CronoqError as error:
             return error
-        return TaskHandle(self, task_id, key, duplicate)
+        return TaskHandle(self, task_id, spec.key, duplicate)
 
     async def submit_batch(
         self, tasks: Sequence[TaskSpec], *, call_deadline: Seconds | None = None
@@ -376,6 +363,7 @@ class Client(AdminCalls):
         Tasks may depend on each other's keys in any order.
         """
         ends_at = self._ends_at(call_deadline)
+        tasks = list(tasks)  # A generator would be empty when it is read again.
         with self._watched("submit_batch", tasks) as submission:
             handles = await self._submit_batch(tasks, ends_at, submission)
             submission.task_ids = [handle.id for handle in handles]
@@ -385,8 +373,13 @@ class Client(AdminCalls):
         self, tasks: Sequence[TaskSpec], ends_at: float, submission: Submission
     ) -> list[TaskHandle]:
         request = tasks_pb2.SubmitBatchRequest()
-        for spec in tasks:
-            fill_spec(request.tasks.add(), self._traced(spec, submission), self.options.codec)
+        for index, spec in enumerate(tasks):
+            try:
+                fill_spec(request.tasks.add(), self._traced(spec, submission), self.options.codec)
+            except CronoqError as error:
+                error.details = {**error.details, "index": str(index)}
+                error.add_note(f"in tasks[{index}]")
+                raise
         response = await self._caller.call(
             _calls.SUBMIT_BATCH,
             request,
@@ -399,7 +392,7 @@ class Client(AdminCalls):
             for spec, answer in zip(tasks, response.tasks, strict=True)
         ]
 
-    async def get(self, target: int | str, *, call_deadline: Seconds | None = None) -> TaskInfo:
+    async def get(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskInfo:
         """Returns where a task stands, by id or key."""
         request = tasks_pb2.GetRequest()
         fill_ref(request.task, target)
@@ -408,9 +401,7 @@ class Client(AdminCalls):
             await self._caller.call(_calls.GET, request, idempotent=True, ends_at=ends_at)
         )
 
-    async def detail(
-        self, target: int | str, *, call_deadline: Seconds | None = None
-    ) -> TaskDetail:
+    async def detail(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskDetail:
         """Returns all that is known about a task: spec, payload, attempts, parents, children.
 
         Raises:
@@ -423,11 +414,11 @@ class Client(AdminCalls):
             await self._caller.call(_calls.DESCRIBE, request, idempotent=True, ends_at=ends_at)
         )
 
-    async def wait(self, target: int | str, *, timeout: Seconds | None = None) -> TaskResult:
+    async def wait(self, target: Target, *, timeout: Seconds | None = None) -> TaskResult:
         """Waits until a task has ended, however it did; concurrent waits share streams.
 
         Args:
-            target: Id or key.
+            target: Id, key or handle.
             timeout: Longest wait, seconds; for ever when None.
 
         Raises:
@@ -435,15 +426,19 @@ class Client(AdminCalls):
             TaskUnknownError: There is no such task.
         """
         try:
-            async with asyncio.timeout(None if timeout is None else seconds(timeout)):
+            async with _time_limit(timeout):
                 if isinstance(target, str):
                     # Shared streams answer by id.
                     target = (await self.get(target, call_deadline=FOREVER_S)).id
-                return await self._wait_for_id(target)
+                return await self._wait_for_id(task_id_of(target))
         except TimeoutError as error:
             if isinstance(error, CronoqError):
                 raise
-            raise WaitTimeoutError(f"task {target} has not ended") from error
+            raise self._wait_timeout(f"task {target} has not ended") from error
+
+    def _wait_timeout(self, text: str) -> WaitTimeoutError:
+        outage = self._caller.connection.reachability.outage
+        return WaitTimeoutError(f"{text} as far as is known: {outage}" if outage else text)
 
     async def _wait_for_id(self, task_id: int) -> TaskResult:
         waits = self._here().waits
@@ -462,16 +457,16 @@ class Client(AdminCalls):
             WaitTimeoutError: Some had not ended by then.
             TaskUnknownError: One of them does not exist.
         """
-        ids = [t if isinstance(t, int) else t.id for t in targets]
+        ids = [task_id_of(target) for target in one_or_many(targets)]
         waits = self._here().waits
         futures = [waits.begin(task_id) for task_id in ids]
         try:
-            async with asyncio.timeout(None if timeout is None else seconds(timeout)):
+            async with _time_limit(timeout):
                 return [await future for future in futures]
         except TimeoutError as error:
             if isinstance(error, CronoqError):
                 raise
-            raise WaitTimeoutError("some tasks have not ended") from error
+            raise self._wait_timeout("some tasks have not ended") from error
         finally:
             for task_id, future in zip(ids, futures, strict=True):
                 if not future.done() or future.cancelled():
@@ -480,18 +475,18 @@ class Client(AdminCalls):
                     future.exception()  # Seen: the first error speaks for all.
 
     @overload
-    async def result(self, target: int | str, *, timeout: Seconds | None = None) -> Any: ...
+    async def result(self, target: Target, *, timeout: Seconds | None = None) -> Any: ...
     @overload
     async def result(
-        self, target: int | str, as_type: type[T], *, timeout: Seconds | None = None
+        self, target: Target, as_type: type[T], *, timeout: Seconds | None = None
     ) -> T: ...
     async def result(
-        self, target: int | str, as_type: Any = Any, *, timeout: Seconds | None = None
+        self, target: Target, as_type: Any = Any, *, timeout: Seconds | None = None
     ) -> Any:
         """Waits for a task to succeed and returns its output.
 
         Args:
-            target: Id or key.
+            target: Id, key or handle.
             as_type: Type to decode into; whatever is there when not given.
             timeout: Longest wait, seconds; for ever when None.
 
@@ -513,7 +508,7 @@ class Client(AdminCalls):
             return self.options.codec.decode(b"", "", as_type)
         return self.options.codec.decode(result.output, result.content_type, as_type)
 
-    async def cancel(self, target: int | str, *, call_deadline: Seconds | None = None) -> bool:
+    async def cancel(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Cancels a task; True if it is cancelled, by whichever call."""
         request = tasks_pb2.CancelRequest()
         fill_ref(request.task, target)
@@ -521,7 +516,7 @@ class Client(AdminCalls):
         answer = await self._caller.call(_calls.CANCEL, request, idempotent=True, ends_at=ends_at)
         return answer.cancelled
 
-    async def retry(self, target: int | str, *, call_deadline: Seconds | None = None) -> bool:
+    async def retry(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Puts a task that ended without success back, with fresh attempts.
 
         Raises:
@@ -535,7 +530,7 @@ class Client(AdminCalls):
         answer = await self._caller.call(_calls.RETRY, request, idempotent=False, ends_at=ends_at)
         return answer.retried
 
-    async def delete(self, target: int | str, *, call_deadline: Seconds | None = None) -> bool:
+    async def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Forgets a finished task; True if it was there.
 
         Raises:
@@ -557,27 +552,21 @@ class Client(AdminCalls):
         dry_run: bool = False,
         call_deadline: Seconds | None = None,
     ) -> BulkOutcome:
-        """Cancels or retries all tasks that a filter finds, at most `limit` of them per call.
+        """Cancels or retries all tasks that a filter finds.
 
         Args:
             action: What to do.
             wanted: Which tasks.
-            limit: Most tasks to change; 0 is the server's limit.
+            limit: 0 is all. Otherwise one request changes at most so many, within the server's
+                limit, and `next_after` says where to continue.
             after: Only tasks with a higher id.
             dry_run: Count, but change nothing.
-            call_deadline: Time for this call, seconds.
+            call_deadline: Time for each request, seconds.
         """
         request = tasks_pb2.BulkRequest(limit=limit, after=after, dry_run=dry_run)
         request.action = action  # type: ignore[assignment]
         fill_filter(request.filter, wanted)
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(_calls.BULK, request, idempotent=dry_run, ends_at=ends_at)
-        return BulkOutcome(
-            matched=answer.matched,
-            changed=answer.changed,
-            next_after=answer.next_after,
-            unavailable_shards=tuple(answer.unavailable_shards),
-        )
+        return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
 
     def list(
         self,
@@ -626,9 +615,9 @@ class Client(AdminCalls):
             CursorUnknownError: The server cannot resume from that cursor.
         """
         request = tasks_pb2.WatchRequest(
-            pools=pools,
-            ids=ids,
-            keys=keys,
+            pools=one_or_many(pools or ()),
+            ids=map(task_id_of, one_or_many(ids or ())),
+            keys=one_or_many(keys or ()),
             all_transitions=all_transitions,
             after_cursor=after_cursor,
             bookmarks=True,

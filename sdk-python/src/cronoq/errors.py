@@ -508,6 +508,10 @@ class TaskFailedError(CronoqError):
         self.status = status
         self.task_message = message
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # The default calls the constructor with the message alone, which breaks process pools.
+        return type(self), (self.task_id, self.status, self.task_message), self.__dict__
+
 
 class OutputUnavailableError(CronoqError):
     """The task succeeded but its output is no longer kept."""

@@ -6,6 +6,8 @@ ones and a test compares. Durations are seconds or timedeltas at the edge, float
 
 from __future__ import annotations
 
+import math
+import numbers
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -19,6 +21,8 @@ if TYPE_CHECKING:  # which itself needs this module
 
 Seconds = float | timedelta
 
+FOREVER_S = 365 * 86_400.0
+"""Stands for no deadline: gRPC takes a much later one for one that has passed."""
 KEEPALIVE_MIN_S = 10.0
 MESSAGE_ROOM = 64 * 1024
 """Bytes of a message that are kept free around one payload or output."""
@@ -27,6 +31,29 @@ MESSAGE_ROOM = 64 * 1024
 def seconds(value: Seconds) -> float:
     """Returns a duration as float seconds."""
     return value.total_seconds() if isinstance(value, timedelta) else float(value)
+
+
+def checked_seconds(name: str, value: Seconds, *, minimum: float = -math.inf) -> float:
+    """Returns a duration as seconds, at most `FOREVER_S`; raises ValueError that names it."""
+    try:
+        length = seconds(value)
+    except (TypeError, ValueError, OverflowError):
+        length = math.nan
+    if math.isnan(length):
+        raise ValueError(f"{name}: expected seconds or a timedelta, got {value!r}")
+    if length < minimum:
+        raise ValueError(f"{name}: at least {minimum:g} s, got {length:g}")
+    return min(length, FOREVER_S)
+
+
+def _check_count(name: str, value: object) -> None:
+    if not isinstance(value, numbers.Integral) or not 1 <= int(value) < 1 << 32:
+        raise ValueError(f"{name}: at least 1, an integer below 2**32; got {value!r}")
+
+
+def _check_text(name: str, value: object) -> None:
+    if not isinstance(value, str) or any("\ud800" <= letter <= "\udfff" for letter in value):
+        raise ValueError(f"{name}: expected Unicode text, got {value!r}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,9 +106,9 @@ class Keepalive:
     timeout: Seconds = 10.0
 
     def __post_init__(self) -> None:
-        if seconds(self.interval) < KEEPALIVE_MIN_S:
+        if checked_seconds("keepalive: interval", self.interval) < KEEPALIVE_MIN_S:
             raise ValueError(f"keepalive: interval is below {KEEPALIVE_MIN_S:g} s")
-        if seconds(self.timeout) <= 0:
+        if checked_seconds("keepalive: timeout", self.timeout) <= 0:
             raise ValueError("keepalive: timeout is not positive")
 
 
@@ -113,6 +140,10 @@ class ConnectOptions:
         # No metadata could carry it, so no call would ever be made.
         if self.token is not None and not all("!" <= letter <= "~" for letter in self.token):
             raise ValueError("token: printable ASCII without spaces")
+        if not isinstance(self.tls, TlsOptions | None):
+            raise ValueError("tls: expected TlsOptions; TlsOptions() trusts the system's roots")
+        checked_seconds("connect_timeout", self.connect_timeout, minimum=0)
+        _check_count("max_message_bytes", self.max_message_bytes)
 
 
 @dataclass(slots=True)
@@ -156,6 +187,12 @@ class ClientOptions(ConnectOptions):
     trace_context: Callable[[], Mapping[str, str]] | None = None
     on_submit: OnSubmit | None = None
 
+    def __post_init__(self) -> None:
+        ConnectOptions.__post_init__(self)
+        checked_seconds("deadline", self.deadline, minimum=0)
+        checked_seconds("max_wait", self.max_wait, minimum=0)
+        _check_count("max_tasks_per_batch", self.max_tasks_per_batch)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions(ConnectOptions):
@@ -181,5 +218,10 @@ class WorkerOptions(ConnectOptions):
 
     def __post_init__(self) -> None:
         ConnectOptions.__post_init__(self)
-        if self.slots < 1:
-            raise ValueError("slots: at least 1")
+        _check_count("slots", self.slots)
+        _check_text("pool", self.pool or "")
+        _check_text("name", self.name)
+        for text in (*self.labels, *self.labels.values()):
+            _check_text("labels", text)
+        checked_seconds("drain_timeout", self.drain_timeout)
+        checked_seconds("session_reset", self.session_reset)

@@ -10,7 +10,7 @@ import enum
 import uuid
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypedDict
 
 import msgspec
 
@@ -46,6 +46,15 @@ class TaskStatus(enum.IntEnum):
     def is_terminal(self) -> bool:
         """True when the task has ended."""
         return self >= TaskStatus.SUCCEEDED
+
+    def __eq__(self, other: object) -> bool:
+        """A status also equals its name in lower case, the form of `TaskFailedError.status`."""
+        return self.name.lower() == other if isinstance(other, str) else int.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = int.__hash__
 
 
 class EdgeCond(enum.IntEnum):
@@ -111,14 +120,14 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
         initial_backoff: Backoff after the first, seconds or timedelta.
         multiplier: Growth per attempt.
         max_backoff: Upper bound, seconds or timedelta.
-        jitter: Whether the delay is drawn from [0, backoff].
+        jitter: Whether the delay is drawn from [0, backoff]; None takes the pool's value.
     """
 
     max_attempts: int = 0
     initial_backoff: Seconds = 0.0
     multiplier: float = 0.0
     max_backoff: Seconds = 0.0
-    jitter: bool = True
+    jitter: bool | None = None
 
 
 class HasId(Protocol):
@@ -127,6 +136,10 @@ class HasId(Protocol):
     @property
     def id(self) -> int:
         """The task's id."""
+
+
+Target = int | str | HasId
+"""Names a task: its id, its key, or a handle."""
 
 
 class Dep(msgspec.Struct, frozen=True):
@@ -198,6 +211,33 @@ class TaskSpec(msgspec.Struct, frozen=True):
     delay: Seconds | None = None
     not_before: datetime | None = None
     expires_in: Seconds | None = None
+
+
+class TaskOptions(TypedDict, total=False):
+    """What can be said about a task beside kind and payload; see `TaskSpec`."""
+
+    content_type: str
+    pool: str
+    priority: Priority | None
+    key: str
+    deadline_in: Seconds | None
+    deadline_at: datetime | None
+    start_in: Seconds | None
+    start_at: datetime | None
+    tolerance: Seconds | None
+    on_miss: MissPolicy | None
+    duration_hint: Seconds | None
+    timeout: Seconds | None
+    retry: RetryPolicy | None
+    deps: Sequence[Dep | HasId | int | str]
+    resources: Mapping[str, int] | None
+    tags: Mapping[str, str] | None
+    labels: Mapping[str, str] | None
+    tenant: str
+    trace_context: Mapping[str, str] | None
+    delay: Seconds | None
+    not_before: datetime | None
+    expires_in: Seconds | None
 
 
 class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ from typing import Any
 
 from ._calls import Caller
 from ._endpoint import parse_configured
+from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from ._handlers import AnyHandler, Handler
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome
 from ._payload import Codec, JsonCodec
@@ -91,7 +92,7 @@ class _Host:
         parent = self._outputs[task_id]
         if not isinstance(parent, ParentResult):
             parent = ParentResult(TaskStatus.SUCCEEDED, parent)
-        answer = workers_pb2.Output(status=parent.status)
+        answer = workers_pb2.Output(status=parent.status)  # type: ignore[arg-type]
         if parent.status is TaskStatus.SUCCEEDED:
             answer.output, answer.content_type = self.codec.encode(parent.output)
         return answer
@@ -190,6 +191,7 @@ class TestServer:
         options = ClientOptions(endpoint=endpoint)
         self._connection = Connection(options, parse_configured(endpoint, tls=False))
         self._caller = Caller(options, self._connection)
+        self._clock = FROZEN_CLOCKS[self._connection.endpoint] = FrozenClock()
 
     async def advance(self, by: Seconds) -> None:
         """Moves its clock forward and returns when all that fell due has been done.
@@ -202,6 +204,7 @@ class TestServer:
         """
         if seconds(by) < 0:
             raise ValueError("advance: time goes forward only")
+        self._clock.advances += 1
         await self._call(_ADVANCE, testing_pb2.AdvanceRequest(seconds=seconds(by)))
 
     async def settle(self) -> None:
@@ -222,6 +225,7 @@ class TestServer:
 
     def close(self) -> None:
         """Closes the connection to it."""
+        FROZEN_CLOCKS.pop(self._connection.endpoint, None)
         self._connection.close()
 
 

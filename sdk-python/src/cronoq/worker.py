@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self, TypeVar, overload
 
 from ._endpoint import parse_configured
 from ._handlers import AnyHandler, Handler, Handlers
@@ -16,7 +17,16 @@ from ._shutdown import run_with_signals
 from ._worker_run import Hooks, WorkerRun
 from .attempt import Attempt, Interceptor
 from .errors import ClosedError
-from .options import Backoff, Keepalive, Seconds, TlsOptions, WorkerOptions, seconds
+from .options import (
+    Backoff,
+    Keepalive,
+    Seconds,
+    TlsOptions,
+    WorkerOptions,
+    checked_seconds,
+)
+
+logger = logging.getLogger("cronoq.worker")
 
 F = TypeVar("F", bound=AnyHandler)
 
@@ -116,19 +126,28 @@ class Worker:
 
     # --- handlers -------------------------------------------------------------------------------
 
-    def handler(self, kind: str) -> Callable[[F], F]:
-        """Returns a decorator that makes a function the handler of a kind.
+    @overload
+    def handler(self, kind: str) -> Callable[[F], F]: ...
+    @overload
+    def handler(self, kind: F) -> F: ...
+    def handler(self, kind: str | F) -> F | Callable[[F], F]:
+        """Makes a function the handler of a kind: `@worker.handler("mail")`.
+
+        Without parentheses, `@worker.handler`, the kind is the function's name.
 
         Raises:
             ValueError: The kind has a handler already.
             TypeError: The signature cannot be called; see `cronoq` on handlers.
         """
+        name = kind if isinstance(kind, str) else getattr(kind, "__name__", None)
+        if name is None:
+            raise TypeError(f"kind: expected text or a function with a name, got {kind!r}")
 
         def register(function: F) -> F:
-            self._handlers.add(kind, self._handler_of(function))
+            self._handlers.add(name, self._handler_of(function))
             return function
 
-        return register
+        return register if isinstance(kind, str) else register(kind)
 
     def default_handler(self, function: F) -> F:
         """Makes a function the handler of every kind that has no other.
@@ -141,6 +160,8 @@ class Worker:
         return function
 
     def _handler_of(self, function: AnyHandler) -> Handler:
+        if self._here() is not None and self._handlers.declared_kinds():
+            logger.warning("handler %r gets no tasks until the worker is started again", function)
         return Handler(function, self.options.codec, self._interceptors)
 
     # --- life -----------------------------------------------------------------------------------
@@ -184,7 +205,7 @@ class Worker:
         if worker_run is None:
             return
         timeout = self.options.drain_timeout if drain_timeout is None else drain_timeout
-        await worker_run.stop(seconds(timeout))
+        await worker_run.stop(checked_seconds("drain_timeout", timeout))
         if self._worker_run is worker_run:
             self._worker_run = None
 
@@ -203,6 +224,8 @@ class Worker:
 
     def run_forever(self) -> None:
         """Runs until SIGTERM or SIGINT, then drains; a second signal ends the drain.
+
+        Outside the main thread it gets no signals: end it with `asyncio.run(worker.stop())`.
 
         Raises:
             GaveUpError: A server's answer makes retries useless.

@@ -1,0 +1,204 @@
+"""Clients and workers without a server, behind proxies, in threads, under gevent, in tests."""
+
+import asyncio
+import logging.handlers
+import queue
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+from scripted_server import PATIENCE_S, make_lease
+
+from cronoq import (
+    Backoff,
+    Client,
+    GaveUpError,
+    WaitTimeoutError,
+    Worker,
+    _frozen_clock,
+    _transport,
+    _worker_connection,
+)
+from cronoq._proto import tasks_pb2
+from cronoq._session import Session
+from cronoq._shutdown import run_with_signals
+
+pytest_plugins = ["pytest_cronoq"]
+
+QUICK = Backoff(initial=0.001, maximum=0.01)
+GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import asyncio, gevent, sys
+from cronoq.blocking import Client
+
+with Client(sys.argv[1]) as first, Client(sys.argv[1]) as second:
+    task = first.submit("k")
+    wait = gevent.spawn(task.wait)
+    assert asyncio._get_running_loop() is None
+    second.get(task.id)
+    second.cancel(task.id)
+    print(wait.get().status.name)
+"""
+
+
+def make_worker(endpoint):
+    """A worker whose handler runs until it is cancelled."""
+    worker = Worker(endpoint=endpoint, backoff=QUICK)
+
+    @worker.handler
+    async def echo(attempt):
+        attempt.progress("begun")
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError as error:
+            raise OSError("a library's word for it") from error
+
+    return worker
+
+
+@pytest.fixture
+def next_warning():
+    """Awaits the SDK's next warning."""
+    records = queue.SimpleQueue()
+    handler = logging.handlers.QueueHandler(records)
+    handler.setLevel(logging.WARNING)
+    logging.getLogger("cronoq").addHandler(handler)
+    yield lambda: asyncio.to_thread(lambda: records.get(timeout=PATIENCE_S).getMessage())
+    logging.getLogger("cronoq").removeHandler(handler)
+
+
+async def test_an_outage_is_logged_as_it_begins_and_ends(server, next_warning):
+    """Once each, even if the wait itself gets no answer."""
+
+    async def never(_request):
+        yield await asyncio.Event().wait()
+
+    server.on("WaitMany", never)
+    await server.stop()
+    async with Client(server.endpoint, backoff=QUICK) as client:
+        wait = asyncio.create_task(client.wait(1))
+        assert (await next_warning()).startswith(f"cannot reach {server.url}: ")
+        with pytest.raises(WaitTimeoutError, match=r"cannot reach .*refused"):
+            await client.wait(2, timeout=0.05)
+        await server.start(server.port)
+        assert await next_warning() == f"connected to {server.url}"
+        wait.cancel()
+
+
+async def test_a_silent_peer_is_logged_before_the_connect_timeout(monkeypatch, next_warning):
+    """By clients and workers alike."""
+    monkeypatch.setattr(_transport, "NO_ANSWER_S", 0)
+    monkeypatch.setattr(_worker_connection, "NO_ANSWER_S", 0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        async with Client(url) as client, make_worker(url):
+            call = asyncio.create_task(client.get(1))
+            for _ in range(2):
+                assert await next_warning() == f"cannot reach {url}: no answer; retrying"
+            call.cancel()
+            silent.close()
+
+
+async def test_loopback_goes_past_the_proxy(server, other, monkeypatch):
+    """The proxy here forwards nothing."""
+
+    async def cancel(_request):
+        return tasks_pb2.CancelResponse(cancelled=True)
+
+    server.on("Cancel", cancel)
+    for name in ("no_proxy", "no_grpc_proxy", "grpc_proxy", "https_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("http_proxy", other.url)
+    async with Client(server.endpoint, deadline=PATIENCE_S) as client:
+        assert await client.cancel(1)
+
+
+async def test_a_worker_runs_in_a_thread_and_hands_back_what_its_stop_ends(server):
+    """The stop comes from another thread's event loop."""
+    worker = make_worker(server.endpoint)
+    running = asyncio.create_task(asyncio.to_thread(worker.run_forever))
+    stream = await server.stream()
+    await stream.accept(lease_ttl_s=PATIENCE_S)
+    await stream.lease(make_lease(1))
+    await stream.expect("heartbeats")
+    stopping = asyncio.create_task(worker.stop(drain_timeout=0))
+    await stream.expect("set_slots")
+    (report,) = await stream.reports(1)
+    stream.end()
+    await asyncio.gather(running, stopping)
+    assert stream.register.kinds == ["echo"]
+    assert (report.fail.message, report.fail.interrupted) == ("worker stopped", True)
+
+
+async def test_a_stop_during_registration_gives_up_the_slots_first(server):
+    """So the server takes back the leases that are under way."""
+    worker = make_worker(server.endpoint)
+    worker.start()
+    stream = await server.stream()
+    stopping = asyncio.create_task(worker.stop())
+    await asyncio.wait([stopping], timeout=0.01)
+    await stream.accept()
+    assert (await stream.expect("set_slots")).slots == 0
+    stream.end()
+    await stopping
+
+
+async def test_signals_work_on_a_loop_without_signal_handlers(monkeypatch):
+    """As on Windows; the previous handler is restored."""
+
+    def unsupported(*_):
+        raise NotImplementedError
+
+    async def run():
+        signal.raise_signal(signal.SIGINT)
+        assert await stops.get() is True
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "add_signal_handler", unsupported)
+    stops, before = asyncio.Queue(), signal.getsignal(signal.SIGINT)
+    await run_with_signals(run, stops.put)
+    assert signal.getsignal(signal.SIGINT) is before
+
+
+async def test_a_worker_whose_loop_is_closed_disconnects(server):
+    """It would otherwise stay listed and be given tasks."""
+
+    async def start():
+        worker = make_worker(server.endpoint)
+        worker.start()
+        await worker.wait_ready()
+
+    started = asyncio.create_task(asyncio.to_thread(asyncio.run, start()))
+    stream = await server.stream()
+    await stream.accept()
+    await started
+    assert await stream.next() is None
+
+
+async def test_a_fault_of_the_heartbeat_thread_ends_the_worker(server, monkeypatch):
+    """The caller of run() learns the cause."""
+    running = asyncio.create_task(make_worker(server.endpoint).run())
+    stream = await server.stream()
+    monkeypatch.setattr(Session, "tick", lambda *_: 1 / 0)
+    await stream.accept()
+    with pytest.raises(GaveUpError, match="heartbeat thread failed: ZeroDivisionError"):
+        await asyncio.wait_for(running, PATIENCE_S)
+
+
+def test_waits_under_gevent_let_other_greenlets_run(cronoq_server):
+    """Two clients work side by side, and their loops stay hidden."""
+    command = [sys.executable, "-c", GEVENT, cronoq_server.endpoint]
+    assert subprocess.check_output(command, text=True, timeout=3 * PATIENCE_S) == "CANCELLED\n"
+
+
+async def test_a_handlers_bug_fails_a_test_on_a_manual_clock(cronoq_server, monkeypatch):
+    """Waits for the task and for its child both name the bug."""
+    monkeypatch.setattr(_frozen_clock, "STALL_S", 0.05)
+    worker = Worker(endpoint=cronoq_server.endpoint)
+    worker.default_handler(lambda: 1 / 0)
+    async with worker, Client(cronoq_server.endpoint) as client:
+        parent = await client.submit("k")
+        for task in (parent, await client.submit("k", deps=parent)):
+            with pytest.raises(WaitTimeoutError, match=r"ZeroDivisionError.*advance"):
+                await task.result(timeout=PATIENCE_S)
