@@ -28,11 +28,13 @@ class NotInstalled(Exception):
 
 
 def find_programs() -> Path:
-    """The directory of PostgreSQL's server programs, of the newest version there is.
+    """The directory of PostgreSQL's server programs: `PG_BINDIR`, or the newest version.
 
     Raises:
         NotInstalled: There is none.
     """
+    if chosen := os.environ.get("PG_BINDIR"):
+        return Path(chosen)
     versions = [path.parent for path in Path("/usr/lib/postgresql").glob("*/bin/initdb")]
     if versions:
         return max(versions, key=lambda path: int(path.parent.name))
@@ -68,6 +70,11 @@ class Cluster:
     def tcp_url(self) -> str:
         """The same database over the loopback port."""
         return f"postgresql://cronoq@127.0.0.1:{self.port}/postgres"
+
+    @property
+    def data(self) -> Path:
+        """Its data directory."""
+        return self._directory / "data"
 
     def make(self) -> None:
         """Makes the data directory."""

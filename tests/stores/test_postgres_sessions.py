@@ -220,7 +220,7 @@ async def stand_in(_directory: Path, server: int, _more: str) -> AsyncIterator[i
 TOLERANT = (
     "ignore_startup_parameters = statement_timeout,idle_in_transaction_session_timeout,"
     "synchronous_commit,search_path,tcp_keepalives_idle,tcp_keepalives_interval,"
-    "tcp_keepalives_count,tcp_user_timeout,jit"
+    "tcp_keepalives_count,tcp_user_timeout,jit,client_min_messages"
 )
 POOLERS = [pytest.param(stand_in, "", id="stand-in")]
 if shutil.which("pgbouncer"):

@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sqlite3
 import subprocess
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
+import asyncpg
 import msgspec
 import pytest
 
 from cronoq_server.engine.ids import EPOCH_MAX, ID_MAX, IdSource, pack
 from cronoq_server.stores import StoreSettings
-from cronoq_server.stores.base import Store, Unavailable, Unusable, history_of
+from cronoq_server.stores.base import Fenced, Store, Unavailable, Unusable, history_of
 from cronoq_server.stores.pg_session import quoted
 from cronoq_server.stores.raising import IDS, TERMS, Marks, raise_store, raised
 from cronoq_server.stores.sqlite import SqliteStore
 from cronoq_server.stores.sqlite_file import SqliteSettings
 from cronoq_server.testing.builders import EPOCH_START, batch, inserted
-from cronoq_server.testing.store_suite import ids, lead, recovered
+from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.stores.pg import Cluster, find_programs
 from tests.stores.pg_place import PostgresPlace
+from tests.stores.test_sqlite_file import HandClock, by_hand
 
 
 class Kept:
@@ -148,6 +152,45 @@ async def test_nothing_is_raised_under_a_leader(kept: Kept) -> None:
         await store.close()
 
 
+async def test_a_clock_that_is_ahead_raises_nothing_under_a_leader(tmp_path: Path) -> None:
+    """The lease looks long expired, but is being renewed."""
+    settings, behind = SqliteSettings(str(tmp_path / "queue.db"), lease_renew=0), HandClock()
+    assert behind.wall() + settings.lease_ttl < time.time_ns()
+    store = SqliteStore(settings, clock=behind)
+    term = await lead(store)
+    raising = asyncio.create_task(raise_store(StoreSettings("sqlite", sqlite=settings)))
+    while not raising.done():
+        await term.check()
+    with pytest.raises(Unavailable, match="a leader holds this store"):
+        await raising
+    await store.close()
+
+
+async def test_an_emptied_leader_table_is_named_and_rebuilt(kept: Kept) -> None:
+    """The leader steps down and waits, a start is refused, and no task is lost."""
+    old = (await kept.lead_once())[2]
+    store, starting = kept.open(), kept.open()
+    term = await lead(store)
+    if file := kept.settings.sqlite:
+        by_hand(Path(file.path), "DELETE FROM cronoq_leader")
+    elif database := kept.settings.postgres:
+        db = await asyncpg.connect(database.url)
+        await db.execute(f"DELETE FROM {quoted(database.schema)}.cronoq_leader")
+        await db.close()
+    with pytest.raises(Fenced, match="cronoq_leader is empty"):
+        await store.commit(term, batch(term.position + 1, inserted(old + 1)))
+    with pytest.raises(Unusable, match="raise-epoch"):
+        await acquire(starting)
+    with pytest.raises(Unavailable, match="raise-epoch"):
+        await acquire(store)
+    before, _ = await raise_store(kept.settings)
+    assert (before.epoch, before.high_water) == (1, old)
+    new = (await kept.lead_once())[2]
+    assert ids((await recovered(store, await lead(store))).live) == [old, new]
+    await store.close()
+    await starting.close()
+
+
 async def test_another_shards_store_is_not_raised(kept: Kept) -> None:
     """Its ids lie in another range."""
     await kept.lead_once()
@@ -175,7 +218,7 @@ async def test_the_memory_store_cannot_be_raised() -> None:
 async def test_a_holder_that_is_gone_is_no_leader(tmp_path: Path) -> None:
     """The row of a back-up names who led as it was taken; the lease has run out since."""
     kept = sqlite_kept(tmp_path)
-    store = kept.open()
+    store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db"), lease_ttl=1))
     term = await lead(store)
     await store.commit(term, batch(1, inserted(pack(None, term.epoch, 1))))
     await kept.back_up()

@@ -54,7 +54,7 @@ class SqlitePlace:
     async def lapse(self, store: Store, _leadership: Leadership, /) -> None:
         """See `Place.lapse`: its lease has run out, and what it renews has run out too."""
         self.clocks[store].wall_offset = -3600 * 1_000_000_000
-        self.execute("UPDATE cronoq_leader SET expires_at = 0")
+        self.execute("UPDATE cronoq_leader SET expires_at = 0, process = ?", '{"lease_ttl": 0}')
 
     async def open_as(self, shard: int) -> Store:
         """See `SqlPlace.open_as`."""

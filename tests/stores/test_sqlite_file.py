@@ -119,12 +119,12 @@ async def test_what_the_system_refuses_is_a_word_of_the_store(
                 await acquire(store)
 
 
-async def test_a_file_that_is_no_database_is_unavailable(tmp_path: Path) -> None:
+async def test_a_file_that_is_no_database_is_unusable(tmp_path: Path) -> None:
     """It is left as it is."""
     path = tmp_path / "notes.txt"
     path.write_text("no database, " * 100)
     async with store_at(path) as store:
-        with pytest.raises(Unavailable, match="not a database"):
+        with pytest.raises(Unusable, match="not a database"):
             await acquire(store)
     assert path.read_text() == "no database, " * 100
 
@@ -246,6 +246,7 @@ async def test_a_lease_that_ran_out_and_was_taken_is_over(tmp_path: Path) -> Non
     path, clock = tmp_path / "cronoq.db", HandClock()
     async with store_at(path, clock) as store, store_at(path, clock) as other:
         leadership = await lead(store)
+        assert await acquire(other) is None
         clock.now += 3600 * SECOND
         await lead(other)
         with pytest.raises(Fenced):

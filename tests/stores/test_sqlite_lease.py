@@ -31,7 +31,7 @@ linux_only = pytest.mark.skipif(
 
 def held(*, expires_at: int, renewals: int = 1, process: Process | None = None) -> LeaseRow:
     """A lease of somebody else."""
-    return LeaseRow(1, "other", expires_at, renewals, process)
+    return LeaseRow(1, "other", expires_at, renewals, process, TTL)
 
 
 def test_a_released_lease_is_free_at_once() -> None:
@@ -39,9 +39,27 @@ def test_a_released_lease_is_free_at_once() -> None:
     assert Watch(TTL, POLL).may_take(LeaseRow(1, None, 0, 1, None), NOW, 0)
 
 
-def test_a_lease_that_had_expired_before_the_first_look_is_free_at_once() -> None:
-    """A restart after a long time does not wait."""
-    assert Watch(TTL, POLL).may_take(held(expires_at=NOW), NOW, 0)
+def test_a_lease_that_looks_expired_at_first_is_watched() -> None:
+    """The standby's clock may be ahead."""
+    watch, row = Watch(TTL, POLL), held(expires_at=NOW, process=this_process())
+    assert not watch.may_take(row, NOW + TTL, 0)
+    assert watch.may_take(row, NOW + 2 * TTL, TTL)
+
+
+@linux_only
+def test_an_expired_lease_from_before_a_reboot_is_free_at_once() -> None:
+    """A restart of the host does not wait."""
+    row = held(expires_at=NOW, process=Process("earlier boot", "", 1, 1))
+    assert Watch(TTL, POLL).may_take(row, NOW, 0)
+
+
+@pytest.mark.parametrize("recorded", [TTL, None])
+def test_the_holders_lease_length_counts(recorded: int | None) -> None:
+    """Also that of an older server, which records only the expiry."""
+    watch, row = Watch(SECOND, POLL), LeaseRow(1, "other", NOW + TTL, 1, None, recorded)
+    assert not watch.may_take(row, NOW, 0)
+    assert not watch.may_take(row, NOW + TTL - 1, TTL - 1)
+    assert watch.may_take(row, NOW + TTL, TTL)
 
 
 def test_a_lease_that_expires_while_one_watches_takes_a_whole_lease_of_silence() -> None:
@@ -77,7 +95,7 @@ def test_a_watch_that_was_ended_sees_its_first_look_again() -> None:
     watch = Watch(TTL, POLL)
     assert not watch.may_take(held(expires_at=NOW + 1), NOW, 0)
     watch.forget()
-    assert watch.may_take(held(expires_at=NOW + 1), NOW + 1, 1)
+    assert not watch.may_take(held(expires_at=NOW + 1), NOW + TTL, TTL)
 
 
 @linux_only

@@ -90,6 +90,13 @@ class Unusable(StoreError):
     """
 
 
+class Misconfigured(Unusable):
+    """An operator can repair this under a running server: a refused login, a missing privilege.
+
+    It ends a start. A store that has worked before raises `Unavailable` in its place.
+    """
+
+
 class TimeBase(msgspec.Struct, frozen=True):
     """What engine time 0 is, in Unix nanoseconds; the runtime always passes 0."""
 

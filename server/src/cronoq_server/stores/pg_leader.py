@@ -18,7 +18,8 @@ import time
 from collections.abc import Awaitable, Callable
 
 from cronoq_server.engine.model import SECOND, Instant
-from cronoq_server.stores.base import Fenced, StoreError, Unusable
+from cronoq_server.stores import leader_row
+from cronoq_server.stores.base import Fenced, StoreError
 from cronoq_server.stores.migrations import pending
 from cronoq_server.stores.pg_session import (
     FAULTS,
@@ -183,16 +184,25 @@ async def begin_term(
     Raises:
         Unusable: The tables are newer than this build, or another shard's.
     """
-    pending("postgres", await _version(connection))
-    await _identify(connection, settings.shard)
-    epoch = await connection.fetchval("SELECT epoch FROM cronoq_leader")
-    await _end_sessions(connection, settings.schema, epoch)
-    raised: int = await connection.fetchval(
-        "UPDATE cronoq_leader SET epoch = epoch + 1, holder = $1, since = $2 RETURNING epoch",
-        holder,
-        since,
-    )
-    return raised
+    await check_compatible(connection, settings.shard)
+    await _end_sessions(connection, settings.schema, await read_epoch(connection))
+    # Once this commit is replicated, so is everything that the new leader recovers.
+    async with transaction(connection):
+        await connection.execute(
+            "INSERT INTO cronoq_identity (shard) VALUES ($1) ON CONFLICT DO NOTHING", settings.shard
+        )
+        raised: int | None = await connection.fetchval(
+            "UPDATE cronoq_leader SET epoch = epoch + 1, holder = $1, since = $2 RETURNING epoch",
+            holder,
+            since,
+        )
+    return leader_row.required(raised)
+
+
+async def read_epoch(connection: Connection) -> int:
+    """The last epoch; raises `Misconfigured` if the leader row is missing."""
+    epoch: int | None = await connection.fetchval("SELECT epoch FROM cronoq_leader")
+    return leader_row.required(epoch)
 
 
 async def _end_sessions(connection: Connection, schema: str, epoch: int) -> None:
@@ -221,15 +231,7 @@ async def _end_sessions(connection: Connection, schema: str, epoch: int) -> None
                 raise
 
 
-async def _identify(connection: Connection, shard: int | None) -> None:
-    """The first leader writes whose data this is; later ones compare.
-
-    Raises:
-        Unusable: It is another shard's.
-    """
-    await connection.execute(
-        "INSERT INTO cronoq_identity (shard) VALUES ($1) ON CONFLICT DO NOTHING", shard
-    )
-    owner = await connection.fetchval("SELECT shard FROM cronoq_identity")
-    if owner != shard:
-        raise Unusable(f"this store belongs to shard {owner or 'none'}, not to {shard or 'none'}")
+async def check_compatible(connection: Connection, shard: int | None) -> None:
+    """Raises `Unusable` if the tables are newer than this build, or another shard's."""
+    pending("postgres", await _version(connection))
+    leader_row.check_shard(await connection.fetchrow("SELECT shard FROM cronoq_identity"), shard)

@@ -17,6 +17,7 @@ from cronoq_server.engine.mutations import (
     StoredSchedule,
     StoredTask,
 )
+from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import LOOKED_AT_MAX, FinishedPage, FinishedQuery, Forgotten
 from cronoq_server.stores.codec import (
     EndedColumns,
@@ -180,7 +181,7 @@ WHERE t.id = ANY($1)"""
 async def ledger(db: Connection) -> Ledger:
     """Everything a leader knows by heart, in one state of the database."""
     async with transaction(db, ONE_STATE):
-        leader = await db.fetchrow("SELECT * FROM cronoq_leader")
+        leader = leader_row.required(await db.fetchrow("SELECT * FROM cronoq_leader"))
         segments = await db.fetch(
             "SELECT first_id, segment, keys IS NOT NULL FROM cronoq_segments ORDER BY segment"
         )

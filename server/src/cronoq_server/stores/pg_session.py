@@ -14,16 +14,20 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
+import re
 import socket
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeAlias, TypeVar
 
 import asyncpg
 import msgspec
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
-from cronoq_server.stores.base import Rejected, StoreError, Unavailable, Unusable
+from cronoq_server.stores.base import Misconfigured, Rejected, StoreError, Unavailable, Unusable
+from cronoq_server.stores.pg_url import Target, parse_url
 
 T = TypeVar("T")
 
@@ -38,6 +42,9 @@ FAULTS = (
 )
 """What a call of the library raises. A timeout is an OSError; the internal error is what the first
 call hears after the server has said goodbye."""
+
+VERSION_MIN = 14
+"""The first PostgreSQL whose `pg_terminate_backend` waits for the session to end."""
 
 _POOLER = (
     "a connection pooler stands between this server and PostgreSQL, and would break its session "
@@ -75,7 +82,7 @@ class PostgresSettings(msgspec.Struct, frozen=True):
     segment_rows: int = 500_000
 
 
-class Pooled(Unusable):
+class Pooled(Misconfigured):
     """A connection pooler stands in between, so nothing of a session would last."""
 
     def __init__(self) -> None:
@@ -123,6 +130,7 @@ async def connect(settings: PostgresSettings, url: str, name: str) -> Connection
         "statement_timeout": str(timeout),
         "idle_in_transaction_session_timeout": str(timeout),
         "synchronous_commit": "on",
+        "client_min_messages": "warning",  # `commit` depends on a warning
         "standard_conforming_strings": "on",
         "search_path": quoted(settings.schema),
         "tcp_keepalives_idle": str(silent),
@@ -131,19 +139,54 @@ async def connect(settings: PostgresSettings, url: str, name: str) -> Connection
         "tcp_user_timeout": str(silent * 1000),
         "jit": "off",
     }
+    setting = "store.url" if url == settings.url else "store.lock_url"
     try:
-        connection = await asyncpg.connect(url, timeout=float(silent), server_settings=options)
-    except asyncpg.PostgresError as error:
+        target = parse_url(url)
+    except ValueError as error:
+        raise Misconfigured(f"{setting}: {error}") from error
+    try:
+        connection = await _connect_any(target, target.connect_timeout_s or silent, options)
+    except (*FAULTS, ValueError) as error:
         if "unsupported startup parameter" in str(error):
             raise Pooled from error
+        if mistake := _configuration_mistake(error, target):
+            raise Misconfigured(f"{setting}: {mistake}") from error
         raise as_store_error(error) from error
-    except asyncpg.exceptions.ClientConfigurationError as error:
-        raise Unusable(f"store.url: {error}") from error
-    except (asyncpg.InterfaceError, asyncpg.InternalClientError, OSError) as error:
-        # The internal one also says that no server has the role that the URL asks for.
-        raise as_store_error(error) from error
-    await _accept(connection, silent)
+    await _accept(connection, silent, target)
     return connection
+
+
+async def _connect_any(target: Target, timeout_s: int, options: dict[str, str]) -> Connection:
+    """Tries each host with a timeout of its own, so that a silent one does not hide the next."""
+    for dsn in target.dsns[:-1]:
+        # The internal error says that the server lacks the role in `target_session_attrs`.
+        with suppress(OSError, asyncpg.InternalClientError, asyncpg.CannotConnectNowError):
+            return await asyncpg.connect(dsn, timeout=timeout_s, server_settings=options)
+    return await asyncpg.connect(target.dsns[-1], timeout=timeout_s, server_settings=options)
+
+
+def _configuration_mistake(error: BaseException, target: Target) -> str | None:
+    """Explains a failure to connect that waiting does not cure; None for any other."""
+    text = str(error)
+    if isinstance(error, ssl.SSLCertVerificationError) and target.wants_channel_binding:
+        return (
+            f"{text}; channel_binding=require is met by verifying the server's certificate: "
+            "name its CA in sslrootcert, or remove channel_binding"
+        )
+    if isinstance(error, (FileNotFoundError, PermissionError)):
+        unreadable = [file for file in target.tls_files if not os.access(file, os.R_OK)]
+        return f"cannot read {', '.join(unreadable)}" if unreadable else None
+    if isinstance(error, ssl.SSLError) and ("PEM lib" in text or "[X509" in text):
+        return f"a certificate or key file is invalid: {text}"
+    if isinstance(error, asyncpg.UndefinedObjectError) and re.search("tcp_user_timeout|jit", text):
+        return f"{text}; PostgreSQL {VERSION_MIN} or newer is required"
+    bad_parameter = (
+        ValueError,  # includes a certificate that fails verification
+        asyncpg.CantChangeRuntimeParamError,
+        asyncpg.DataError,
+        asyncpg.SyntaxOrAccessError,
+    )
+    return text if isinstance(error, bad_parameter) or "rejected SSL upgrade" in text else None
 
 
 @asynccontextmanager
@@ -163,24 +206,34 @@ async def prepared(connection: Connection) -> AsyncIterator[None]:
         raise
 
 
-async def _accept(connection: Connection, silent: int) -> None:
-    """Looks whether this is a session of our own, and has its socket notice a silent peer."""
+async def _accept(connection: Connection, silent: int, target: Target) -> None:
+    """Checks that this is a direct session on a supported server."""
     async with prepared(connection):
+        _set_keepalives(connection, silent, target)
         pid = await connection.fetchval("SELECT pg_backend_pid()", timeout=float(silent))
     if pid != connection.get_server_pid():
         connection.terminate()
         raise Pooled
+    if (major := connection.get_server_version().major) < VERSION_MIN:
+        connection.terminate()
+        raise Misconfigured(f"this is PostgreSQL {major}; {VERSION_MIN} or newer is required")
+
+
+def _set_keepalives(connection: Connection, silent: int, target: Target) -> None:
+    """Has the socket notice a silent peer."""
     wire = connection._transport.get_extra_info("socket")
-    if wire is not None and wire.family in (socket.AF_INET, socket.AF_INET6):
-        wire.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in (
-            ("TCP_KEEPIDLE", silent),
-            ("TCP_KEEPINTVL", 1),
-            ("TCP_KEEPCNT", 3),
-            ("TCP_USER_TIMEOUT", silent * 1000),
-        ):
-            if hasattr(socket, option):
-                wire.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    if wire is None or wire.family not in (socket.AF_INET, socket.AF_INET6):
+        return
+    wire.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, int(target.keepalives))
+    defaults = {
+        "TCP_KEEPIDLE": silent,
+        "TCP_KEEPINTVL": 1,
+        "TCP_KEEPCNT": 3,
+        "TCP_USER_TIMEOUT": silent * 1000,
+    }
+    for option, value in (defaults | target.tcp_options).items():
+        if hasattr(socket, option):
+            wire.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
 def as_store_error(error: Exception) -> StoreError:
@@ -210,7 +263,7 @@ def as_store_error(error: Exception) -> StoreError:
             asyncpg.InsufficientPrivilegeError,
         ),
     ):
-        return Unusable(text)
+        return Misconfigured(text)
     if isinstance(error, asyncpg.InterfaceError):
         if isinstance(error, ValueError):  # a value that the library cannot encode
             return Rejected(text, "Batch")
@@ -326,4 +379,26 @@ async def transaction(connection: Connection, mode: str = "") -> AsyncIterator[N
     """All or none of what is done inside; after an error the connection is closed anyway."""
     await connection.execute(f"BEGIN {mode}")
     yield
-    await connection.execute("COMMIT")
+    await commit(connection)
+
+
+async def commit(connection: Connection) -> None:
+    """Commits the open transaction.
+
+    Raises:
+        Unavailable: The wait for a synchronous standby was cancelled. PostgreSQL then reports
+            success with a warning, though only the primary may have the transaction.
+    """
+    sources: list[str] = []
+
+    def note(_: Connection, warning: asyncpg.PostgresLogMessage) -> None:
+        # Its text is translated and its SQLSTATE generic; its origin is neither.
+        sources.append(warning.server_source_function)
+
+    connection.add_log_listener(note)
+    try:
+        await connection.execute("COMMIT")
+    finally:
+        connection.remove_log_listener(note)
+    if "SyncRepWaitForLSN" in sources:
+        raise Unavailable("PostgreSQL committed locally, but no synchronous standby confirmed it")

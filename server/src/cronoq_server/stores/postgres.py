@@ -17,7 +17,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -31,6 +33,7 @@ from cronoq_server.engine.mutations import (
     TaskDeleted,
     TasksPruned,
 )
+from cronoq_server.stores import leader_row
 from cronoq_server.stores import pg_reads as reads
 from cronoq_server.stores.base import (
     Batch,
@@ -39,15 +42,24 @@ from cronoq_server.stores.base import (
     FinishedPage,
     FinishedQuery,
     Leadership,
+    Misconfigured,
     Rejected,
     StoreError,
     TimeBase,
     Unavailable,
+    Unusable,
 )
 from cronoq_server.stores.codec import signed
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
-from cronoq_server.stores.pg_leader import LockSession, begin_term, migrate
+from cronoq_server.stores.pg_leader import (
+    LockSession,
+    begin_term,
+    check_compatible,
+    migrate,
+    read_epoch,
+)
 from cronoq_server.stores.pg_ledger import Ledger, Segments
+from cronoq_server.stores.pg_preflight import check_privileges, check_same_database, check_writable
 from cronoq_server.stores.pg_pruning import Pruned, delete, drop_oldest, prune
 from cronoq_server.stores.pg_quarantine import set_aside_schedules, set_aside_tasks
 from cronoq_server.stores.pg_rows import Plan, Setting, write_setting
@@ -57,6 +69,7 @@ from cronoq_server.stores.pg_session import (
     Lines,
     Pooled,
     PostgresSettings,
+    commit,
     connect,
     literal,
     prepared,
@@ -71,6 +84,7 @@ QUARANTINED = {"action": "row_quarantined"}
 
 T = TypeVar("T")
 
+_POLLS_PER_PREFLIGHT = 10
 _NEWEST = ((1 << 63) - 1, (1 << 63) - 1)
 
 
@@ -95,9 +109,8 @@ class PostgresLeadership:
         Raises:
             Fenced: It does not.
         """
-        epoch, holder = await db.fetchrow("SELECT epoch, holder FROM cronoq_leader")
-        if (epoch, holder) != (self.epoch, self.holder):
-            raise Fenced(f"epoch {self.epoch} is over, {epoch} is the last one")
+        row = await db.fetchrow("SELECT epoch, holder FROM cronoq_leader")
+        leader_row.check_holder(row, self.epoch, self.holder)
 
 
 class PostgresStore:
@@ -120,6 +133,8 @@ class PostgresStore:
         self._segments: Segments | None = None
         self._epoch: int | None = None
         self._is_migrated = False
+        self._has_worked = False
+        self._preflight_due: Instant = 0
         self._base = 0
 
     @property
@@ -151,13 +166,31 @@ class PostgresStore:
         self, holder: str, now: Instant, time_base: TimeBase
     ) -> Leadership | None:
         """See `Store.acquire_leadership`."""
+        try:
+            term = await self._acquire(holder, now, time_base)
+        except StoreError as error:
+            self._preflight_due = 0
+            if self._has_worked and isinstance(error, Misconfigured):
+                raise Unavailable(str(error)) from error
+            raise
+        self._has_worked = True
+        return term
+
+    async def _acquire(self, holder: str, now: Instant, time_base: TimeBase) -> Leadership | None:
         settings, session = self._settings, self._session
         if self._term is not None and await self._still_leads(self._term):
             return None  # this very handle leads, and asking for the lock would grant it again
-        if not self._is_migrated:
-            await session.run(lambda db: migrate(db, settings.schema))
-            self._is_migrated = True
+        is_due = time.monotonic_ns() >= self._preflight_due
+        if is_due:
+            await self._preflight()
+            self._preflight_due = time.monotonic_ns() + _POLLS_PER_PREFLIGHT * settings.lock_poll
         if not await session.take():
+            if is_due:
+                try:
+                    async with self._time_limit():
+                        await session.run(partial(check_compatible, shard=settings.shard))
+                except Unusable as error:  # ends a running standby only when its turn comes
+                    raise Misconfigured(str(error)) from error
             return None
         base = time_base.unix_nanos_at_zero
         try:
@@ -170,6 +203,34 @@ class PostgresStore:
         self._segments = term.ledger.segments
         self._cache.clear()
         return term
+
+    async def _preflight(self) -> None:
+        """Checks that this replica could lead, and migrates the tables the first time."""
+        settings, session = self._settings, self._session
+
+        async def check(db: Connection) -> None:
+            await check_writable(db)
+            if settings.lock_url:
+                await check_same_database(db, session)
+            if not self._is_migrated:
+                await session.run(lambda direct: migrate(direct, settings.schema))
+                self._is_migrated = True
+            await check_privileges(db, settings.schema)
+            await read_epoch(db)
+
+        self._writer.drop()  # an open connection outlives a revoked login
+        async with self._time_limit():
+            await self._writer.run(check)
+
+    @asynccontextmanager
+    async def _time_limit(self) -> AsyncIterator[None]:
+        """Bounds what `statement_timeout` does not: a silent server, a wait for replication."""
+        limit = self._settings.session_timeout + self._settings.commit_timeout
+        try:
+            async with asyncio.timeout(limit / SECOND):
+                yield
+        except TimeoutError as error:
+            raise Unavailable("PostgreSQL or its synchronous standby did not answer") from error
 
     async def _still_leads(self, term: PostgresLeadership) -> bool:
         try:
@@ -186,7 +247,8 @@ class PostgresStore:
         async def begin(db: Connection) -> None:
             epochs.append(await begin_term(db, self._settings, holder, since))
 
-        await self._session.run(begin)
+        async with self._time_limit():
+            await self._session.run(begin)
         self._epoch = epochs[0]
         self._writer.drop()
         self._reader.drop()
@@ -207,6 +269,7 @@ class PostgresStore:
         """A term is over: its lock must not outlive it."""
         if term is self._term:
             self._term = None
+            self._preflight_due = 0
             self._session.close()
 
     def _assert_current(self, term: PostgresLeadership) -> None:
@@ -262,7 +325,7 @@ class PostgresStore:
         try:
             await plan.write(db, self._settings.schema)
             pruned = await self._write_others(db, ledger, batch)
-            await db.execute("COMMIT")
+            await commit(db)
         except StoreError:
             await db.execute("ROLLBACK")
             raise
@@ -284,14 +347,22 @@ class PostgresStore:
     async def _confirm(self, db: Connection, term: PostgresLeadership, position: int) -> None:
         """Finds out why the leader row did not match.
 
-        Returns when the batch is there already.
+        Returns when the batch is there already, and replicated.
 
         Raises:
             Fenced: The term is over.
             Rejected: Batches before this one are missing.
         """
-        await term.assert_holds(db)
-        last = await db.fetchval("SELECT position FROM cronoq_leader")
+        # A visible batch may be on the primary alone. The log is replicated in order, so a new
+        # write that a synchronous standby confirms vouches for it.
+        async with transaction(db):
+            last = await db.fetchval(
+                "UPDATE cronoq_leader SET position = position WHERE epoch = $1 AND holder = $2 "
+                "RETURNING position",
+                term.epoch,
+                term.holder,
+            )
+            await term.assert_holds(db)
         if last < position:
             raise Rejected(f"batch {position} does not follow {last}", "Batch")
         if term.ledger.position < last:

@@ -12,6 +12,8 @@ allow many times over:
   epoch at 65 535;
 - the position to the next history: cursors of another one are refused for good.
 
+A leader row that was deleted is rebuilt from the other tables, then raised the same way.
+
 Rules a change must keep:
 
 1. Nothing is raised while somebody may lead, nor in a store that is not there or belongs to
@@ -21,15 +23,18 @@ Rules a change must keep:
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from cronoq_server.engine import ids
-from cronoq_server.stores import StoreSettings
+from cronoq_server.engine.model import SECOND
+from cronoq_server.stores import StoreSettings, leader_row
 from cronoq_server.stores.base import HISTORY_BITS, Unavailable, Unusable, history_of
 from cronoq_server.stores.codec import signed, unsigned
 from cronoq_server.stores.pg_leader import LockSession, migrate
@@ -38,7 +43,7 @@ from cronoq_server.stores.pg_session import transaction as pg_transaction
 from cronoq_server.stores.sqlite import read_lease
 from cronoq_server.stores.sqlite_file import SqliteSettings, connect
 from cronoq_server.stores.sqlite_lane import transaction
-from cronoq_server.stores.sqlite_lease import Watch
+from cronoq_server.stores.sqlite_lease import LeaseRow, Watch
 
 TERMS: Final = 4096
 """Terms that may have begun since the back-up: one every two minutes for five days."""
@@ -49,6 +54,10 @@ IDS: Final = 1 << 36
 _LED: Final = "a leader holds this store, or did moments ago: stop all its servers, then try again"
 _ABSENT: Final = "there is no store of cronoq that was ever led: restore the back-up first"
 _READ: Final = "SELECT epoch, position, high_water FROM cronoq_leader"
+_HIGHEST_IDS: Final = (  # ids are stored signed
+    "SELECT max(id) FROM cronoq_tasks UNION ALL SELECT max(id) FROM cronoq_tasks WHERE id < 0"
+)
+_INSERT_ROW: Final = "INSERT INTO cronoq_leader (one) VALUES (1)"
 
 
 class Marks(msgspec.Struct, frozen=True):
@@ -90,31 +99,49 @@ async def raise_store(settings: StoreSettings, above: int = 0) -> tuple[Marks, M
         Unusable: It is no store that can be raised; the text says why.
     """
     if settings.sqlite is not None:
-        return _raise_file(settings.sqlite, above)
+        return await _raise_file(settings.sqlite, above)
     if settings.postgres is not None:
         return await _raise_schema(settings.postgres, above)
     raise Unusable("the memory store keeps nothing that could be restored")
 
 
-def _raise_file(settings: SqliteSettings, above: int) -> tuple[Marks, Marks]:
-    if not Path(settings.path).exists():
+async def _raise_file(settings: SqliteSettings, above: int) -> tuple[Marks, Marks]:
+    if not await asyncio.to_thread(Path(settings.path).exists):
         raise Unusable(f"{settings.path}: {_ABSENT}")
     try:
         db = connect(settings)
         try:
-            return _raise_row(db, settings, above)
+            return await _raise_row(db, settings, above)
         finally:
             db.close()
     except sqlite3.Error as error:
         raise Unavailable(f"SQLite: {error}") from error
 
 
-def _raise_row(db: sqlite3.Connection, settings: SqliteSettings, above: int) -> tuple[Marks, Marks]:
-    watch = Watch(settings.lease_ttl, settings.lock_poll)
-    with transaction(db):
-        if not watch.may_take(read_lease(db), time.time_ns(), time.monotonic_ns()):
+async def _abandoned_lease(db: sqlite3.Connection, settings: SqliteSettings) -> LeaseRow:
+    """Returns the lease once a standby could take it: one that looks expired is watched first."""
+    watch, lease = Watch(settings.lease_ttl, settings.lock_poll), read_lease(db)
+    while not watch.may_take(lease, time.time_ns(), time.monotonic_ns()):
+        if lease.expires_at > time.time_ns() or read_lease(db) != lease:
             raise Unavailable(_LED)
-        before = _marks(db.execute(_READ).fetchone())
+        await asyncio.sleep(settings.lock_poll / SECOND)
+    return lease
+
+
+async def _raise_row(
+    db: sqlite3.Connection, settings: SqliteSettings, above: int
+) -> tuple[Marks, Marks]:
+    lease = await _abandoned_lease(db, settings) if db.execute(_READ).fetchone() else None
+    with transaction(db):
+        row = db.execute(_READ).fetchone()
+        if row is None:
+            (position,) = db.execute("SELECT max(position) FROM cronoq_ends").fetchone()
+            before = _rebuilt_marks(db.execute(_HIGHEST_IDS), position, settings.shard)
+            db.execute(_INSERT_ROW)
+        elif read_lease(db) == lease:
+            before = _marks(row)
+        else:
+            raise Unavailable(_LED)
         _compare_shard(db.execute("SELECT shard FROM cronoq_identity").fetchone(), settings.shard)
         after = raised(before, settings.shard, above)
         db.execute(
@@ -137,7 +164,8 @@ async def _raise_schema(settings: PostgresSettings, above: int) -> tuple[Marks, 
 
     async def write(db: Connection) -> None:
         async with pg_transaction(db):
-            before = _marks(await db.fetchrow(f"{_READ} FOR UPDATE"))
+            row = await db.fetchrow(f"{_READ} FOR UPDATE")
+            before = await _rebuild_postgres_row(db, settings.shard) if row is None else _marks(row)
             _compare_shard(await db.fetchrow("SELECT shard FROM cronoq_identity"), settings.shard)
             after = raised(before, settings.shard, above)
             await db.execute(
@@ -159,6 +187,26 @@ async def _raise_schema(settings: PostgresSettings, above: int) -> tuple[Marks, 
     return found[0]
 
 
+async def _rebuild_postgres_row(db: Connection, shard: int | None) -> Marks:
+    position = await db.fetchval(
+        "SELECT greatest((SELECT max(position) FROM cronoq_ends), "
+        "(SELECT max(position) FROM cronoq_changes))"
+    )
+    highest = await db.fetch(f"{_HIGHEST_IDS} UNION ALL SELECT first_id FROM cronoq_segments")
+    await db.execute(_INSERT_ROW)
+    return _rebuilt_marks(highest, position, shard)
+
+
+def _rebuilt_marks(
+    task_ids: Iterable[tuple[int | None]], position: int | None, shard: int | None
+) -> Marks:
+    """The lowest marks that the stored tasks prove."""
+    highest = max((unsigned(number) for (number,) in task_ids if number is not None), default=0)
+    first = ids.pack(shard, 0, 0)
+    epoch = max(0, highest - first) // (ids.pack(shard, 1, 0) - first)
+    return Marks(epoch, position or 0, highest)
+
+
 def _marks(row: tuple[int, int, int | None]) -> Marks:
     epoch, position, highest = row
     return Marks(epoch, position, 0 if highest is None else unsigned(highest))
@@ -167,5 +215,4 @@ def _marks(row: tuple[int, int, int | None]) -> Marks:
 def _compare_shard(row: tuple[int | None] | None, shard: int | None) -> None:
     if row is None:
         raise Unusable(_ABSENT)
-    if row[0] != shard:
-        raise Unusable(f"this store belongs to shard {row[0] or 'none'}, not to {shard or 'none'}")
+    leader_row.check_shard(row, shard)

@@ -8,6 +8,7 @@ Rules a change must keep:
    epoch and holder, and for a commit the position before: it takes the write lock, renews the
    lease, and finds out about a successor.
 3. A lease that ran out and that nobody took goes on under the same epoch.
+4. Nothing is committed to a file that is no longer at its path.
 
 What may take a lease, how rows look, how a file is opened: `sqlite_lease`, `sqlite_rows`,
 `sqlite_reads`, `sqlite_file`.
@@ -17,14 +18,14 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
-import msgspec
-
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import Output, RecoveredChunk, StoredTask
+from cronoq_server.stores import leader_row
 from cronoq_server.stores import sqlite_reads as reads
 from cronoq_server.stores.base import (
     Batch,
@@ -33,8 +34,10 @@ from cronoq_server.stores.base import (
     FinishedPage,
     FinishedQuery,
     Leadership,
+    Misconfigured,
     Rejected,
     TimeBase,
+    Unavailable,
     Unusable,
 )
 from cronoq_server.stores.codec import encode_change, id_spans, quarantined, signed, unsigned
@@ -42,18 +45,17 @@ from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.recovery import Parents, ended_within
 from cronoq_server.stores.sqlite_file import (
     SqliteSettings,
-    connect,
-    connect_reader,
     schema_version,
 )
+from cronoq_server.stores.sqlite_guard import FileGuard, FileMoved, JournalLost
 from cronoq_server.stores.sqlite_lane import Lane, transaction
 from cronoq_server.stores.sqlite_lease import (
     LeaseClock,
     LeaseRow,
-    Process,
     SystemLeaseClock,
     Watch,
-    this_process,
+    decode_holder,
+    encode_holder,
 )
 from cronoq_server.stores.sqlite_rows import IDS, id_list, write_batch
 
@@ -85,9 +87,8 @@ class SqliteLeadership:
         Raises:
             Fenced: It does not.
         """
-        epoch, holder = db.execute("SELECT epoch, holder FROM cronoq_leader").fetchone()
-        if (epoch, holder) != (self.epoch, self.holder):
-            raise Fenced(f"epoch {self.epoch} is over, {epoch} is the last one")
+        row = db.execute("SELECT epoch, holder FROM cronoq_leader").fetchone()
+        leader_row.check_holder(row, self.epoch, self.holder)
 
 
 class SqliteStore:
@@ -109,8 +110,10 @@ class SqliteStore:
         """
         self._settings = settings
         self._clock = clock or SystemLeaseClock()
-        self._writer = Lane("cronoq-sqlite-writer", partial(connect, settings))
-        self._reader = Lane("cronoq-sqlite-reader", partial(connect_reader, settings))
+        self._guard = FileGuard(settings)
+        self._has_worked = False
+        self._writer = Lane("cronoq-sqlite-writer", self._guard.connect_writer)
+        self._reader = Lane("cronoq-sqlite-reader", self._guard.connect_reader)
         self._watch = Watch(settings.lease_ttl, settings.lock_poll)
         self._cache = OutputCache(cache_bytes)
         self._base = 0
@@ -127,7 +130,13 @@ class SqliteStore:
     ) -> Leadership | None:
         """See `Store.acquire_leadership`."""
         base = time_base.unix_nanos_at_zero
-        term = await self._writer.run(lambda db: self._acquire(db, holder, now + base))
+        try:
+            term = await self._writer.run(lambda db: self._acquire(db, holder, now + base))
+        except Misconfigured as error:
+            if self._has_worked:
+                raise Unavailable(str(error)) from error
+            raise
+        self._has_worked = True
         if term is not None:
             self._base = base
             self._cache.clear()
@@ -136,19 +145,32 @@ class SqliteStore:
 
     def _acquire(self, db: sqlite3.Connection, holder: str, since: Instant) -> Leadership | None:
         settings, clock = self._settings, self._clock
+        self._guard.verify()
         seen = read_lease(db)
         if not self._watch.may_take(seen, clock.wall(), clock.mono()):
+            try:
+                _check_compatible(db, settings.shard)
+            except Unusable as error:  # ends a running standby only when its turn comes
+                raise Misconfigured(str(error)) from error
             return None
         with transaction(db):
             if read_lease(db) != seen:
                 return None  # between the look and the lock somebody else was faster
-            schema_version(db)
-            _identify(db, settings.shard)
+            _check_compatible(db, settings.shard)
+            db.execute(
+                "INSERT OR IGNORE INTO cronoq_identity (one, shard) VALUES (1, ?)",
+                (settings.shard,),
+            )
             row = db.execute(
                 "UPDATE cronoq_leader SET epoch = epoch + 1, holder = ?, expires_at = ?, "
                 "renewals = renewals + 1, process = ?, since = ? WHERE one = 1 "
                 "RETURNING epoch, position, high_water",
-                (holder, clock.wall() + settings.lease_ttl, _process_text(), since),
+                (
+                    holder,
+                    clock.wall() + settings.lease_ttl,
+                    encode_holder(settings.lease_ttl),
+                    since,
+                ),
             ).fetchone()
         term = SqliteLeadership(self, row, holder)
         term.renewed_at = clock.mono()
@@ -164,9 +186,32 @@ class SqliteStore:
     def _renew(self, db: sqlite3.Connection, term: SqliteLeadership) -> None:
         clock = self._clock
         began = clock.mono()
-        with transaction(db):
+        with self._guarded_transaction(db, term):
             self._fence(db, term)
         term.renewed_at = began
+
+    @contextmanager
+    def _guarded_transaction(
+        self, db: sqlite3.Connection, term: SqliteLeadership
+    ) -> Iterator[None]:
+        """A write transaction, provided that the files are still in place.
+
+        Raises:
+            Fenced: They are not; the term is over.
+        """
+        try:
+            self._guard.verify()
+        except (FileMoved, JournalLost) as error:
+            if not self._guard.has_foreign_journal():
+                # Acknowledged commits may be in the log alone, which is now apart from the
+                # database. The open descriptors still reach both.
+                with suppress(sqlite3.Error):
+                    with transaction(db):
+                        _release(db, term)
+                    db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            raise Fenced(str(error)) from error
+        with transaction(db):
+            yield
 
     def _fence(self, db: sqlite3.Connection, term: SqliteLeadership) -> None:
         """First statement of a transaction that is no commit.
@@ -187,12 +232,8 @@ class SqliteStore:
         term = _term(leadership)
 
         def release(db: sqlite3.Connection) -> None:
-            with transaction(db):
-                db.execute(
-                    "UPDATE cronoq_leader SET holder = NULL, expires_at = 0, process = NULL "
-                    "WHERE one = 1 AND epoch = ? AND holder = ?",
-                    (term.epoch, term.holder),
-                )
+            with suppress(Fenced), self._guarded_transaction(db, term):
+                _release(db, term)
 
         await self._writer.run(release)
 
@@ -215,7 +256,7 @@ class SqliteStore:
         began = self._clock.mono()
         top = max(term.top, batch.high_water)
         try:
-            with transaction(db):
+            with self._guarded_transaction(db, term):
                 if not self._claim(db, term, batch.position, top):
                     return None
                 gone = write_batch(db, batch, self._base)
@@ -312,7 +353,7 @@ class SqliteStore:
 
         def end(db: sqlite3.Connection) -> None:
             at = self._clock.wall()
-            with transaction(db):
+            with self._guarded_transaction(db, term):
                 self._fence(db, term)
                 (position,) = db.execute("SELECT position FROM cronoq_leader").fetchone()
                 db.execute(
@@ -335,7 +376,7 @@ class SqliteStore:
         log.error("schedules that cannot be read were set aside: %s", names, extra=QUARANTINED)
 
         def mark(db: sqlite3.Connection) -> None:
-            with transaction(db):
+            with self._guarded_transaction(db, term):
                 self._fence(db, term)
                 for name in names:
                     db.execute(
@@ -386,37 +427,23 @@ def _term(leadership: Leadership) -> SqliteLeadership:
 
 def read_lease(db: sqlite3.Connection) -> LeaseRow:
     """What the leader row says about the lease."""
-    epoch, holder, expires_at, renewals, process = db.execute(
-        "SELECT epoch, holder, expires_at, renewals, process FROM cronoq_leader"
-    ).fetchone()
-    return LeaseRow(epoch, holder, expires_at, renewals, _read_process(process))
+    found = db.execute("SELECT epoch, holder, expires_at, renewals, process FROM cronoq_leader")
+    epoch, holder, expires_at, renewals, process = leader_row.required(found.fetchone())
+    return LeaseRow(epoch, holder, expires_at, renewals, *decode_holder(process))
 
 
-def _process_text() -> str | None:
-    process = this_process()
-    return None if process is None else msgspec.json.encode(process).decode()
+def _release(db: sqlite3.Connection, term: SqliteLeadership) -> None:
+    db.execute(
+        "UPDATE cronoq_leader SET holder = NULL, expires_at = 0, process = NULL "
+        "WHERE one = 1 AND epoch = ? AND holder = ?",
+        (term.epoch, term.holder),
+    )
 
 
-def _read_process(text: str | None) -> Process | None:
-    """The holder's process; None, which means doubt, when that cannot be read."""
-    if text is None:
-        return None
-    try:
-        return msgspec.json.decode(text, type=Process)
-    except msgspec.DecodeError:
-        return None
-
-
-def _identify(db: sqlite3.Connection, shard: int | None) -> None:
-    """The first leader writes whose data this is; later ones compare.
-
-    Raises:
-        Unusable: It is another shard's.
-    """
-    db.execute("INSERT OR IGNORE INTO cronoq_identity (one, shard) VALUES (1, ?)", (shard,))
-    (owner,) = db.execute("SELECT shard FROM cronoq_identity").fetchone()
-    if owner != shard:
-        raise Unusable(f"this store belongs to shard {owner or 'none'}, not to {shard or 'none'}")
+def _check_compatible(db: sqlite3.Connection, shard: int | None) -> None:
+    """Raises `Unusable` if the tables are newer than this build, or another shard's."""
+    schema_version(db)
+    leader_row.check_shard(db.execute("SELECT shard FROM cronoq_identity").fetchone(), shard)
 
 
 def _rejected(db: sqlite3.Connection, batch: Batch, error: sqlite3.Error) -> Rejected:

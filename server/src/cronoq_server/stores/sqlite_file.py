@@ -5,8 +5,12 @@ Everything here blocks; it runs on a store's own threads.
 
 from __future__ import annotations
 
+import errno
 import os
 import sqlite3
+import stat
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -23,6 +27,11 @@ NETWORK_FILE_SYSTEMS = frozenset(
 )
 """Types of file systems on which SQLite's journal does not work across hosts."""
 
+VERSION_MIN = (3, 35)
+"""The first SQLite with RETURNING."""
+
+_PERMANENT_OS_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
+_PERMANENT_ERRORS = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_READONLY)
 _CHECKPOINT_PAGES = 4000
 _JOURNAL_BYTES = 64 * 1024 * 1024
 _CACHE_KIB = 64 * 1024
@@ -64,8 +73,18 @@ def connect(settings: SqliteSettings) -> sqlite3.Connection:
         Unavailable, sqlite3.Error: It cannot be opened now.
     """
     path = Path(settings.path)
-    _refuse_network(path)
-    _create(path)
+    _check_library()
+    _prepare_file(path)
+    try:
+        return _open_writer(settings)
+    except sqlite3.Error as error:
+        if getattr(error, "sqlite_errorcode", None) in _PERMANENT_ERRORS:
+            raise Unusable(f"{path}: {error}") from error
+        raise
+
+
+def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
+    path = settings.path
     db = _open(settings, "")
     try:
         (mode,) = db.execute("PRAGMA journal_mode = WAL").fetchone()
@@ -101,26 +120,75 @@ def _open(settings: SqliteSettings, mode: str) -> sqlite3.Connection:
         cached_statements=_STATEMENTS_CACHED,
         uri=True,
     )
-    db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+    try:
+        db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+    except sqlite3.Error:
+        db.close()
+        raise
     return db
+
+
+def journal_paths(path: Path) -> tuple[Path, Path]:
+    """The write-ahead log of a database and its index; SQLite follows links to place them."""
+    real = os.path.realpath(path)
+    return Path(f"{real}-wal"), Path(f"{real}-shm")
+
+
+def _check_library() -> None:
+    found = f"this Python uses SQLite {sqlite3.sqlite_version}"
+    if sqlite3.sqlite_version_info < VERSION_MIN:
+        raise Unusable(f"{found}; {'.'.join(map(str, VERSION_MIN))} or newer is required")
+    with closing(sqlite3.connect(":memory:")) as db:
+        try:
+            db.execute("SELECT json_array()")
+        except sqlite3.OperationalError as error:
+            raise Unusable(f"{found}, built without the required JSON functions") from error
+
+
+def _prepare_file(path: Path) -> None:
+    """Creates the file if need be, and names problems that SQLite calls "unable to open"."""
+    real = Path(os.path.realpath(path))
+    try:
+        _create(real)
+        _check_access(real)
+    except (FileNotFoundError, NotADirectoryError) as error:
+        raise Unusable(f"{real.parent}: there is no such directory") from error
+    except OSError as error:  # too many open files or a full disk may pass
+        kind = Unusable if error.errno in _PERMANENT_OS_ERRORS else Unavailable
+        raise kind(f"{path}: {error.strerror}") from error
 
 
 def _create(path: Path) -> None:
     """Makes an empty file that is its owner's alone; SQLite gives its journal the same rights."""
-    try:
+    _refuse_network(path)
+    wal, shm = journal_paths(path)
+    if wal.exists() and not path.exists():
+        # A new database would discard the log, and share locks with a server of the old one.
+        raise Unusable(
+            f"{path} is missing but its write-ahead log is there: move the file back, or, to "
+            f"start empty, stop its servers and delete {wal.name} and {shm.name}"
+        )
+    with suppress(FileExistsError):
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-    except FileExistsError:
-        return
-    except (FileNotFoundError, NotADirectoryError) as error:
-        raise Unusable(f"{path.parent}: there is no such directory") from error
-    except PermissionError as error:
-        raise Unusable(f"{path}: this process may not make it: {error.strerror}") from error
-    except OSError as error:  # too many open files, a full disk: it may pass
-        raise Unavailable(f"{path}: {error.strerror}") from error
+
+
+def _check_access(path: Path) -> None:
+    """Opens nothing: closing a descriptor would drop this process's SQLite locks on the file."""
+    mode = path.stat().st_mode
+    if not stat.S_ISREG(mode):
+        what = "a directory" if stat.S_ISDIR(mode) else "a special file"
+        raise Unusable(f"{path} is {what}: store.path must name a regular file")
+    may = partial(os.access, effective_ids=os.access in os.supports_effective_ids)
+    for file in (path, *journal_paths(path)):
+        if not file.exists():
+            if not may(path.parent, os.W_OK):
+                raise Unusable(f"{path.parent} is not writable, and SQLite keeps its journal there")
+        elif not may(file, os.R_OK | os.W_OK) and file.exists():  # journals come and go
+            raise Unusable(f"{file} is not readable and writable: check its owner, mode and mount")
 
 
 def _refuse_network(path: Path) -> None:
-    kind = file_system_of(path.resolve().parent)  # a link lies where it leads to
+    kind = file_system_of(path.parent)
     if kind in NETWORK_FILE_SYSTEMS:
         raise Unusable(
             f"{path} lies on a network file system ({kind}), where SQLite's journal does not work: "

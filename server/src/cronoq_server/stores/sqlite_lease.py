@@ -3,8 +3,8 @@
 Rules a change must keep:
 
 1. Any doubt means: wait. Only the holder's release, its provable death or its silence makes room.
-2. The wall clock alone is never believed, unless the lease had run out before the first look:
-   somebody who watches has to see the row unchanged for a whole lease by its own monotonic clock.
+2. The wall clock alone is never believed: a standby has to see the row unchanged for a whole lease
+   by its own monotonic clock. The length is the holder's, not the standby's.
 3. The row counts its renewals, so that a watcher sees life whatever clocks say.
 
 Reading and writing the row is the store's business.
@@ -14,12 +14,16 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
 import msgspec
 
-from cronoq_server.engine.model import Duration, Instant
+from cronoq_server.engine.model import SECOND, Duration, Instant
+
+INFERRED_TTL_MAX: Duration = 300 * SECOND
+"""Bounds a lease length that is inferred from its expiry, which a wrong clock may have written."""
 
 
 class LeaseClock(Protocol):
@@ -68,6 +72,30 @@ class LeaseRow(msgspec.Struct, frozen=True):
     expires_at: Instant
     renewals: int
     process: Process | None
+    ttl: Duration | None = None
+    """The holder's lease length; older servers do not record it."""
+
+
+class _RecordedTtl(msgspec.Struct):
+    lease_ttl: Duration
+
+
+def encode_holder(ttl: Duration) -> str:
+    """The `process` column: this process and its lease length, which older servers ignore."""
+    process = this_process()
+    fields = {} if process is None else msgspec.structs.asdict(process)
+    return msgspec.json.encode(fields | {"lease_ttl": ttl}).decode()
+
+
+def decode_holder(text: str | None) -> tuple[Process | None, Duration | None]:
+    """The holder's process and lease length; None for what cannot be read."""
+    process = ttl = None
+    if text is not None:
+        with suppress(msgspec.DecodeError):
+            process = msgspec.json.decode(text, type=Process)
+        with suppress(msgspec.DecodeError):
+            ttl = msgspec.json.decode(text, type=_RecordedTtl).lease_ttl
+    return process, ttl
 
 
 def _stat(pid: int) -> list[str] | None:
@@ -131,6 +159,11 @@ def is_gone(holder: Process | None) -> bool:
     return started is not None and (started != holder.started or _has_ended(holder.pid))
 
 
+def _is_of_another_boot(holder: Process | None) -> bool:
+    here = this_process()
+    return holder is not None and here is not None and holder.boot != here.boot
+
+
 class Watch:
     """What one process has seen of the lease so far."""
 
@@ -138,13 +171,14 @@ class Watch:
         """Begins to watch.
 
         Args:
-            ttl: How long a lease lasts, nanoseconds.
+            ttl: The least length assumed for a lease that records none, nanoseconds.
             poll: How often the row is looked at, nanoseconds.
         """
         self._ttl = ttl
         self._poll = poll
         self._seen: tuple[int, str | None, int] | None = None
         self._since: Instant = 0
+        self._inferred_ttl = ttl
 
     def may_take(self, row: LeaseRow, wall: Instant, mono: Instant) -> bool:
         """Whether the lease may be taken now."""
@@ -155,10 +189,11 @@ class Watch:
         is_first_look = self._seen is None
         if state != self._seen:
             self._seen, self._since = state, mono
-        if is_first_look and has_expired:
+            self._inferred_ttl = max(self._ttl, min(row.expires_at - wall, INFERRED_TTL_MAX))
+        if is_first_look and has_expired and _is_of_another_boot(row.process):
             return True
-        unchanged = mono - self._since
-        if unchanged >= self._ttl + self._poll or (has_expired and unchanged >= self._ttl):
+        ttl = self._inferred_ttl if row.ttl is None else row.ttl
+        if mono - self._since >= (ttl if has_expired else ttl + self._poll):
             return True
         return is_gone(row.process)
 

@@ -261,7 +261,7 @@ def page(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPag
     """
     if query.ended_after is None:
         return _page_by_id(db, query, base)
-    (forgotten,) = db.execute("SELECT forgotten FROM cronoq_leader").fetchone()
+    (forgotten,) = db.execute("SELECT max(forgotten) FROM cronoq_leader").fetchone()
     if forgotten and forgotten >= query.ended_after:
         raise Forgotten
     after = signed(query.after) if query.after else -(1 << 63)

@@ -1,0 +1,82 @@
+"""Checks, before a replica leads, that the database will allow everything a leader does.
+
+Some privileges are first used days after the start, when a partition is added or dropped.
+"""
+
+from __future__ import annotations
+
+import secrets
+
+from cronoq_server.stores.base import Misconfigured, Unavailable
+from cronoq_server.stores.pg_leader import LockSession
+from cronoq_server.stores.pg_session import Connection, quoted
+
+_READ_WRITE = ("SELECT", "INSERT", "UPDATE", "DELETE")
+_PRIVILEGES = {
+    "cronoq_schema_version": ("SELECT",),
+    "cronoq_identity": ("SELECT", "INSERT"),
+    "cronoq_leader": ("SELECT", "UPDATE"),
+    **{
+        f"cronoq_{name}": _READ_WRITE
+        for name in (
+            *("blocks", "changes", "ends", "paused_pools"),
+            *("resized", "schedules", "segments", "tasks"),
+        )
+    },
+}
+_TABLES = """
+SELECT c.relname, pg_get_userbyid(c.relowner), pg_has_role(c.relowner, 'USAGE'),
+    c.relname ~ '^cronoq_(tasks|changes|ends)(_[0-9]+)?$',
+    ARRAY(SELECT p FROM unnest($2::text[]) p WHERE NOT has_table_privilege(c.oid, p))
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+WHERE n.oid = to_regnamespace($1) AND c.relkind IN ('r', 'p') AND c.relname LIKE 'cronoq%'
+ORDER BY c.relname
+"""
+
+
+async def check_writable(db: Connection) -> None:
+    """Raises `Unavailable` on a read-only server, which may yet be promoted."""
+    if await db.fetchval("SHOW transaction_read_only") == "on":
+        raise Unavailable("PostgreSQL is read-only: store.url must lead to the primary")
+
+
+async def check_same_database(db: Connection, session: LockSession) -> None:
+    """Raises `Misconfigured` unless both connections compete for the same advisory locks.
+
+    Names prove nothing: a clone has the same ones, and a pooler may use aliases.
+    """
+    key = secrets.randbits(63)
+
+    async def compete(other: Connection) -> None:
+        if await other.fetchval("SELECT pg_try_advisory_xact_lock($1)", key):
+            raise Misconfigured("store.lock_url and store.url lead to different databases")
+
+    await db.execute("SELECT pg_advisory_lock($1)", key)
+    await session.run(compete)
+    await db.execute("SELECT pg_advisory_unlock($1)", key)
+
+
+async def check_privileges(db: Connection, schema: str) -> None:
+    """Raises `Misconfigured`, with the statement that helps, if the role lacks a privilege."""
+    role, name = quoted(await db.fetchval("SELECT current_user")), quoted(schema)
+    tables = await db.fetch(_TABLES, name, _READ_WRITE)
+    if absent := sorted(_PRIVILEGES.keys() - {row[0] for row in tables}):
+        raise Misconfigured(f"schema {name} lacks {', '.join(absent)}: restore it from a backup")
+    for privilege in ("USAGE", "CREATE"):
+        ask = "SELECT has_schema_privilege(to_regnamespace($1)::oid, $2)"
+        if not await db.fetchval(ask, name, privilege):
+            raise Misconfigured(
+                f"role {role} cannot add partitions: GRANT USAGE, CREATE ON SCHEMA {name} TO {role}"
+            )
+    for table, owner, is_owner, is_partitioned, denied in tables:
+        if is_partitioned and not is_owner:
+            raise Misconfigured(
+                f"{table} is owned by {quoted(owner)}, and only its owner can add and drop "
+                f"partitions: run ALTER TABLE {name}.{table} OWNER TO {role}, and the same for "
+                "the other cronoq_ tables"
+            )
+        needed = _READ_WRITE if is_partitioned else _PRIVILEGES.get(table, ())
+        if missing := ", ".join(p for p in needed if p in denied):
+            raise Misconfigured(
+                f"a privilege is missing: GRANT {missing} ON {name}.{table} TO {role}"
+            )

@@ -1,0 +1,166 @@
+"""Translates a libpq connection URL into what asyncpg understands.
+
+asyncpg sends every parameter it does not know to the server as a setting, and reads some URLs
+differently from libpq. A parameter that demands protection is honoured or refused, never dropped.
+Messages never quote the URL, which may hold a password.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import unquote, unquote_plus, urlencode
+
+# As in libpq, a password may hold any character but `/` and `@` unescaped.
+_URL = re.compile(
+    r"postgres(?:ql)?://(?:(?P<user>[^:/@?]*)(?::(?!\d+\?\w+=)(?P<password>[^/@]*))?@)?"
+    r"(?P<hosts>[^/?]*)(?:/(?P<dbname>[^?]*))?(?:\?(?P<query>.*))?",
+    re.IGNORECASE,
+)
+_HOST = re.compile(r"(\[[^\]]*\]|[^:@]*)(?::(\d*))?")
+
+_IGNORED = (
+    *("client_encoding", "fallback_application_name", "gssdelegation", "load_balance_hosts"),
+    *("max_protocol_version", "sslcompression", "sslsni"),
+)
+_UNSUPPORTED = {
+    "gssencmode": ("disable", "prefer"),
+    "min_protocol_version": ("3.0",),
+    "replication": ("0", "false", "no", "off"),
+    "require_auth": (),
+    "requirepeer": (),
+    "sslcertmode": ("allow",),
+    "sslcrldir": (),
+}
+"""Features that asyncpg lacks, with the values that do not insist on them."""
+
+_TCP_OPTIONS = {
+    "keepalives_idle": "TCP_KEEPIDLE",
+    "keepalives_interval": "TCP_KEEPINTVL",
+    "keepalives_count": "TCP_KEEPCNT",
+    "tcp_user_timeout": "TCP_USER_TIMEOUT",
+}
+
+
+class Target(NamedTuple):
+    """Where and how to connect.
+
+    Attributes:
+        dsns: One for each host, to be tried in order.
+        connect_timeout_s: For each host; 0 = not given.
+        keepalives: Whether the client's socket sends TCP keepalives.
+        tcp_options: Socket options that the URL sets, by their names in `socket`.
+        tls_files: Certificates and keys that the URL names.
+        wants_channel_binding: Whether certificate verification stands in for channel binding.
+    """
+
+    dsns: list[str]
+    connect_timeout_s: int
+    keepalives: bool
+    tcp_options: dict[str, int]
+    tls_files: list[str]
+    wants_channel_binding: bool
+
+
+def parse_url(url: str) -> Target:
+    """Reads a URL as libpq does.
+
+    Raises:
+        ValueError: It is malformed, or demands something that is not supported.
+    """
+    params = _parameters(url)
+    for name in _IGNORED:
+        params.pop(name, None)
+    for name, harmless in _UNSUPPORTED.items():
+        value = params.pop(name, None)
+        if value is not None and value not in harmless:
+            raise ValueError(f"{name}={value} is not supported: remove it")
+    wants_binding = _translate_tls(params)
+    timeout = _integer(params, "connect_timeout")
+    keepalives = _integer(params, "keepalives", default=1) != 0
+    tcp = {option: n for name, option in _TCP_OPTIONS.items() if (n := _integer(params, name))}
+    files = [params[n] for n in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if n in params]
+    dsns = [f"postgresql://?{urlencode(params | address)}" for address in _addresses(params)]
+    return Target(dsns, timeout, keepalives, tcp, files, wants_binding)
+
+
+def _parameters(url: str) -> dict[str, str]:
+    """All parts of a URL by their libpq keywords; the query overrides the rest."""
+    parts = _URL.fullmatch(url.strip())
+    if parts is None:
+        raise ValueError("must start with postgres:// or postgresql://")
+    params = {name: unquote(parts[name] or "") for name in ("user", "password", "dbname")}
+    hosts, ports = [], []
+    for entry in parts["hosts"].split(","):
+        address = _HOST.fullmatch(entry)
+        if address is None:
+            raise ValueError("invalid host or port; in a password, write @ as %40 and / as %2F")
+        hosts.append(unquote(address[1]))
+        ports.append(address[2] or "")
+    params |= {"host": ",".join(hosts), "port": ",".join(ports)}
+    for pair in filter(None, (parts["query"] or "").split("&")):
+        name, equals, value = pair.partition("=")
+        if not equals:
+            raise ValueError("a query parameter has no '='")
+        # A plus is literal in libpq, but URL builders write the spaces of `options` that way.
+        params[unquote(name)] = unquote_plus(value) if name == "options" else unquote(value)
+    return {name: value for name, value in params.items() if value}
+
+
+def _integer(params: dict[str, str], name: str, default: int = 0) -> int:
+    try:
+        return max(0, int(params.pop(name, default)))
+    except ValueError:
+        raise ValueError(f"{name} must be an integer") from None
+
+
+def _addresses(params: dict[str, str]) -> list[dict[str, str]]:
+    """Takes hosts and ports out of the parameters, and pairs them."""
+    names = params.pop("host", "")
+    numeric = params.pop("hostaddr", names)
+    if numeric != names and params.get("sslmode") == "verify-full":
+        raise ValueError("hostaddr is not supported with sslmode=verify-full: give host alone")
+    hosts, ports = numeric.split(","), params.pop("port", "").split(",")
+    if len(ports) == 1:
+        ports *= len(hosts)
+    if len(ports) != len(hosts):
+        raise ValueError(f"{len(ports)} ports do not match {len(hosts)} hosts")
+    if not all(port.isdecimal() and 0 < int(port) < 1 << 16 for port in ports if port):
+        raise ValueError("a port must be a number from 1 to 65535")
+    hosts = [f"[{h}]" if h.count(":") > 1 and h[0] not in "[/" else h for h in hosts]
+    return [{"host": host, "port": port} for host, port in zip(hosts, ports, strict=True)]
+
+
+def _translate_tls(params: dict[str, str]) -> bool:
+    """Rewrites the TLS parameters; returns whether channel binding is required."""
+    for alias, enabled in (("ssl", "true"), ("requiressl", "1")):
+        if params.pop(alias, None) == enabled:
+            params.setdefault("sslmode", "require")
+    binding = params.pop("channel_binding", "prefer")
+    if binding not in ("disable", "prefer", "require"):
+        raise ValueError("channel_binding must be disable, prefer or require")
+    roots = params.get("sslrootcert") or os.environ.get("PGSSLROOTCERT")
+    if binding == "require":
+        # asyncpg has no channel binding. Verifying the certificate also keeps out a server that
+        # poses as the database.
+        if params.get("sslmode") == "disable":
+            raise ValueError("channel_binding=require contradicts sslmode=disable")
+        params["sslmode"] = "verify-full"
+        roots = roots or "system"
+    if roots == "system":
+        if params.setdefault("sslmode", "verify-full") != "verify-full":
+            raise ValueError("sslrootcert=system needs sslmode=verify-full")
+        params["sslrootcert"] = _system_roots()
+    return binding == "require"
+
+
+def _system_roots() -> str:
+    paths = ssl.get_default_verify_paths()
+    if paths.cafile:
+        return paths.cafile
+    if paths.capath and (bundle := Path(paths.capath, "ca-certificates.crt")).is_file():
+        return str(bundle)
+    raise ValueError("this system has no CA bundle: name one in sslrootcert or SSL_CERT_FILE")

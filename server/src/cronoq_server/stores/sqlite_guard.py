@@ -1,0 +1,79 @@
+"""Notices when the files that a store has open are no longer the ones at its path.
+
+SQLite goes on writing to a file that was deleted or moved, and reports success.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cronoq_server.stores.base import Unavailable, Unusable
+from cronoq_server.stores.sqlite_file import SqliteSettings, connect, connect_reader, journal_paths
+
+
+class FileMoved(Unavailable):
+    """The path no longer names the open database; it can be moved back."""
+
+
+class JournalLost(Unusable):
+    """A journal file was removed, so processes no longer share locks; only a restart helps."""
+
+
+class FileGuard:
+    """Opens a store's connections, always to the file that the first one found."""
+
+    def __init__(self, settings: SqliteSettings) -> None:
+        self._path = Path(settings.path).absolute()  # an embedding program may change directory
+        self._settings = replace(settings, path=str(self._path))
+        self._database: tuple[int, int] | None = None
+        self._journals: dict[Path, tuple[int, int] | None] = {}
+
+    def connect_writer(self) -> sqlite3.Connection:
+        """Opens the file for writing; only the first call creates it or finds it `Unusable`."""
+        self._verify_database()
+        try:
+            db = connect(self._settings)
+        except Unusable as error:
+            if self._database is None:
+                raise
+            raise Unavailable(str(error)) from error
+        self._database = self._database or _inode(self._path)
+        # SQLite removes the journals with the last connection, so these may be new ones.
+        self._journals = {path: _inode(path) for path in journal_paths(self._path)}
+        return db
+
+    def connect_reader(self) -> sqlite3.Connection:
+        """Opens the file for reading."""
+        self._verify_database()
+        return connect_reader(self._settings)
+
+    def verify(self) -> None:
+        """Raises `FileMoved` or `JournalLost`; call it while the writer's connection is open."""
+        self._verify_database()
+        for path, inode in self._journals.items():
+            if _inode(path) != inode:
+                raise JournalLost(f"{path} was removed while in use: restart the store's servers")
+
+    def has_foreign_journal(self) -> bool:
+        """Whether another process has created journal files in place of the open ones."""
+        return any(_inode(path) not in (None, inode) for path, inode in self._journals.items())
+
+    def _verify_database(self) -> None:
+        if self._database is not None and _inode(self._path) != self._database:
+            raise FileMoved(
+                f"{self._path} was moved, deleted or replaced while in use: "
+                "move it back, or restart the server to use another file"
+            )
+
+
+def _inode(path: Path) -> tuple[int, int] | None:
+    try:
+        found = path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        raise Unavailable(f"{path}: {error.strerror}") from error
+    return found.st_dev, found.st_ino

@@ -1,0 +1,104 @@
+"""Logins and privileges: what ends a start, and what a running server waits for."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from cronoq_server.stores import pg_session
+from cronoq_server.stores.base import Fenced, Unavailable, Unusable
+from cronoq_server.stores.pg_session import quoted
+from cronoq_server.testing.builders import batch, inserted
+from cronoq_server.testing.store_suite import acquire, lead, written
+from tests.stores.pg_place import PostgresPlace
+from tests.stores.test_postgres_sessions import lead_soon
+
+
+@pytest.fixture
+async def url(postgres: PostgresPlace) -> AsyncIterator[str]:
+    """Of the role `app`, which may use the schema and create tables in it."""
+    schema = quoted(postgres.settings.schema)
+    await postgres.execute("CREATE ROLE app LOGIN")
+    await postgres.execute(f"CREATE SCHEMA {schema}")
+    await postgres.execute(f"GRANT USAGE, CREATE ON SCHEMA {schema} TO app")
+    yield postgres.settings.url.replace("cronoq@", "app@")
+    await postgres.close()
+    await postgres.drop()
+    await postgres.execute("DROP ROLE app")
+
+
+async def test_a_refused_login_is_waited_for(postgres: PostgresPlace, url: str) -> None:
+    """A standby notices although its own session is still open."""
+    leader, standby = (postgres.open_with(url=url, lock_poll=0) for _ in range(2))
+    term = await lead(leader)
+    assert await acquire(standby) is None
+    await postgres.execute("ALTER ROLE app NOLOGIN")
+    with pytest.raises(Unavailable, match="log in"):
+        await acquire(standby)
+    with pytest.raises(Unavailable, match="log in"):
+        await leader.commit(term, batch(1, inserted(1)))
+    await postgres.lapse(leader, term)
+    with pytest.raises(Fenced):
+        await term.check()
+    with pytest.raises(Unavailable, match="log in"):
+        await acquire(leader)
+    await postgres.execute("ALTER ROLE app LOGIN")
+    await leader.commit(await lead_soon(leader), batch(1, inserted(1)))
+    assert await acquire(standby) is None
+
+
+async def test_tables_of_another_owner_end_the_start(postgres: PostgresPlace, url: str) -> None:
+    """Grants are not enough; with the advice followed, partitions can be added."""
+    await written(postgres, inserted(1))
+    await postgres.close()
+    schema = postgres.settings.schema
+    await postgres.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA {quoted(schema)} TO app")
+    with pytest.raises(Unusable, match='OWNER TO "app"'):
+        await acquire(postgres.open_with(url=url))
+    tables = "SELECT tablename FROM pg_tables WHERE schemaname = $1"
+    for (table,) in await postgres.execute(tables, schema):
+        await postgres.execute(f"ALTER TABLE {table} OWNER TO app")
+    store = postgres.open_with(url=url, segment_rows=1)
+    await store.commit(await lead_soon(store), batch(2, inserted(2)))
+    assert len(await postgres.execute("SELECT * FROM cronoq_tasks_2")) == 1
+
+
+@pytest.mark.parametrize(
+    ("statement", "message"),
+    [
+        ("REVOKE CREATE ON SCHEMA {} FROM app", "GRANT USAGE, CREATE"),
+        ("REVOKE DELETE ON cronoq_schedules FROM app", "GRANT DELETE"),
+        ("DROP TABLE cronoq_resized", "lacks cronoq_resized"),
+        ("UPDATE cronoq_identity SET shard = 3", "shard 3"),
+    ],
+)
+async def test_a_standby_finds_what_would_fail_later(
+    postgres: PostgresPlace, url: str, statement: str, message: str
+) -> None:
+    """It ends a start; a running standby reports it and waits."""
+    leader, running, starting = (postgres.open_with(url=url, lock_poll=0) for _ in range(3))
+    await lead(leader)
+    assert await acquire(running) is None
+    await postgres.execute(statement.format(quoted(postgres.settings.schema)))
+    with pytest.raises(Unavailable, match=message):
+        await acquire(running)
+    with pytest.raises(Unusable, match=message):
+        await acquire(starting)
+
+
+async def test_a_lock_url_on_another_database_is_refused(postgres: PostgresPlace) -> None:
+    """Before any table is created."""
+    other = postgres.settings.url.replace("/postgres?", "/template1?")
+    with pytest.raises(Unusable, match="different databases"):
+        await acquire(postgres.open_with(url=other, lock_url=postgres.settings.url))
+    assert (await postgres.execute("SELECT to_regclass('cronoq_leader')"))[0][0] is None
+
+
+async def test_an_old_server_is_refused(
+    postgres: PostgresPlace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The message names the oldest that works."""
+    monkeypatch.setattr(pg_session, "VERSION_MIN", 99)
+    with pytest.raises(Unusable, match="99 or newer"):
+        await acquire(postgres.open_with())

@@ -1,0 +1,71 @@
+"""Under synchronous replication, a commit that only the primary has is never acknowledged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cronoq_server.stores.base import Unavailable
+from cronoq_server.testing.builders import batch, inserted
+from cronoq_server.testing.store_suite import acquire, ids, recovered, written
+from tests.stores.pg import Cluster, find_programs, running_cluster
+from tests.stores.pg_place import PostgresPlace
+
+
+@pytest.fixture(scope="module")
+def primary() -> Iterator[Cluster]:
+    """A server whose commits wait for one standby."""
+    with running_cluster() as cluster:
+        cluster.stop()
+        (cluster.data / "postgresql.auto.conf").write_text("synchronous_standby_names = '*'\n")
+        cluster.start()
+        yield cluster
+
+
+@asynccontextmanager
+async def standby(primary: Cluster, directory: Path) -> AsyncIterator[None]:
+    """Receives and confirms the primary's log while the block runs."""
+    process = await asyncio.create_subprocess_exec(
+        find_programs() / "pg_receivewal", "--synchronous", "-D", directory, "-d", primary.url
+    )
+    try:
+        yield
+    finally:
+        process.kill()
+        await process.wait()
+
+
+async def interrupt(place: PostgresPlace, work: asyncio.Task[Any], function: str) -> None:
+    """Interrupts every wait for the standby until the work has ended; raises what it raised."""
+    while not work.done():
+        await place.execute(
+            f"SELECT {function}(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+        )
+    await work
+
+
+@pytest.mark.parametrize("function", ["pg_cancel_backend", "pg_terminate_backend"])
+async def test_an_interrupted_commit_waits_for_the_standby(
+    primary: Cluster, tmp_path: Path, function: str
+) -> None:
+    """So does its retry, which finds the batch on the primary, and the start of a term."""
+    place = PostgresPlace(primary)
+    async with standby(primary, tmp_path):
+        store, term = await written(place, inserted(1))
+    for _ in range(2):
+        commit = asyncio.create_task(store.commit(term, batch(2, inserted(2))))
+        with pytest.raises(Unavailable):
+            await interrupt(place, commit, function)
+    assert len(await place.execute("SELECT id FROM cronoq_tasks")) == 2
+    async with standby(primary, tmp_path):
+        await store.commit(term, batch(2, inserted(2)))
+        assert ids((await recovered(store, term)).live) == [1, 2]
+        await store.release_leadership(term)
+    with pytest.raises(Unavailable):
+        await interrupt(place, asyncio.create_task(acquire(store)), function)
+    await place.close()

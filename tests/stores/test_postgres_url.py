@@ -1,0 +1,104 @@
+"""Connection URLs mean what they mean to psql, on a server with TLS and passwords."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+
+from cronoq_server import dev_certs
+from cronoq_server.stores.base import Unusable
+from cronoq_server.stores.pg_session import PostgresSettings, connect
+from tests.stores.pg import Cluster, find_programs, running_cluster
+
+PASSWORD = "s3cret+#?[x"
+URL = f"postgresql://cronoq:{PASSWORD}@127.0.0.1:{{port}}/postgres"
+
+
+def psql(url: str, statement: str = "SELECT") -> None:
+    """Runs a statement through libpq."""
+    subprocess.run([find_programs() / "psql", "-Xwq", "-c", statement, url], check=True)
+
+
+@pytest.fixture(scope="module")
+def hosted() -> Iterator[Cluster]:
+    """Set up like a hosted database."""
+    with running_cluster() as cluster:
+        psql(cluster.url, f"ALTER ROLE cronoq PASSWORD '{PASSWORD}'")
+        cluster.stop()
+        for file in dev_certs.make(cluster.data, []):
+            shutil.chown(file, cluster.data.stat().st_uid)
+        (cluster.data / "pg_hba.conf").write_text("hostssl all all 127.0.0.1/32 scram-sha-256\n")
+        (cluster.data / "postgresql.auto.conf").write_text(
+            "ssl = on\nssl_cert_file = 'server.pem'\nssl_key_file = 'server-key.pem'\n"
+        )
+        cluster.start()
+        yield cluster
+
+
+async def log_in(url: str) -> None:
+    """Connects as a store does."""
+    await (await connect(PostgresSettings(url), url, "test")).close()
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        URL + "?connect_timeout=10&gssencmode=disable&channel_binding=prefer&sslsni=1&",
+        URL + "?keepalives=1&keepalives_idle=30&keepalives_interval=5&keepalives_count=2",
+        URL + "?ssl=true&client_encoding=auto&options=-c%20work_mem%3D8MB",
+        URL + "?sslmode=require&channel_binding=require&sslrootcert={ca}",
+        URL.replace("127.0.0.1", "") + "?hostaddr=127.0.0.1",
+        f"postgres://x@127.0.0.1/x?port={{port}}&dbname=postgres&user=cronoq&password={PASSWORD}",
+    ],
+)
+async def test_what_psql_accepts_connects(hosted: Cluster, template: str) -> None:
+    """Client-side parameters are not sent to the server as settings."""
+    url = template.format(port=hosted.port, ca=hosted.data / "ca.pem")
+    psql(url)
+    await log_in(url)
+
+
+@pytest.mark.parametrize("query", ["sslrootcert=system", "sslmode=require&channel_binding=require"])
+async def test_the_systems_roots_verify_the_server(
+    hosted: Cluster, monkeypatch: pytest.MonkeyPatch, query: str
+) -> None:
+    """A certificate that they do not vouch for is refused."""
+    url = f"{URL.format(port=hosted.port)}?{query}"
+    monkeypatch.setenv("SSL_CERT_FILE", str(hosted.data / "client.pem"))
+    with pytest.raises(Unusable, match="certificate verify failed"):
+        await log_in(url)
+    monkeypatch.setenv("SSL_CERT_FILE", str(hosted.data / "ca.pem"))
+    await log_in(url)
+
+
+async def test_a_silent_host_does_not_hide_the_next(hosted: Cluster) -> None:
+    """The timeout applies to each host."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        ports = f"{silent.getsockname()[1]},127.0.0.1:{hosted.port}"
+        await log_in(URL.format(port=ports) + "?connect_timeout=2")
+
+
+@pytest.mark.parametrize(
+    ("query", "message"),
+    [
+        ("sslmod=require", "sslmod"),
+        ("sslmode=yes", "sslmode"),
+        ("sslmode", "no '='"),
+        ("connect_timeout=soon", "connect_timeout"),
+        ("port=70000", "65535"),
+        ("work_mem=much", "work_mem"),
+        ("gssencmode=require", "not supported"),
+        ("sslrootcert=system&sslmode=require", "verify-full"),
+        ("sslmode=verify-full&sslrootcert={data}/none.pem", "cannot read .*none.pem"),
+        ("sslmode=verify-full&sslrootcert={data}/PG_VERSION", "file is invalid"),
+    ],
+)
+async def test_a_mistake_ends_the_start(hosted: Cluster, query: str, message: str) -> None:
+    """The message names it, and not the password."""
+    with pytest.raises(Unusable, match=f"store.url: .*{message}") as caught:
+        await log_in(f"{URL}?{query}".format(port=hosted.port, data=hosted.data))
+    assert "s3cret" not in str(caught.value)

@@ -1,0 +1,137 @@
+"""SQLite files that are misplaced under a running server, or unusable from the start."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from cronoq_server.engine.model import SECOND
+from cronoq_server.stores.base import Fenced, Unavailable, Unusable
+from cronoq_server.stores.sqlite import SqliteStore
+from cronoq_server.stores.sqlite_file import SqliteSettings, connect
+from cronoq_server.testing.builders import batch, inserted
+from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
+from tests.stores.test_sqlite_file import HandClock, store_at
+
+
+@pytest.fixture
+def path() -> Iterator[Path]:
+    """In a directory that, unlike `tmp_path`, can be opened to other users."""
+    with tempfile.TemporaryDirectory() as directory:
+        yield Path(directory, "queue.db")
+
+
+@pytest.mark.parametrize("by_commit", [False, True])
+async def test_a_moved_file_ends_the_term_until_it_is_back(path: Path, by_commit: bool) -> None:
+    """Meanwhile nobody leads at its path, and no new file appears there."""
+    clock = HandClock()
+    async with store_at(path, clock) as store, store_at(path) as standby, store_at(path) as late:
+        term = await lead(store)
+        await store.commit(term, batch(1, inserted(1)))
+        assert await acquire(standby) is None
+        moved = path.with_name("moved.db")
+        move(path, moved)
+        clock.now += 3 * SECOND
+        with pytest.raises(Fenced, match="moved"):
+            await (store.commit(term, batch(2, inserted(2))) if by_commit else term.check())
+        for running in (store, standby):
+            with pytest.raises(Unavailable, match="move it back"):
+                await acquire(running)
+        with pytest.raises(Unusable, match="move the file back"):
+            await acquire(late)
+        move(moved, path)
+        assert ids((await recovered(store, await lead(store))).live) == [1]
+
+
+def move(source: Path, target: Path) -> None:
+    """Renames a file to a name that must be free."""
+    assert not target.exists()
+    source.rename(target)
+
+
+@pytest.mark.parametrize("suffix", ["", "-wal", "-shm"])
+async def test_acknowledged_commits_survive_a_separated_journal(path: Path, suffix: str) -> None:
+    """The database file alone holds them afterwards."""
+    moved = path.with_name("moved")
+    async with store_at(path) as store:
+        term = await lead(store)
+        await store.commit(term, batch(1, inserted(1)))
+        move(Path(f"{path}{suffix}"), moved)
+        with pytest.raises(Fenced):
+            await store.commit(term, batch(2, inserted(2)))
+    async with store_at(path if suffix else moved) as store:
+        assert ids((await recovered(store, await lead(store))).live) == [1]
+
+
+async def test_only_one_leads_after_all_files_were_deleted(path: Path) -> None:
+    """The old leader acknowledges nothing more, and leaves the new files alone."""
+    async with store_at(path) as second:
+        async with store_at(path) as first:
+            old = await lead(first)
+            for file in list(path.parent.iterdir()):
+                file.unlink()
+            new = await lead(second)
+            with pytest.raises(Fenced, match="replaced"):
+                await first.commit(old, batch(1, inserted(1)))
+        await second.commit(new, batch(1, inserted(2)))
+        assert ids((await recovered(second, new)).live) == [2]
+
+
+async def test_a_standby_with_a_shorter_lease_and_a_fast_clock_waits(path: Path) -> None:
+    """The holder's lease length is in the file."""
+    ahead = HandClock()
+    ahead.now += 3600 * SECOND
+    standby = SqliteStore(SqliteSettings(str(path), lease_ttl=SECOND), clock=ahead)
+    async with store_at(path, HandClock()) as store:
+        await lead(store)
+        for _ in range(10):
+            assert await acquire(standby) is None
+            ahead.now += SECOND
+        await lead(standby)
+    await standby.close()
+
+
+@contextmanager
+def unprivileged() -> Iterator[None]:
+    """Gives up root, to whom file modes do not apply."""
+    user = os.geteuid()
+    os.seteuid(user or 65534)
+    try:
+        yield
+    finally:
+        os.seteuid(user)
+
+
+@pytest.mark.parametrize(
+    ("directory", "file", "message"),
+    [(0o777, 0o000, "owner"), (0o777, 0o444, "owner"), (0o555, 0o666, "is not writable")],
+)
+def test_missing_permissions_end_the_start(
+    path: Path, directory: int, file: int, message: str
+) -> None:
+    """Waiting would not help."""
+    settings = SqliteSettings(str(path))
+    connect(settings).close()
+    path.chmod(file)
+    path.parent.chmod(directory)
+    with pytest.raises(Unusable, match=message), unprivileged():
+        connect(settings)
+
+
+def test_a_directory_ends_the_start(tmp_path: Path) -> None:
+    """A container runtime creates one when the file to be mounted is missing."""
+    with pytest.raises(Unusable, match="is a directory"):
+        connect(SqliteSettings(str(tmp_path)))
+
+
+def test_an_old_sqlite_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The message names the oldest that works."""
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 34, 1))
+    with pytest.raises(Unusable, match=r"3\.35 or newer"):
+        connect(SqliteSettings(str(path)))
