@@ -1,0 +1,149 @@
+"""Has the installed server write a SQLite and a PostgreSQL store; see README.md."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import grpc
+import httpx
+
+from cronoq_server._proto import workers_pb2
+from cronoq_server.stores.migrations import steps
+from tests.api.conftest import Edge, WireWorker, serving
+from tests.api.web import browsing
+from tests.released.stores.snapshot import HERE, SCHEMA, configuration, read_http, read_rows
+from tests.stores.pg import find_programs, running_cluster
+
+DAY_S = 86_400
+EVERY_OPTION = {
+    "kind": "render",
+    "pool": "paused",
+    "payload_base64": "AP8A",
+    "content_type": "image/png",
+    "priority": "high",
+    "deadline_in_s": DAY_S,
+    "duration_hint_s": 2,
+    "timeout_s": 30,
+    "expires_in_s": DAY_S,
+    "retry": {"max_attempts": 7, "initial_backoff_s": 3, "multiplier": 1.5, "jitter": False},
+    "resources": {"gpu": 1},
+    "tags": {"city": "Zürich 東京"},
+    "labels": {"zone": "a"},
+    "tenant": "tenant-a",
+    "trace_context": {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"},
+}
+
+
+async def call(web: httpx.AsyncClient, method: str, path: str, **body: Any) -> None:
+    """One request that must succeed."""
+    answer = await web.request(method, f"/v1/{path}", json=body or None)
+    assert answer.is_success, answer.text
+
+
+async def write_settings(web: httpx.AsyncClient) -> None:
+    """Schedules, a paused pool and a resized resource."""
+    await call(web, "POST", "pools/paused/pause")
+    await call(web, "PUT", "resources/gpu", permits=5)
+    template = {"kind": "report", "pool": "paused", "payload": [1]}
+    policies = {"overlap": "queue", "gap": "skip", "fold": "both", "catch_up": "all"}
+    await call(
+        web,
+        "PUT",
+        "schedules/yearly",
+        cron="30 2 1 7 *",
+        tz="Europe/Berlin",
+        template=template,
+        **policies,
+    )
+    await call(web, "POST", "schedules/yearly/trigger")
+    await call(web, "PUT", "schedules/paused", cron="@hourly", template=template, paused=True)
+
+
+async def write_tasks(edge: Edge, web: httpx.AsyncClient) -> WireWorker:
+    """At least one task of each status, with the status as its key; returns the busy worker."""
+
+    async def submit(key: str, **fields: Any) -> None:
+        await call(web, "POST", "tasks", key=key, **fields)
+
+    worker = await edge.worker(worker_name="worker-1", pool="default")
+    later = {"initial_backoff_s": DAY_S, "max_backoff_s": DAY_S, "jitter": False}
+    attempts: list[tuple[str, Any, str, dict[str, Any]]] = [
+        (
+            "succeeded",
+            None,
+            "complete",
+            {"output": '"ü"'.encode(), "content_type": "application/json"},
+        ),
+        ("binary", None, "complete", {"output": b"\0\xff\x80"}),
+        ("failed", None, "fail", {"message": "bad input: 'é'", "permanent": True}),
+        ("dead_lettered", {"max_attempts": 1}, "fail", {"message": "down"}),
+        ("retrying", later, "fail", {"message": "busy"}),
+        ("redriven", None, "fail", {"message": "not yet", "permanent": True}),
+    ]
+    for number, (key, retry, outcome, fields) in enumerate(attempts, 1):
+        await submit(key, payload={"n": number}, retry=retry)
+        (lease,) = await worker.leases(1)
+        report: Any = {outcome: {"lease": lease.lease, **fields}}
+        await worker.say(reports=workers_pb2.Reports(number=number, reports=[report]))
+        await worker.receipt(number)
+    await submit("running", payload_text="long", resources={"gpu": 1})
+    await worker.leases(1)
+    await call(web, "POST", "task-by-key/retry?key=redriven")
+    await submit("ready", **EVERY_OPTION)
+    await submit("scheduled", start_in_s=DAY_S, tolerance_s=5, on_miss="skip")
+    await submit("delayed", delay_s=DAY_S)
+    await submit("blocked", deps=[{"key": "succeeded"}, {"key": "redriven", "cond": "on_complete"}])
+    await submit("cancelled")
+    await submit("skipped", deps=[{"key": "cancelled"}])
+    await call(web, "POST", "task-by-key/cancel?key=cancelled")
+    await submit("missed", expires_in_s=0.01)
+    await call(web, "POST", "waits", keys=["missed"])
+    await submit("shed", pool="small", priority="low")
+    await submit("kept", pool="small")
+    return worker
+
+
+async def write_store(text: str) -> dict[str, Any]:
+    """Fills a store and stops its server while one attempt runs."""
+    async with serving(text) as edge, browsing(edge) as web:
+        await write_settings(web)
+        worker = await write_tasks(edge, web)
+        shown = await read_http(web)
+        edge.server.stop()
+        with suppress(grpc.aio.AioRpcError):
+            while await worker.stream.read() is not grpc.aio.EOF:
+                pass
+    return {"written_at": time.time_ns(), "http": shown}
+
+
+def record(kind: str, location: str, commit: str) -> None:
+    """Writes one store's directory."""
+    text = configuration(kind, location)
+    expected = asyncio.run(write_store(text))
+    directory = HERE / f"{kind}-{len(steps(kind))}-{commit}"
+    directory.mkdir()
+    if kind == "sqlite":
+        shutil.copyfile(location, directory / "queue.db")
+    else:
+        command = [str(find_programs() / "pg_dump"), "--inserts", "-O", "-n", SCHEMA, location]
+        dump = subprocess.check_output(command, encoding="utf-8")
+        # Comments and psql's own commands go, so that any client can load it.
+        (directory / "dump.sql").write_text(re.sub(r"(?m)^((--|\\).*)?\n", "", dump), "utf-8")
+    expected["rows"] = asyncio.run(read_rows(text))
+    (directory / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch, running_cluster() as cluster:
+        record("sqlite", str(Path(scratch, "queue.db")), sys.argv[1])
+        record("postgres", cluster.url, sys.argv[1])
