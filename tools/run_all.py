@@ -62,7 +62,7 @@ def check(name: str, *command: str) -> Part:
     return Part(name, command)
 
 
-def tests(name: str, *paths: str, after: str = "") -> Part:
+def suite(name: str, *paths: str, after: str = "") -> Part:
     """Describe a part whose tests are counted one by one."""
     return Part(
         name, (sys.executable, "-m", "pytest", "-q", *paths), counts_tests=True, after=after
@@ -93,29 +93,29 @@ PARTS = (
     check(TYPESCRIPT, "just", "sdk-typescript"),
     check("sdk-rust", "just", "sdk-rust"),
     check("sdk-go", "just", "sdk-go"),
-    tests("e2e", "tests/e2e"),
+    suite("e2e", "tests/e2e"),
     Part("conformance", ("just", "conformance", "--quiet"), counts_tests=True, after=TYPESCRIPT),
-    tests("deploy", "tests/deploy", after=TYPESCRIPT),
-    tests("campaigns", "tests/campaigns"),
+    suite("deploy", "tests/deploy", after=TYPESCRIPT),
+    suite("campaigns", "tests/campaigns"),
     check("install", "just", "install-check"),
-    tests("released", "tests/released", after=TYPESCRIPT),
-    tests("docs", "tests/docs"),
-    tests("sdk-python", "sdk-python/tests", "tests/cli"),
-    tests("api", "tests/api"),
-    tests("sim", "tests/sim"),
-    tests("stores postgres", *found("tests/stores", with_="postgres")),
-    tests("console", "tests/console"),
-    tests("bench", "tests/bench"),
-    tests("engine", "tests/engine"),
-    tests("sharding", "tests/sharding"),
-    tests("stores", *found("tests/stores", without="postgres")),
-    tests("tidy", "tests/tidy"),
-    tests("new language", "tests/conformance"),
-    tests("parsers", "tests/parsers"),
+    suite("released", "tests/released", after=TYPESCRIPT),
+    suite("docs", "tests/docs"),
+    suite("sdk-python", "sdk-python/tests", "tests/cli"),
+    suite("api", "tests/api"),
+    suite("sim", "tests/sim"),
+    suite("stores postgres", *found("tests/stores", with_="postgres")),
+    suite("console", "tests/console"),
+    suite("bench", "tests/bench"),
+    suite("engine", "tests/engine"),
+    suite("sharding", "tests/sharding"),
+    suite("stores", *found("tests/stores", without="postgres")),
+    suite("tidy", "tests/tidy"),
+    suite("new language", "tests/conformance"),
+    suite("parsers", "tests/parsers"),
     check("history", "just", "history"),
-    tests("server", *found("tests")),
-    tests("runtime", "tests/runtime"),
-    tests("ha", "tests/ha"),
+    suite("server", *found("tests")),
+    suite("runtime", "tests/runtime"),
+    suite("ha", "tests/ha"),
 )
 
 
