@@ -7,7 +7,7 @@ from collections import Counter
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.model import PENDING, Status
 from cronoq_server.engine.placement.waiting import OUT, STARTED
-from cronoq_server.engine.records import Attempt, Task
+from cronoq_server.engine.records import Attempt, HeldPermits, Task
 from cronoq_server.engine.state import State
 
 
@@ -63,10 +63,10 @@ def _check_clocks(state: State, held: list[Attempt]) -> None:
     for expiries in state.lease_lists.values():
         node, last = expiries._head, 0
         while node is not None:
-            assert isinstance(node, Attempt)
             assert node.at >= last
             last = node.at
-            ticking[node.lease] = node
+            if isinstance(node, Attempt):
+                ticking[node.lease] = node
             node = node.after
     assert ticking == {a.lease: a for a in held if a.released}
     timed = 0
@@ -82,14 +82,14 @@ def _check_sessions(state: State) -> None:
     granted: Counter[str] = Counter()
     for number, session in state.sessions.items():
         assert session.number == number
-        assert session.connected or session.leases
+        assert session.connected or session.leases or any(session.stuck.values())
         assert session.connected or session.granted == 0
         granted[session.pool] += session.granted
         assert not session.stuck.keys() & session.leases.keys()
     for name, pool in state.pools.items():
         assert pool.granted == granted[name]
         assert pool.settings.max is None or pool.granted <= pool.settings.max
-    assert set(state.tokens.values()) <= state.sessions.keys()
+    assert set(state.holders.values()) <= state.sessions.keys()
 
 
 def _check_edges(state: State) -> None:
@@ -118,6 +118,7 @@ def _check_edges(state: State) -> None:
         pinned.update(state.parents.get(task.id, ()))
     assert state.parents.keys() <= state.tasks.keys()
     assert state.pinned == pinned
+    assert all(p in state.tasks or p in state.finished or p in pinned for p in state.child_ids)
 
 
 def _awaited(state: State) -> list[tuple[str, list[Task]]]:
@@ -158,8 +159,21 @@ def _check_lines(state: State) -> None:
         assert state.placement.count(name) == tuple(ready[name, p] for p in (1, 2, 3, 4))
 
 
-def _check_resources(state: State) -> None:
+def permits_of_aborted(state: State) -> Counter[str]:
+    """Permits kept for handlers whose attempts have ended; each must be able to expire."""
     held: Counter[str] = Counter()
+    for expiries in state.lease_lists.values():
+        node = expiries._head
+        while node is not None:
+            if isinstance(node, HeldPermits):
+                assert not node.lease or state.sessions[node.session].stuck[node.lease] is node
+                held.update({account.name: amount for account, amount in node.needs})
+            node = node.after
+    return held
+
+
+def _check_resources(state: State) -> None:
+    held = permits_of_aborted(state)
     for task in state.tasks.values():
         if task.status == Status.RUNNING:
             for name, amount in task.spec.resources:

@@ -45,6 +45,8 @@ def _many(show: Callable[[int], str]) -> Callable[[Iterable[int]], str]:
 
 _SHOWN: dict[str, Callable[[Any], str]] = {
     "adopted": _many(_lease),
+    "children": _many(_id),
+    "holder": lambda digest: digest[:2].hex(),
     "ids": _many(_id),
     "last_lease": _lease,
     "lease": _lease,

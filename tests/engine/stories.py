@@ -169,9 +169,10 @@ def failover() -> World:
     world.add(spec("delayed", delay=60 * SECOND))
     world.lose(session, clean=False)
     world.add(spec("ready", key="ready"))
+    running = list(world.out[session])
     world.crash(gap=10 * SECOND)
     world.add(spec("late", key="late"))
-    world.join(slots=10)
+    world.resume(session, *running, slots=10)
     return world
 
 

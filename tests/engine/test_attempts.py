@@ -929,7 +929,7 @@ def test_idle_session_that_breaks_is_forgotten() -> None:
     session = world.join()
     world.lose(session)
     assert not world.engine._state.sessions
-    assert not world.engine._state.tokens
+    assert not world.engine._state.holders
 
 
 @pytest.mark.regression("R4")
@@ -1053,7 +1053,8 @@ def test_handler_that_was_aborted_keeps_its_slot_over_a_resume(when: str) -> Non
     new = world.resume(old, lease, other, slots=2)
     answer = world.joined[new]
     assert isinstance(answer, effects.Joined)
-    assert answer.adopted == (other,)
+    assert answer.adopted == (other, lease)
+    assert [aborted for aborted, _ in world.aborts[new]] == [lease]
     waiting = world.add(spec())
     assert world.status(waiting) == Status.READY
     assert world.snapshot().pools[0].stuck == 1
@@ -1084,11 +1085,12 @@ def test_token_that_does_not_fit_adopts_nothing(wrong: str) -> None:
     assert world.engine._state.tasks[task].session == old
 
 
-def test_token_of_another_leader_adopts_nothing() -> None:
-    """EN-64: a token is worth nothing after a failover; the attempt counts as used."""
+def test_token_adopts_nothing_a_lease_ttl_after_a_failover() -> None:
+    """EN-64: the worker came too late; the attempt counts as used."""
     world, old, task = running()
     lease = world.lease(old).lease
     world.crash()
+    world.advance(world.settings.pools[0].lease_ttl)
     new = world.resume(old, lease)
     answer = world.joined[new]
     assert isinstance(answer, effects.Joined)

@@ -384,3 +384,19 @@ def test_timers_of_awaited_keys_are_swept_out() -> None:
         else:
             world.cancel(child)
     assert len(world.engine._state.mono_timers) < 200
+
+
+@pytest.mark.parametrize(
+    ("ago", "policy", "status"),
+    [
+        (2 * SECOND, MissPolicy.SKIP, Status.MISSED),
+        (2 * SECOND, MissPolicy.FAIL, Status.FAILED),
+        (2 * SECOND, MissPolicy.RUN_LATE, Status.RUNNING),
+        (SECOND, MissPolicy.SKIP, Status.RUNNING),
+    ],
+)
+def test_start_that_is_past_at_submission_follows_its_policy(ago, policy, status) -> None:
+    """EN-72: also when a slot is free."""
+    world = World()
+    world.join()
+    assert world.status(world.add(spec(start_at=world.wall - ago, on_miss=policy))) == status

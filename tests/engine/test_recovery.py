@@ -39,6 +39,7 @@ from tests.engine.ledger import Ledger
 from tests.engine.workloads import Workload, everything_ends
 
 HOUR = 3600 * SECOND
+TTL = 30 * SECOND
 
 
 def state_of(world: World) -> State:
@@ -89,6 +90,7 @@ def _counts_as_used_up(world: World, task: Task) -> bool:
     return (
         change is not None
         and change.status == Status.RUNNING
+        and not change.holder
         and (change.attempt == change.attempts_max)
     )
 
@@ -112,6 +114,10 @@ def _compare_live(world: World, heir: World, before: Task, found: Task) -> None:
         if found.status == Status.READY and before.status == Status.READY:
             waited = heir.mono - found.since
             assert waited >= world.mono - before.since, "nobody's wait begins anew"
+        return
+    if change.holder or before.same_attempt:
+        assert (found.status, found.lease) == (before.status, before.lease)
+        assert (found.history, found.same_attempt) == (before.history, before.same_attempt)
         return
     if change.status == Status.RUNNING:
         assert found.status == Status.RETRYING
@@ -144,13 +150,15 @@ def test_every_task_ends_whenever_the_leader_is_lost(seed: int) -> None:
 # --- attempts ------------------------------------------------------------------------------------
 
 
-def test_running_attempt_counts_as_used() -> None:
+def test_attempt_whose_worker_does_not_return_counts_as_used() -> None:
     """EN-91: retried after a backoff, with a word on it in the history, under the next number."""
     world = World()
     world.join()
     task = world.add(spec(retry=RetryPolicy(initial_backoff=5 * SECOND)))
-    step = world.crash(gap=HOUR)
-    (change,) = step.mutations
+    world.crash(gap=HOUR)
+    world.advance(TTL - 1)
+    assert world.status(task) == Status.RUNNING
+    (change,) = world.leap(1).mutations
     assert isinstance(change, StatusChanged)
     assert (change.status, change.attempt, change.retry_at) == (
         Status.RETRYING,
@@ -168,9 +176,9 @@ def test_running_attempt_counts_as_used() -> None:
 
 
 def test_last_attempt_that_was_running_is_dead_lettered_with_its_children() -> None:
-    """EN-91: decided and written before anything is served; nobody waits for it for ever."""
+    """EN-91: if its worker can't resume, that is written before anything is served."""
     world = World()
-    world.join()
+    world.join(protocol=3)
     parent = world.add(spec(retry=RetryPolicy(max_attempts=1)))
     skipped = world.add(spec(dependencies=after(parent)))
     fixer = world.add(spec(dependencies=after(parent, on=EdgeCondition.ON_FAILURE)))
@@ -192,19 +200,19 @@ def test_three_leaders_use_up_three_attempts() -> None:
         session = world.join()
         assert world.lease(session).attempt == number
         world.crash()
+        world.advance(TTL)
     assert world.status(task) == Status.DEAD_LETTERED
     assert [p.outcome for p in world.ledger.changes[task].history] == [Outcome.LEADER_LOST] * 3
 
 
-def test_attempt_given_back_before_the_crash_counts_as_used() -> None:
-    """EN-91: what was handed out may have run: only the dispatch is written."""
+def test_attempt_given_back_before_the_crash_is_not_used() -> None:
+    """EN-50: the next leader offers it under the same number."""
     world = World()
     session = world.join()
-    task = world.add(spec())
+    world.add(spec(retry=RetryPolicy(max_attempts=1)))
     world.nack(session)
-    assert world.status(task) == Status.READY
     world.crash()
-    assert world.status(task) == Status.RETRYING
+    assert world.lease(world.join()).attempt == 1
 
 
 @pytest.mark.parametrize("gap", [0, 4 * SECOND, 10 * SECOND, HOUR])
@@ -338,7 +346,7 @@ def test_start_is_no_more_for_a_task_that_had_an_attempt() -> None:
     task = world.add(spec(start_in=0, on_miss=MissPolicy.FAIL))
     assert world.status(task) == Status.RUNNING
     world.crash(gap=HOUR)
-    world.advance(10 * SECOND)
+    world.advance(TTL + SECOND)
     assert world.status(task) == Status.READY
 
 
@@ -489,9 +497,10 @@ def test_tasks_of_a_pool_that_is_gone_are_kept_and_wait_visibly() -> None:
     running = world.add(spec(pool="old"))
     ready, blocked = world.add(spec(pool="old"), spec(pool="old", dependencies=after(running)))
     world.crash(pools=(PoolSettings("default"),))
-    world.advance(SECOND)
+    world.advance(TTL + SECOND)
     assert {world.status(task) for task in (running, ready)} == {Status.READY}
-    assert world.view(ready).waiting_for
+    for task in (ready, blocked):
+        assert world.view(task).waiting_for == ("pool old is not in the configuration",)
     assert [view.task_id for view in world.page().tasks] == [running, ready, blocked]
     refused(world.submit(spec(pool="old")), ErrorReason.POOL_UNKNOWN)
     many = world.submit(spec(pool="old"), mode=SubmitMode.MANY)
@@ -515,7 +524,7 @@ def test_tasks_of_a_resource_that_is_gone_are_kept_and_wait_visibly() -> None:
     world.crash(resources=())
     session = world.join()
     assert not world.out.get(session)
-    assert world.view(task).waiting_for == ("resource gpu cannot hold as much",)
+    assert world.view(task).waiting_for == ("resource gpu is not in the configuration",)
     refused(world.submit(spec(resources=(("gpu", 1),))), ErrorReason.RESOURCE_UNKNOWN)
     resize = ResizeResource(world.call(), "gpu", permits=5)
     refused(world.ask(resize), ErrorReason.RESOURCE_NOT_FOUND)

@@ -323,6 +323,7 @@ def test_redrive_is_written_and_survives() -> None:
     lease = world.lease(session)
     assert (lease.task_id, lease.attempt) == (task, 2)
     world.crash()
+    world.advance(lease.ttl)
     assert world.status(task) == Status.DEAD_LETTERED
     assert [past.number for past in world.ledger.changes[task].history] == [1, 2]
 

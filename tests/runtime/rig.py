@@ -95,6 +95,10 @@ class ScriptedEngine(Engine):
         """What the test says."""
         return [], self.wanted.pop(0) if self.wanted else []
 
+    def orphans(self) -> list[Any]:
+        """It has no configuration to miss anything."""
+        return []
+
     def close(self) -> None:
         """Remembers it."""
         self.closed = True

@@ -840,7 +840,7 @@ class TestFailover:
             other = await succeed(rig)
             assert [(await view(other, i)).status for i in ids] == [
                 Status.SUCCEEDED,
-                Status.RETRYING,
+                Status.RUNNING,
                 Status.READY,
             ]
             (new,) = await submitted(other, task())
@@ -973,7 +973,7 @@ class TestShutdown:
             stopping.cancel()
 
     async def test_the_grace_is_the_end(self) -> None:
-        """An attempt that still runs counts as used by the next leader."""
+        """An attempt that still runs is taken over by the next leader."""
         async with real() as rig:
             session = await joined(rig)
             (task_id,) = await submitted(rig, task(retry=QUICK_RETRY))
@@ -988,7 +988,7 @@ class TestShutdown:
             assert await done(rig.running) is Ending.STOPPED
             other = await succeed(rig)
             found = await view(other, task_id)
-            assert (found.status, found.attempt) == (Status.RETRYING, 1)
+            assert (found.status, found.attempt) == (Status.RUNNING, 1)
             await other.stop()
 
     async def test_parked_calls_are_refused_as_not_executed(self) -> None:

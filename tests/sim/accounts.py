@@ -17,6 +17,7 @@ from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import STARTED
 from cronoq_server.engine.records import Task
 from cronoq_server.engine.state import WEIGHT_ONE, State
+from tests.engine.invariants import permits_of_aborted
 
 if TYPE_CHECKING:
     from cronoq_server.engine.engine import Engine, Step
@@ -139,10 +140,10 @@ class Accounts:
     # --- resources -------------------------------------------------------------------------------
 
     def _check_semaphores(self, started: list[tuple[int, Lease]]) -> None:
-        """Held = what running attempts have; nothing starts beyond the permits."""
+        """Held = what attempts and aborted handlers have; nothing starts beyond the permits."""
         state = self._state
         taken = {name for _, lease in started for name, _ in lease.spec.resources}
-        held: dict[str, int] = {}
+        held = permits_of_aborted(state)
         for session in state.sessions.values():
             for attempt in session.leases.values():
                 for name, amount in attempt.task.spec.resources:

@@ -23,6 +23,7 @@ from cronoq_server.engine.model import (
     Duration,
     EngineSettings,
     MissPolicy,
+    Outcome,
     Overflow,
     Overlap,
     ResourceSettings,
@@ -35,6 +36,7 @@ from cronoq_server.engine.policies import effective_retry
 from cronoq_server.stores.base import Batch
 from tests.sim.chronicle import Chronicle
 from tests.sim.clockwork import Timeline
+from tests.sim.deploys import Deploys
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +178,10 @@ class Transitions:
         known = self._known
         budget = known.budget(spec)
         had, allowed = (0, budget) if before is None else (before.attempt, before.attempts_max)
+        if before is not None and before.status == Status.RUNNING:
+            allowed += any(
+                p.number == had and p.outcome == Outcome.INTERRUPTED for p in change.history
+            )
         if change.attempt < had:
             return "attempt numbers rise"
         if change.attempt > had + 1:
@@ -530,6 +536,7 @@ class Oracle:
         handlers: Watches what workers get.
         answers: Watches what callers get.
         occurrences: Watches what schedules create.
+        deploys: Watches what spans leaders and workers.
     """
 
     def __init__(self, known: Known) -> None:
@@ -538,7 +545,8 @@ class Oracle:
         self.answers = Answers(known)
         self._before = (OneLeader(known), Ids(known), Transitions(known), Keys(known))
         self.occurrences = Occurrences(known)
-        self._after = (Edges(known), self.occurrences)
+        self.deploys = Deploys(known)
+        self._after = (Edges(known), self.occurrences, self.deploys)
 
     def committed(self, epoch: int, latest: int, batch: Batch) -> None:
         """The database has accepted a batch of a writer, while `latest` is its last epoch."""

@@ -390,10 +390,12 @@ class Play:
             self._blip,
             self._freeze_worker,
             self._worker_leaves,
+            self._deploy_worker,
+            self._deploy_worker,
             self._other_slots,
         ]
         if self.draw.has["jumps"]:
-            kinds += [self._jump, self._jump]
+            kinds += [self._jump, self._jump, self._leader_was_ahead]
         for _ in range(chance.randrange(FAULTS_MIN + 2, 16)):
             self._later(chance.choice(kinds), holds_up=True)
         self.world.lossy = chance.choice((0, 0, 20, 60))
@@ -462,6 +464,21 @@ class Play:
             self.world.count("worker left")
             worker.leave()
             self._hire(worker.pool)
+
+    async def _deploy_worker(self) -> None:
+        worker = self._some_worker()
+        if worker is not None:
+            worker.stop_soon()
+            self._hire(worker.pool)
+
+    async def _leader_was_ahead(self) -> None:
+        """A leader works for a while with its clock hours ahead; the next has the right time."""
+        self.world.count("leader's clock ahead")
+        index = self._leader_index()
+        self.world.set_wall(index, LONG_JUMPS[0])
+        await self.world.sleep(int(5 * SECOND * self.chance.random()))
+        self.world.crash(index, SECOND)
+        self.world.set_wall(index, -LONG_JUMPS[0])
 
     async def _blip(self) -> None:
         worker = self._some_worker()

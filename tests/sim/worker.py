@@ -109,6 +109,8 @@ class Worker:
         self._outgoing: list[Callable[[Session], object]] = []
         self._is_joined = False
         self._hung = False
+        self._stops = False
+        self._has_drained = False
         self._most = 0
         self._asked = 0
         self._ttl: Duration = 0
@@ -224,10 +226,8 @@ class Worker:
             self._end(handler, Failed(handler.lease.lease, "its server was gone for too long"))
 
     def _stop_all(self) -> None:
-        for handler in self._running.values():
-            if handler.end is not None:
-                handler.end.cancel()
-        self._running.clear()
+        for lease in list(self._running):
+            self._stop(lease)
         self._unheard.clear()
 
     def die(self) -> None:
@@ -238,10 +238,36 @@ class Worker:
         self.task.cancel()
 
     def leave(self) -> None:
-        """The worker closes its stream in order and ends."""
+        """The worker closes its stream and ends, without reporting what it runs."""
         self.is_dead = True
-        self.break_stream(self.protocol >= 4)
+        # To close after draining would say that all it started was reported.
+        self.break_stream(self.protocol >= 4 and not self._has_drained)
         self._stop_all()
+
+    def stop_soon(self) -> None:
+        """The worker will stop in order just when leases are on their way to it."""
+        self._stops = self.protocol >= 4
+
+    def _stop_in_order(self) -> None:
+        self.world.count("worker stopped with leases on their way")
+        self.world.oracle.deploys.stopped.add(self.name)
+        self.set_slots(0)
+        has_flag = self.world.chance.random() < 0.5  # older SDKs have only the message
+        for lease, handler in list(self._running.items()):
+            self._end(handler, Failed(lease, "worker stopped", interrupted=has_flag))
+        self.is_dead = True
+        self.break_stream(True)
+
+    @property
+    def _is_in_touch(self) -> bool:
+        """Whether it talks to the latest leader, and without delay."""
+        process, world = self._process, self.world
+        return (
+            process is not None
+            and process.epoch == world.disk.epoch
+            and max(process.machine.frozen_until, self.frozen_until) <= world.timeline.now
+            and not self._hung
+        )
 
     def freeze(self, duration: Duration) -> None:
         """The worker hangs: it neither beats nor reports nor reads."""
@@ -252,6 +278,7 @@ class Worker:
         """The worker offers other slots."""
         self.slots = slots
         self._most = max(self._most, slots)
+        self._has_drained |= not slots
         self._send(lambda session: session.set_slots(slots))
 
     def _send(self, say: Callable[[Session], object]) -> None:
@@ -291,6 +318,9 @@ class Worker:
         """Takes one message; false = it was the last."""
         if isinstance(effect, Dispatch):
             self._last_heard = self.world.timeline.now
+            if self._stops and self._is_in_touch and not self._outgoing:
+                self._stop_in_order()
+                return False
             if self.world.chance.randrange(1000) < self.world.lossy:
                 # The stream breaks under these leases; maybe the server knows what did not go out.
                 if self.world.chance.random() < 0.5:
@@ -332,6 +362,7 @@ class Worker:
         adopted = dict.fromkeys(joined.adopted)
         self._check_resume(adopted)
         for lease in [lease for lease in self._running if lease not in adopted]:
+            self.world.oracle.deploys.not_adopted(lease)
             self._stop(lease)
         waiting, self._unheard = self._unheard, {}
         for number, reports in waiting.items():
@@ -358,6 +389,7 @@ class Worker:
     def _stop(self, lease: int) -> None:
         """A handler that nobody wants any more ends."""
         handler = self._running.pop(lease)
+        self.world.oracle.deploys.ended(lease)
         if handler.end is not None:
             handler.end.cancel()
 
@@ -391,6 +423,8 @@ class Worker:
             self._end(handler, Nacked(lease.lease, "not now"))
             return
         world.oracle.handlers.ran(self.name, lease)
+        if self.protocol >= 4 and self._is_in_touch:
+            world.oracle.deploys.began(lease)
         length = int(world.chance.random() * SECOND)
         if world.chance.randrange(100) < temper.slow:
             length = int(world.chance.random() * temper.longest)
@@ -440,6 +474,7 @@ class Worker:
         lease, known = handler.lease, self.world.known
         if self._running.pop(lease.lease, None) is None:
             return
+        self.world.oracle.deploys.ended(lease.lease)
         if handler.aborted:
             report = CancelledByWorker(lease.lease)
         elif isinstance(report, Completed):
@@ -488,6 +523,8 @@ class Worker:
         if named and self.world.chance.random() < 0.3:
             progress = ((named[0], Progress(b"on", 0.5)),)
         self._beats += 1
+        if self._is_in_touch:
+            self.world.oracle.deploys.renewed(named)
         number, last = (self._beats, self._last_lease) if self.protocol >= 4 else (0, 0)
         self._send(lambda s: s.beat(HeartbeatsRead(s.number, named, progress, number, last)))
         self._arm_beat(session)

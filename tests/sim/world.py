@@ -81,6 +81,8 @@ class WatchedEngine(Engine):
         step = super().restore(chunks, now)
         self._world.tail.append(Taken(self._state.settings.epoch, now, (), step))
         self._accounts.restored(step)
+        if self._state.settings.epoch == self._world.disk.epoch:
+            self._world.oracle.deploys.restored(self._state, now)
         return step
 
     def step(self, happened: Sequence[Event], now: Now) -> Step:
@@ -89,6 +91,8 @@ class WatchedEngine(Engine):
         step = super().step(happened, now)
         self._world.tail.append(Taken(self._state.settings.epoch, now, tuple(happened), step))
         self._accounts.stepped(step, now)
+        if self._state.settings.epoch == self._world.disk.epoch:
+            self._world.oracle.deploys.stepped(self._state, happened, step)
         return step
 
     def at_rest(self) -> None:

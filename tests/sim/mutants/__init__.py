@@ -1,4 +1,4 @@
-"""Thirteen plausible bugs, and the proof that the oracle sees each of them.
+"""Plausible bugs, and the proof that the oracle sees each of them.
 
 A mutant is a function that patches one bug into the engine or the driver; `patched` takes it out
 again. `hunt` plays seeds under each until one breaks a promise.
@@ -31,6 +31,14 @@ MUTANTS: dict[str, Mutant] = {
     "timer-lost": engine.timer_lost,
     "retry-beyond-the-maximum": engine.retry_beyond_the_maximum,
     "read-before-durable": driver.read_before_durable,
+    "attempts-ended-by-failover": engine.attempts_ended_by_failover,
+    "token-bound-to-its-leader": engine.token_bound_to_its_leader,
+    "permits-lost-at-failover": engine.permits_lost_at_failover,
+    "permits-freed-at-abort": engine.permits_freed_at_abort,
+    "undelivered-lease-counted": engine.undelivered_lease_counted,
+    "interruption-counted": engine.interruption_counted,
+    "frozen-worker-gets-work": engine.frozen_worker_gets_work,
+    "schedules-wait-for-the-old-clock": engine.schedules_wait_for_the_old_clock,
 }
 
 

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from cronoq_server.engine import admission, attempts, ids, recovery, workers
+from cronoq_server.engine import admission, attempts, ids, recovery, schedules, workers
+from cronoq_server.engine.placement import Placement
 from cronoq_server.engine.placement.fifo_queue import FifoQueue
 from cronoq_server.engine.placement.resources import Resources
+from cronoq_server.engine.records import Session
 from cronoq_server.engine.timers import TimerHeap
 
 if TYPE_CHECKING:
@@ -28,13 +30,13 @@ def lost_semaphore_release(patch: Patch) -> None:
 
 def attempt_not_counted(patch: Patch) -> None:
     """The attempt that ran when its leader was lost is not counted as used."""
-    leader_lost = recovery._leader_lost
+    take_over = recovery.take_over
 
-    def forgive(draft: Any, task: Any) -> None:
+    def forgive(draft: Any, task: Any, change: Any) -> None:
         task.attempt -= 1
-        leader_lost(draft, task)
+        take_over(draft, task, change)
 
-    patch(recovery, "_leader_lost", forgive)
+    patch(recovery, "take_over", forgive)
 
 
 def fifo_broken(patch: Patch) -> None:
@@ -136,3 +138,59 @@ def retry_beyond_the_maximum(patch: Patch) -> None:
         task.attempts_max = allowed
 
     patch(attempts, "fail_retryable", fail_once_more)
+
+
+def attempts_ended_by_failover(patch: Patch) -> None:
+    """A new leader does not wait for the workers of running attempts."""
+    take_over = recovery.take_over
+    patch(
+        recovery,
+        "take_over",
+        lambda draft, task, change: take_over(draft, task, replace(change, holder=b"")),
+    )
+
+
+def token_bound_to_its_leader(patch: Patch) -> None:
+    """A new leader waits for the workers, but does not recognise them."""
+    take_over = recovery.take_over
+
+    def garble(draft: Any, task: Any, change: Any) -> None:
+        take_over(draft, task, replace(change, holder=change.holder[::-1]))
+
+    patch(recovery, "take_over", garble)
+
+
+def permits_lost_at_failover(patch: Patch) -> None:
+    """Recovered attempts hold no permits."""
+    restore = Placement.restore_running
+
+    def without_permits(self: Placement, task: Any) -> None:
+        restore(self, task)
+        self.resources.give(task.demand.needs)
+
+    patch(Placement, "restore_running", without_permits)
+
+
+def permits_freed_at_abort(patch: Patch) -> None:
+    """A handler that was told to stop loses its permits while it still runs."""
+    patch(attempts, "hold_permits", lambda _draft, _task: None)
+
+
+def undelivered_lease_counted(patch: Patch) -> None:
+    """Leases on their way to a stopping worker fail their attempts."""
+    patch(workers, "_may_have_run", lambda _session, attempt: attempt.released)
+
+
+def interruption_counted(patch: Patch) -> None:
+    """What the stop of an older SDK cuts off counts as a failure."""
+    patch(attempts, "WORKER_STOPPED", None)
+
+
+def frozen_worker_gets_work(patch: Patch) -> None:
+    """A session that let a lease expire goes on offering its slots."""
+    patch(Session, "free", property(lambda session: max(0, session.granted - session.busy)))
+
+
+def schedules_wait_for_the_old_clock(patch: Patch) -> None:
+    """Schedules stay where a clock that was ahead left them."""
+    patch(schedules, "clock_set", lambda *_: None)

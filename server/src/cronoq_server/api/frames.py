@@ -143,7 +143,11 @@ def fail(message: workers_pb2.Fail) -> Failed:
     """A failure, cleaned."""
     after = message.retry_after_s if message.HasField("retry_after_s") else None
     return Failed(
-        message.lease, texts.clean(message.message), message.permanent, texts.clean_delay(after)
+        message.lease,
+        texts.clean(message.message),
+        message.permanent,
+        texts.clean_delay(after),
+        message.interrupted,
     )
 
 

@@ -6,7 +6,7 @@ Rules a change must keep:
 2. Everything that one release of effects has for the worker is written in one go.
 3. What was read before the stream broke counts. Leases that were not handed to the transport go
    back at once; those that were may have arrived, whatever became of the stream.
-4. Half-closing is a clean end: what was queued is written first. Any other end of a version 4
+4. Half-closing is a clean end: no lease is written after it. Any other end of a version 4
    stream is a break that the worker may resume from; version 3 cannot, so it always ends clean.
 5. A worker that breaks the protocol is told why, and its stream ends.
 """
@@ -119,6 +119,7 @@ class WorkerStream:
         self._bytes_max = bytes_max
         self._session_ttl = 0
         self._unwritten: list[int] = []
+        self._is_half_closed = False
 
     async def run(self) -> None:
         """Reads and writes until either side is done.
@@ -179,6 +180,7 @@ class WorkerStream:
             elif which is not None:
                 await session.room()
                 session.reported(0, [self._single(which, message)])
+        self._is_half_closed = True
 
     def _read_reports(self, message: workers_pb2.Reports) -> None:
         if not message.number:
@@ -214,13 +216,15 @@ class WorkerStream:
         session = self._session
         while True:
             effects = await session.outbound()
-            unwritten = [lease for effect in effects for lease in leases_of(effect)]
-            self._unwritten = unwritten
+            unwritten = self._unwritten
+            unwritten += [lease for effect in effects for lease in leases_of(effect)]
             for message in self._messages(effects):
                 # What was handed on may have arrived, however the writing ends: from here on the
                 # worker alone can say that it did not.
                 count = _leases_in(message)
                 if count:
+                    if self._is_half_closed:
+                        continue  # the worker could not report on them
                     del unwritten[:count]
                 await self._context.write(message)
             for effect in effects:

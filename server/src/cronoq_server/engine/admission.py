@@ -32,6 +32,7 @@ from cronoq_server.engine.starts import (
     Stretch,
     book_all,
     give_back_all,
+    miss_if_late,
     start_of,
     tolerance_of,
 )
@@ -272,6 +273,8 @@ def _create(
     for newcomer in newcomers:
         if newcomer.spec.key:
             arrived(draft, created[newcomer.index])
+    for task in created.values():
+        miss_if_late(draft, task)
 
 
 def _tie(draft: Draft, task: Task, newcomer: Newcomer, created: dict[int, Task]) -> None:

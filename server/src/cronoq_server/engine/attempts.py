@@ -6,14 +6,15 @@ Rules a change must keep:
    its lease later is stale: ignored, counted, never an error.
 2. A lease's clocks start when its dispatch has been released, not when it was decided.
 3. A report counts only from the session that holds the lease.
-4. A handler that was told to stop keeps its slot until its worker says that it has ended; only
-   then is the slot free (protocol 3 can't say it: free at once).
+4. A handler that was told to stop keeps its slot and permits until it has ended (`aborted`);
+   protocol 3 can't report that, so there they are free at once.
 """
 
 from __future__ import annotations
 
 from typing import cast
 
+from cronoq_server.engine.aborted import handler_ended, hold_permits, permits_expired, renew_permits
 from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Lease
 from cronoq_server.engine.ending import finish
@@ -28,7 +29,7 @@ from cronoq_server.engine.events import (
     Unsent,
 )
 from cronoq_server.engine.lifecycle import Cause
-from cronoq_server.engine.model import Duration, Outcome, PastAttempt
+from cronoq_server.engine.model import SECOND, Duration, Outcome, PastAttempt, Status
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.placement import score
 from cronoq_server.engine.policies import (
@@ -39,7 +40,9 @@ from cronoq_server.engine.policies import (
 )
 from cronoq_server.engine.records import (
     HISTORY_MAX,
+    RESUMABLE_PROTOCOL,
     Attempt,
+    HeldPermits,
     Session,
     Task,
     Timeout,
@@ -49,6 +52,14 @@ from cronoq_server.engine.records import (
 
 NACKS_MAX = 5
 """An attempt may be refused this often; the next refusal fails it."""
+
+AVOID_AFTER_ABORT = SECOND
+"""How long a retry is kept for other workers than the one that may be frozen."""
+
+LEADER_LOST = "the server that led this attempt was lost"
+
+WORKER_STOPPED = "worker stopped"
+"""How SDKs that predate `Failed.interrupted` report an attempt that their stop cut off."""
 
 _STARTED = Cause.STARTED
 _GIVEN_BACK = Cause.GIVEN_BACK
@@ -61,7 +72,7 @@ def dispatch(draft: Draft) -> None:
     for session in draft.touched.values():
         if session.connected:
             state.placement.slots(session.number, session.free)
-        elif not session.leases:
+        elif not session.leases and not any(session.stuck.values()):
             state.drop_session(session)
     draft.touched.clear()
     if not state.dispatching or state.resting or not draft.may_dispatch:
@@ -84,7 +95,7 @@ def dispatch(draft: Draft) -> None:
             if task.miss_at is not None:
                 state.pools[task.spec.pool].quality.starts.count(int(wall <= task.miss_at), 1)
         lease += 1
-        attempt = Attempt(lease=lease, task=task, started_at=wall, began=mono)
+        attempt = Attempt(lease=lease, task=task, began=mono)
         session = sessions[number]
         session.leases[lease] = attempt
         attempts.append(attempt)
@@ -171,8 +182,7 @@ def unsent(draft: Draft, event: Unsent) -> None:
         if attempt is not None:
             give_back(draft, session, attempt)
         elif lease in session.stuck:
-            del session.stuck[lease]
-            draft.touched[session.number] = session
+            handler_ended(draft, session, lease)
 
 
 def reported(draft: Draft, event: AttemptsReported) -> None:
@@ -187,6 +197,7 @@ def reported(draft: Draft, event: AttemptsReported) -> None:
             return
         session.reports_seen = event.number
         draft.receipts[session.number] = session
+    session.unresponsive = False
     leases = session.leases
     for report in event.reports:
         attempt = leases.get(report.lease)
@@ -201,7 +212,7 @@ def reported(draft: Draft, event: AttemptsReported) -> None:
         else:
             message = "cancelled by its worker"
             _end(draft, session, attempt)
-            _remember(draft, session, attempt, Outcome.CANCELLED_BY_WORKER, message)
+            record_attempt(draft, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
             finish(draft, attempt.task, Cause.CANCELLED, message)
     draft.touched[session.number] = session
 
@@ -210,7 +221,7 @@ def _stale(draft: Draft, session: Session, report: object) -> None:
     """A report for a lease that is not held: at most a slot becomes free."""
     lease = report.lease  # type: ignore[attr-defined]
     if lease in session.stuck:
-        del session.stuck[lease]
+        handler_ended(draft, session, lease)
         if type(report) is CancelledByWorker:
             return
     draft.state.totals[Total.STALE_REPORTS] += 1
@@ -232,8 +243,14 @@ def _completed(draft: Draft, session: Session, attempt: Attempt, report: Complet
 def _failed(draft: Draft, session: Session, attempt: Attempt, report: Failed) -> None:
     if report.permanent:
         _end(draft, session, attempt)
-        _remember(draft, session, attempt, Outcome.FAILED_PERMANENTLY, report.message)
+        record_attempt(
+            draft, attempt.task, session.name, Outcome.FAILED_PERMANENTLY, report.message
+        )
         finish(draft, attempt.task, Cause.FAILED_PERMANENTLY, report.message)
+    elif report.interrupted or (session.is_draining and report.message == WORKER_STOPPED):
+        # Attempt numbers are fencing tokens and must rise, so the budget grows instead.
+        attempt.task.attempts_max += 1
+        fail_retryable(draft, session, attempt, Outcome.INTERRUPTED, report.message, 0)
     else:
         fail_retryable(draft, session, attempt, Outcome.FAILED, report.message, report.retry_after)
 
@@ -257,8 +274,14 @@ def fail_retryable(
         retry_after: Wait asked for by the worker; replaces the backoff, up to 24 h.
     """
     _end(draft, session, attempt)
-    _remember(draft, session, attempt, outcome, message)
-    task = attempt.task
+    record_attempt(draft, attempt.task, session.name, outcome, message)
+    retry_or_dead_letter(draft, attempt.task, message, retry_after)
+
+
+def retry_or_dead_letter(
+    draft: Draft, task: Task, message: str, retry_after: Duration | None = None
+) -> None:
+    """Schedules the next attempt of a task whose attempt failed, if its budget has one."""
     if task.attempt >= task.attempts_max:
         finish(draft, task, Cause.ATTEMPTS_USED_UP, message)
         return
@@ -282,7 +305,8 @@ def fail_retryable(
 
 def _nacked(draft: Draft, session: Session, attempt: Attempt, report: Nacked) -> None:
     task = attempt.task
-    task.nacks += 1
+    if not session.is_draining:  # a stopping worker's nack says nothing about the task
+        task.nacks += 1
     if task.nacks > NACKS_MAX:
         message = f"refused {task.nacks} times: {report.reason}"
         fail_retryable(draft, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
@@ -300,6 +324,7 @@ def give_back(draft: Draft, session: Session, attempt: Attempt) -> None:
     _end(draft, session, attempt)
     task.same_attempt = True
     draft.transition(task, _GIVEN_BACK)
+    draft.changed[task.id] = task  # or the next leader would take the attempt for running
     deadline = task.deadline_at
     latest = None
     if deadline is not None:
@@ -329,14 +354,10 @@ def _end(draft: Draft, session: Session, attempt: Attempt) -> None:
     draft.touched[session.number] = session
 
 
-def _remember(
-    draft: Draft, session: Session, attempt: Attempt, outcome: Outcome, message: str
-) -> None:
-    """Adds an attempt that did not succeed to its task's history."""
-    task = attempt.task
-    past = PastAttempt(
-        task.attempt, session.name, attempt.started_at, draft.now.wall, outcome, message
-    )
+def record_attempt(draft: Draft, task: Task, worker: str, outcome: Outcome, message: str) -> None:
+    """Adds the last attempt, which did not succeed, to its task's history."""
+    now = draft.now.wall
+    past = PastAttempt(task.attempt, worker, task.started_at or 0, now, outcome, message)
     task.history = (*task.history[-(HISTORY_MAX - 1) :], past)
 
 
@@ -348,18 +369,31 @@ def end_from_outside(
     With a `cause` the task ends by it; without, the attempt counts as failed and retryable.
     """
     session = draft.state.sessions[attempt.task.session]
-    lease = attempt.lease
+    lease, task = attempt.lease, attempt.task
+    if session.protocol >= RESUMABLE_PROTOCOL:
+        if outcome in (Outcome.LEASE_EXPIRED, Outcome.LEADER_LOST):
+            session.stuck[lease] = None
+            session.unresponsive = True
+        else:
+            session.stuck[lease] = hold_permits(draft, task)
     if cause is None:
         fail_retryable(draft, session, attempt, outcome, message)
     else:
-        task = attempt.task
         _end(draft, session, attempt)
-        _remember(draft, session, attempt, outcome, message)
+        record_attempt(draft, attempt.task, session.name, outcome, message)
         finish(draft, task, cause, message)
     if session.connected:
         draft.abort(session, lease, message)
-    if session.protocol >= 4:
-        session.stuck[lease] = None
+        if task.status == Status.RETRYING and not session.unresponsive:
+            _prefer_other_workers(draft, session, task)
+
+
+def _prefer_other_workers(draft: Draft, session: Session, task: Task) -> None:
+    """Offers a retry to other workers first, if there are any: this one may be frozen."""
+    if draft.state.pools[session.pool].granted > session.granted:
+        until = task.backoff_until + AVOID_AFTER_ABORT
+        task.refused(session.number, until)
+        draft.state.mono_timers.arm(until, TimerKind.FORGIVE, task)
 
 
 def heartbeats(draft: Draft, event: HeartbeatsRead) -> None:
@@ -367,10 +401,15 @@ def heartbeats(draft: Draft, event: HeartbeatsRead) -> None:
     session = draft.state.sessions.get(event.session)
     if session is None:
         return
+    if session.unresponsive:
+        session.unresponsive = False
+        draft.touched[session.number] = session
     leases, pools, now = session.leases, draft.state.pools, draft.lease_now
     for lease in event.leases:
         attempt = leases.get(lease)
-        if attempt is not None and attempt.released:
+        if attempt is None:
+            renew_permits(draft, session, lease)
+        elif attempt.released:
             pools[attempt.task.spec.pool].leases.renew(attempt, now)
     for lease, progress in event.progress:
         attempt = leases.get(lease)
@@ -378,7 +417,8 @@ def heartbeats(draft: Draft, event: HeartbeatsRead) -> None:
             attempt.task.progress = progress
             if draft.state.watches:
                 draft.publish(attempt.task)
-    if session.protocol >= 4:
+    if session.protocol >= RESUMABLE_PROTOCOL:
+        session.last_lease = event.last_lease
         session.beat_seen = event.number
         draft.receipts[session.number] = session
         _find_lost(draft, session, event)
@@ -391,8 +431,7 @@ def _find_lost(draft: Draft, session: Session, event: HeartbeatsRead) -> None:
     for lease in [x for x in session.leases if x <= last and x not in named]:
         give_back(draft, session, session.leases[lease])
     for lease in [x for x in session.stuck if x <= last and x not in named]:
-        del session.stuck[lease]
-        draft.touched[session.number] = session
+        handler_ended(draft, session, lease)
 
 
 def expire(draft: Draft) -> None:
@@ -400,14 +439,30 @@ def expire(draft: Draft) -> None:
     state = draft.state
     for leases in state.lease_lists.values():
         while (node := leases.first_due(draft.lease_now)) is not None:
-            assert isinstance(node, Attempt)
-            state.totals[Total.LEASE_EXPIRIES] += 1
-            end_from_outside(
-                draft, node, Outcome.LEASE_EXPIRED, "lease expired: no heartbeat in time"
-            )
+            if isinstance(node, HeldPermits):
+                permits_expired(draft, node)
+            else:
+                assert isinstance(node, Attempt)
+                _lease_expired(draft, node)
     for timeouts in list(state.timeout_lists.values()):
         while (node := timeouts.first_due(draft.now.mono)) is not None:
             assert isinstance(node, Timeout)
-            state.totals[Total.TIMEOUTS] += 1
-            message = f"timeout: ran longer than {timeouts.length / 1e9:g} s"
-            end_from_outside(draft, node.attempt, Outcome.TIMED_OUT, message)
+            _timed_out(draft, node.attempt)
+    if state.resumed_timeouts:
+        for _, _, attempt in state.resumed_timeouts.due(draft.now.mono):
+            _timed_out(draft, attempt)
+
+
+def _lease_expired(draft: Draft, attempt: Attempt) -> None:
+    draft.state.totals[Total.LEASE_EXPIRIES] += 1
+    if draft.state.sessions[attempt.task.session].is_recovered:
+        outcome, message = Outcome.LEADER_LOST, f"{LEADER_LOST}, and its worker did not return"
+    else:
+        outcome, message = Outcome.LEASE_EXPIRED, "lease expired: no heartbeat in time"
+    end_from_outside(draft, attempt, outcome, message)
+
+
+def _timed_out(draft: Draft, attempt: Attempt) -> None:
+    draft.state.totals[Total.TIMEOUTS] += 1
+    message = f"timeout: ran longer than {(attempt.task.spec.timeout or 0) / SECOND:g} s"
+    end_from_outside(draft, attempt, Outcome.TIMED_OUT, message)

@@ -21,7 +21,15 @@ from cronoq_server.engine.effects import (
     StatusEvent,
 )
 from cronoq_server.engine.lifecycle import Cause, next_status
-from cronoq_server.engine.model import PENDING, ErrorReason, Now, Pairs, Refusal, Status
+from cronoq_server.engine.model import (
+    FIRST_TERMINAL,
+    PENDING,
+    ErrorReason,
+    Now,
+    Pairs,
+    Refusal,
+    Status,
+)
 from cronoq_server.engine.mutations import (
     Mutation,
     OutputStored,
@@ -32,7 +40,7 @@ from cronoq_server.engine.mutations import (
 from cronoq_server.engine.records import Attempt, Pool, Schedule, Session, Task
 from cronoq_server.engine.state import State
 
-_FIRST_WRITTEN = Status.RUNNING
+_RUNNING = Status.RUNNING
 _LIVES_AGAIN = Status.READY
 _PENDING = tuple(int(status in PENDING) for status in range(len(Status) + 1))
 
@@ -175,14 +183,23 @@ class Draft:
         if not self.changed:
             return tuple(rows)
         outputs = {row.task_id for row in self.outputs if isinstance(row, OutputStored)}
+        sessions, child_ids = self.state.sessions, self.state.child_ids
         for task in self.changed.values():
             status = task.status
+            holder = b""
+            children: tuple[int, ...] = ()
+            if status == _RUNNING:
+                holder = sessions[task.session].holder
+            elif status < _RUNNING:
+                # What is derived from spec and parents is not written: a redrive says only that
+                # the task lives again, and an attempt given back is a retry without `retry_at`.
+                status = Status.RETRYING if task.same_attempt else _LIVES_AGAIN
+            elif child_ids and status >= FIRST_TERMINAL:
+                children = tuple(child_ids.get(task.id, ()))
             rows.append(
                 StatusChanged(
                     task.id,
-                    # What is derived from spec and parents is not written; a redrive says only
-                    # that the task lives again.
-                    status if status >= _FIRST_WRITTEN else _LIVES_AGAIN,
+                    status,
                     task.attempt,
                     task.attempts_max,
                     wall,
@@ -193,6 +210,9 @@ class Draft:
                     task.history,
                     task.id in outputs,
                     task.put_back,
+                    task.lease,
+                    holder,
+                    children,
                 )
             )
         rows += self.outputs

@@ -26,6 +26,7 @@ from cronoq_server.engine import (
     recovery,
     redrive,
     schedules,
+    views,
     workers,
 )
 from cronoq_server.engine.draft import Draft
@@ -87,6 +88,7 @@ class Engine:
             events.SlotsSet: workers.slots_set,
             events.Cancel: queries.cancel,
             events.Get: queries.get,
+            events.GetRelatives: queries.get_relatives,
             events.ListTasks: queries.list_tasks,
             events.Wait: queries.wait,
             events.Watch: queries.watch,
@@ -177,6 +179,10 @@ class Engine:
         """Whether it has room for more ended tasks."""
         return len(self._state.finished) < self._state.settings.finished_max
 
+    def orphans(self) -> list[views.Orphan]:
+        """Pools and resources that tasks or schedules use and the configuration lacks."""
+        return views.orphans(self._state)
+
     def close(self) -> None:
         """Drops all state, so that records that the garbage collector does not track are freed."""
         self._restoration = None
@@ -210,9 +216,10 @@ class Engine:
         self._number += 1
         if draft.attempts:
             state.unreleased.append((self._number, draft.attempts))
+        mutations = draft.mutations()
         if state.retention:
             state.forget_finished(draft.now.mono)
-        step = Step(self._number, draft.mutations(), draft.all_effects(), self._wake_at(draft))
+        step = Step(self._number, mutations, draft.all_effects(), self._wake_at(draft))
         state.last_mono = draft.now.mono
         return step
 
@@ -228,6 +235,8 @@ class Engine:
                 mono = min(mono, due + state.ttl_shift, draft.now.mono + LISTENING_GAP)
         for timeouts in state.timeout_lists.values():
             mono = min(mono, timeouts.next())
+        if state.resumed_timeouts:
+            mono = min(mono, state.resumed_timeouts.next())
         mono = min(mono, capacity.next_sample(state))
         if state.dispatching and not state.resting:
             # Else nothing could be started then, and asking for it again and again would never end.

@@ -86,6 +86,13 @@ class Get(msgspec.Struct, frozen=True, gc=False):
     scope: Scope = None
 
 
+class GetRelatives(msgspec.Struct, frozen=True, gc=False):
+    """What the engine knows of the parents and children of a task that was read from the store."""
+
+    call: int
+    task: StoredTask
+
+
 class ListTasks(msgspec.Struct, frozen=True, gc=False):
     """One page of live and finished tasks in id order."""
 
@@ -473,6 +480,7 @@ Event: TypeAlias = (
     Submit
     | Cancel
     | Get
+    | GetRelatives
     | ListTasks
     | Redrive
     | Delete

@@ -9,6 +9,8 @@ bits. Lease ids have their own layout: 24 bits of epoch, 40 bits of a counter.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 EPOCH_MAX = 0xFFFF
 SHARD_SHIFT = 56
 SHARDED_SEQUENCE_BITS = 40
@@ -44,6 +46,16 @@ def shard_of(task_id: int) -> int:
 def lease_base(epoch: int) -> int:
     """The lease id before the first one of this leadership."""
     return (epoch & LEASE_EPOCH_MASK) << LEASE_COUNTER_BITS
+
+
+def last_lease_after(last: int, named: Iterable[int]) -> int:
+    """Moves the lease counter past ids of its epoch that a worker brings along.
+
+    Epochs repeat with the memory store, and after a restore. A late report for such a lease must
+    not meet another attempt. Ids in the upper half are ignored: no worker can exhaust the counter.
+    """
+    bound = (last >> LEASE_COUNTER_BITS << LEASE_COUNTER_BITS) + (1 << LEASE_COUNTER_BITS - 1)
+    return max((lease for lease in named if last < lease < bound), default=last)
 
 
 class IdSource:

@@ -26,6 +26,7 @@ from cronoq_server.engine.events import (
     Forget,
     Get,
     GetOutput,
+    GetRelatives,
     ListTasks,
     ListWorkers,
     Scope,
@@ -46,6 +47,7 @@ from cronoq_server.engine.readiness import forget_wait
 from cronoq_server.engine.records import Finished, Task, TimerKind, WaitState
 from cronoq_server.engine.state import State
 from cronoq_server.engine.views import (
+    finished_detail,
     live_page,
     snapshot,
     task_detail,
@@ -67,6 +69,11 @@ def get(draft: Draft, event: Get) -> None:
         want = Wanted.DETAIL if event.detail else Wanted.VIEW
         target = event.target if found is None else found.task_id
         draft.reply(event.call, FromStore(target, want, event.scope))
+
+
+def get_relatives(draft: Draft, event: GetRelatives) -> None:
+    """The detail of a finished task."""
+    draft.reply(event.call, finished_detail(draft.state, event.task))
 
 
 def is_hidden(state: State, target: TaskRef) -> bool:

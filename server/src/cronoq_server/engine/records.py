@@ -31,9 +31,16 @@ from cronoq_server.engine.mutations import StoredSchedule
 from cronoq_server.engine.placement import (
     WaitingTask,
 )
+from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.policies import effective_retry
 from cronoq_server.engine.quality import Quality
 from cronoq_server.engine.timers import ExpiryList, Node
+
+RESUMABLE_PROTOCOL = 4
+"""First protocol version whose sessions outlive their streams."""
+
+CHILDREN_SHOWN = 100
+"""A task's detail lists this many children at most."""
 
 HISTORY_MAX = 20
 """Past attempts kept with a task."""
@@ -119,7 +126,6 @@ class Attempt(Node, gc=False, eq=False, kw_only=True):
     Attributes:
         lease: The lease.
         task: Its task.
-        started_at: Wall instant of dispatch.
         began: Mono instant of dispatch.
         released: Whether it has gone out, so that its clocks run.
         timeout: Its place in the list of timeouts, if it has one.
@@ -127,7 +133,6 @@ class Attempt(Node, gc=False, eq=False, kw_only=True):
 
     lease: int
     task: Task
-    started_at: Instant
     began: Instant
     released: bool = False
     timeout: Timeout | None = None
@@ -137,6 +142,18 @@ class Timeout(Node, gc=False, eq=False, kw_only=True):
     """The timeout of one attempt."""
 
     attempt: Attempt
+
+
+class HeldPermits(Node, gc=False, eq=False, kw_only=True):
+    """Permits of a handler that may outlive its attempt; a node of its pool's lease deadlines.
+
+    `session` and `lease` are 0 where the handler's worker is unknown.
+    """
+
+    pool: str
+    session: int
+    lease: int
+    needs: Needs
 
 
 class Finished(msgspec.Struct, gc=False, eq=False):
@@ -160,7 +177,11 @@ class Session:
 
     Attributes:
         leases: Attempts it holds, by lease, in order of dispatch.
-        stuck: Leases that were aborted and whose handlers may still run: each takes a slot.
+        stuck: Leases that were aborted and whose handlers may still run: each takes a slot, and
+            the permits noted with it.
+        holder: Digest of its token, pool and credential; empty if it can't be resumed.
+        last_lease: Highest lease that its worker is known to have read.
+        unresponsive: Whether it let a lease expire and has sent nothing since; it gets no work.
         asked: Slots its worker asked for.
         granted: Slots it may use.
         connected: Whether its stream stands; without one it has no capacity.
@@ -173,10 +194,11 @@ class Session:
         "beat_seen",
         "connected",
         "connected_at",
-        "credential",
         "granted",
+        "holder",
         "kinds",
         "labels",
+        "last_lease",
         "leases",
         "name",
         "number",
@@ -186,6 +208,7 @@ class Session:
         "sdk",
         "stuck",
         "token",
+        "unresponsive",
     )
 
     def __init__(
@@ -196,7 +219,6 @@ class Session:
         labels: Pairs,
         kinds: tuple[str, ...],
         protocol: int,
-        credential: str,
         token: bytes,
         sdk: str,
         connected_at: Instant,
@@ -207,7 +229,6 @@ class Session:
         self.labels = labels
         self.kinds = kinds
         self.protocol = protocol
-        self.credential = credential
         self.token = token
         self.sdk = sdk
         self.connected_at = connected_at
@@ -217,7 +238,20 @@ class Session:
         self.reports_seen = 0
         self.beat_seen = 0
         self.leases: dict[int, Attempt] = {}
-        self.stuck: dict[int, None] = {}
+        self.stuck: dict[int, HeldPermits | None] = {}
+        self.holder = b""
+        self.last_lease = 0
+        self.unresponsive = False
+
+    @property
+    def is_recovered(self) -> bool:
+        """Whether it stands for a session of an earlier leader; those have negative numbers."""
+        return self.number < 0
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether its worker asked for no more leases."""
+        return not self.asked
 
     @property
     def busy(self) -> int:
@@ -227,7 +261,7 @@ class Session:
     @property
     def free(self) -> int:
         """Slots that can take an attempt now."""
-        return max(0, self.granted - self.busy) if self.connected else 0
+        return max(0, self.granted - self.busy) if self.connected and not self.unresponsive else 0
 
 
 class Pool:
@@ -348,3 +382,4 @@ class TimerKind(IntEnum):
     FORGIVE = 8
     HOLD = 9
     SCHEDULE = 10
+    TIMEOUT = 11

@@ -1,7 +1,7 @@
 """How stored rows become live state: used-up attempts, missed starts, satisfied parents.
 
 Tasks keep their ids, their order and their attempt counts. One that was running when the leader
-before was lost has used that attempt: it is retried after a backoff, or dead-lettered. A parent
+before was lost stays running until its worker returns or its lease expires (`takeover`). A parent
 that nobody knows any more ended before the retention window: its edges hold. What recovery
 changes is part of its step's mutations, and committed before anything is served.
 """
@@ -21,14 +21,15 @@ from cronoq_server.engine.ending import (
     queue_behind,
 )
 from cronoq_server.engine.lifecycle import Cause
-from cronoq_server.engine.model import Instant, Outcome, PastAttempt, Status
+from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredTask
-from cronoq_server.engine.policies import backoff, effective_retry, remaining
+from cronoq_server.engine.policies import effective_retry, remaining
 from cronoq_server.engine.readiness import became_ready, settle
-from cronoq_server.engine.records import HISTORY_MAX, Finished, Task, TimerKind
+from cronoq_server.engine.records import Finished, Task, TimerKind
 from cronoq_server.engine.schedules import restore_schedules
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
+from cronoq_server.engine.takeover import take_over
 
 
 class Restoration:
@@ -75,6 +76,8 @@ class Restoration:
         restore_schedules(draft, self._settings)
         for stored in sorted(self._ended, key=_ended_at):
             _remember(draft, stored)
+        for stored in self._ended:
+            _note_as_child(draft.state, stored)
         live, last = self._live, self._changes.get
         dooms: dict[int, str] = {}
         for task in live:
@@ -114,6 +117,16 @@ def remember_more(draft: Draft, tasks: Iterable[StoredTask]) -> None:
         state.retention.appendleft((ended.kept_from, task_id))
         if ended.key:
             state.keys.setdefault(ended.key, task_id)
+        _note_as_child(state, stored)
+
+
+def _note_as_child(state: State, stored: StoredTask) -> None:
+    """Lists a finished task among the children of those parents that are remembered."""
+    for edge in stored.spec.dependencies:
+        parent = state.keys.get(edge.target, 0) if isinstance(edge.target, str) else edge.target
+        # A newer task may have taken over the parent's key.
+        if parent < stored.task_id and (parent in state.tasks or parent in state.finished):
+            state.note_child(parent, stored.task_id)
 
 
 def _has_started(change: StatusChanged | None) -> bool:
@@ -304,9 +317,15 @@ def _go_on(draft: Draft, task: Task, change: StatusChanged) -> None:
     draft.transition(task, Cause.BECAME_READY)
     draft.transition(task, Cause.STARTED)
     if change.status != Status.RETRYING:
-        _leader_lost(draft, task)
+        take_over(draft, task, change)
         return
-    retry_at = change.at if change.retry_at is None else change.retry_at
+    retry_at = change.retry_at
+    if retry_at is None:
+        task.same_attempt = True
+        task.since = now.mono - max(0, now.wall - task.created_at)
+        draft.transition(task, Cause.GIVEN_BACK)
+        draft.newly_ready.append(task)
+        return
     left = remaining(retry_at, now.wall, max(0, retry_at - change.at))
     _retry(draft, task, left)
     if not left:
@@ -327,24 +346,6 @@ def _settle_since(draft: Draft, task: Task, ready_at: Instant, parents: list[int
         settle(draft, task)
     else:
         became_ready(draft, task, now.mono - (now.wall - ready_at))
-
-
-def _leader_lost(draft: Draft, task: Task) -> None:
-    """The attempt that ran under the leader before counts as used."""
-    state, now = draft.state, draft.now
-    message = "the server that led this attempt was lost"
-    past = PastAttempt(
-        task.attempt, "", task.started_at or 0, now.wall, Outcome.LEADER_LOST, message
-    )
-    task.history = (*task.history[-(HISTORY_MAX - 1) :], past)
-    if task.attempt >= task.attempts_max:
-        finish(draft, task, Cause.ATTEMPTS_USED_UP, message)
-        return
-    policy = effective_retry(task.spec.retry, state.pools[task.spec.pool].retry)
-    number = task.attempt - task.attempts_max + policy.max_attempts
-    task.message = message
-    _retry(draft, task, backoff(policy, number, state.chance))
-    draft.changed[task.id] = task
 
 
 def _retry(draft: Draft, task: Task, wait: int) -> None:

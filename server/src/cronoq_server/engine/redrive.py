@@ -115,6 +115,8 @@ def put_back(draft: Draft, stored: StoredTask, found: Found) -> Refusal | None:
     book_again(state, task)
     state.finished.pop(task.id, None)
     state.adopt(task)
+    for child in change.children:
+        state.note_child(task.id, child)
     for parent, condition in live_parents:
         state.children.setdefault(parent, []).append((task, condition))
     task.unmet = len(live_parents)

@@ -15,6 +15,7 @@ from cronoq_server.engine.ending import finish
 from cronoq_server.engine.judging import Newcomer
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
+    FIRST_TERMINAL,
     SECOND,
     ErrorReason,
     Instant,
@@ -121,6 +122,15 @@ def hold(draft: Draft, task: Task) -> None:
     """From now on a suitable slot is kept for this task."""
     task.held = True
     draft.state.placement.hold(task)
+
+
+def miss_if_late(draft: Draft, task: Task) -> None:
+    """Applies the miss policy to a new task whose start is already past.
+
+    Its timer would fire only in the next step, after a free slot had taken the task.
+    """
+    if task.miss_at is not None and task.miss_at < draft.now.wall and task.status < FIRST_TERMINAL:
+        start_missed(draft, task)
 
 
 def start_missed(draft: Draft, task: Task) -> None:

@@ -42,6 +42,7 @@ from cronoq_server.engine.placement import (
 )
 from cronoq_server.engine.policies import Chance
 from cronoq_server.engine.records import (
+    CHILDREN_SHOWN,
     Attempt,
     Finished,
     Pool,
@@ -92,11 +93,13 @@ class State:
         self.children: dict[int, list[tuple[Task, int]]] = {}
         self.children_gone: dict[int, int] = {}
         self.parents: dict[int, tuple[int, ...]] = {}
+        # For display: unlike `children`, it outlasts the ends of parent and child.
+        self.child_ids: dict[int, list[int]] = {}
         self.pinned: dict[int, int] = {}
         self.spared: dict[int, None] = {}  # pinned parents that ended before retention
         self.awaited: dict[str, dict[int, list[tuple[Task, int]]]] = {}
         self.sessions: dict[int, Session] = {}
-        self.tokens: dict[bytes, int] = {}
+        self.holders: dict[bytes, int] = {}
         self.unreleased: deque[tuple[int, list[Attempt]]] = deque()
         self.schedules: dict[str, Schedule] = {}
         self.due_schedules: deque[tuple[str, int]] = deque()  # with the wall instant of noticing
@@ -112,6 +115,8 @@ class State:
         self.totals = [0] * len(Total)
         self.wall_timers: TimerHeap[Task | str] = TimerHeap(self._wall_alive)
         self.mono_timers: TimerHeap[Task | int] = TimerHeap(self._mono_alive)
+        # Attempts of an earlier leader have only a part of their timeout left.
+        self.resumed_timeouts: TimerHeap[Attempt] = TimerHeap(_still_runs)
         self.ttl_shift = 0
         self.last_mono = 0
         self.dispatching = True
@@ -182,8 +187,17 @@ class State:
 
     def set_parents(self, task: Task, parents: tuple[int, ...]) -> None:
         """Notes a task's parents and keeps those remembered."""
-        self.pin(parents[len(self.parents.get(task.id, ())) :])
+        added = parents[len(self.parents.get(task.id, ())) :]
+        self.pin(added)
         self.parents[task.id] = parents
+        for parent in added:
+            self.note_child(parent, task.id)
+
+    def note_child(self, parent: int, child: int) -> None:
+        """Lists a child in its parent's detail, for as long as the parent is remembered."""
+        known = self.child_ids.setdefault(parent, [])
+        if len(known) < CHILDREN_SHOWN and child not in known:
+            known.append(child)
 
     def child_left(self, parent: int) -> None:
         """Notes that a child ended before its parent; sweeps the list when most of it has."""
@@ -248,7 +262,7 @@ class State:
     def drop_session(self, session: Session) -> None:
         """Forgets a session that holds nothing any more."""
         if self.sessions.pop(session.number, None) is not None:
-            self.tokens.pop(session.token, None)
+            self.holders.pop(session.holder, None)
 
     def forget_finished(self, now_mono: Instant) -> None:
         """Lets go of ended tasks beyond retention, oldest first, but for pinned ones."""
@@ -270,6 +284,8 @@ class State:
         """Removes one ended task and its key."""
         del self.finished[ended.task_id]
         self.spared.pop(ended.task_id, None)
+        if self.child_ids:
+            self.child_ids.pop(ended.task_id, None)
         if ended.key and self.keys.get(ended.key) == ended.task_id:
             del self.keys[ended.key]
 
@@ -324,6 +340,8 @@ class State:
                 if ended is not None:
                     ended.kept_from = now_mono
                     self.retention.append((now_mono, parent))
+                elif parent not in self.tasks:
+                    self.child_ids.pop(parent, None)
 
     def _wall_alive(self, at: int, kind: int, owner: Task | str) -> bool:
         if isinstance(owner, str):
@@ -361,6 +379,7 @@ class State:
             self.tasks,
             self.finished,
             self.children,
+            self.child_ids,
             self.parents,
             self.awaited,
             self.sessions,
@@ -375,6 +394,11 @@ class State:
         self.retention.clear()
         self.wall_timers.clear()
         self.mono_timers.clear()
+        self.resumed_timeouts.clear()
+
+
+def _still_runs(_at: int, _kind: int, attempt: Attempt) -> bool:
+    return attempt.task.lease == attempt.lease
 
 
 def _names_in(event: Submit) -> Iterator[TaskRef]:

@@ -6,7 +6,10 @@ the same values, so that no caller can tell where a task was found. Pages put bo
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
+
+import msgspec
 
 from cronoq_server.engine.effects import (
     Page,
@@ -36,11 +39,8 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.quality import efficiency
-from cronoq_server.engine.records import Pool, Session, Task, Total
+from cronoq_server.engine.records import CHILDREN_SHOWN, Pool, Session, Task, Total
 from cronoq_server.engine.state import State
-
-CHILDREN_SHOWN = 100
-"""A detail lists this many children at most."""
 
 LOOKED_AT_MAX = 10_000
 """A page looks at no more than this many tasks; it may then be short."""
@@ -67,6 +67,8 @@ def task_view(state: State, task: Task) -> TaskView:
 
 def waiting_for(state: State, task: Task) -> tuple[str, ...]:
     """What a task lacks before it can run, in words."""
+    if task.status != Status.RUNNING and (missing := _unconfigured(state, task.spec)):
+        return tuple(f"{name} is not in the configuration" for name in missing)
     if task.status == Status.READY:
         return state.placement.waiting_for(task)
     if task.status == Status.BLOCKED:
@@ -76,6 +78,35 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
             if 0 < parent.status < FIRST_TERMINAL or parent.target in state.awaited
         )
     return ()
+
+
+def _unconfigured(state: State, spec: TaskSpec) -> list[str]:
+    """The pool and the resources of a spec that the configuration lacks, in words."""
+    missing = [] if state.has_pool(spec.pool) else [f"pool {spec.pool}"]
+    for name, _ in spec.resources if state.orphans else ():
+        rules = state.resources.rules_of(name)
+        if rules is None or rules.name in state.orphans:
+            missing.append(f"resource {name}")
+    return missing
+
+
+class Orphan(msgspec.Struct, frozen=True):
+    """A pool or resource that is not configured, and how many tasks and schedules use it."""
+
+    name: str
+    tasks: int
+    schedules: int
+
+
+def orphans(state: State) -> list[Orphan]:
+    """Everything that is used and not configured, the most used first."""
+    if not state.orphans and all(pool.configured for pool in state.pools.values()):
+        return []
+    tasks = Counter(name for t in state.tasks.values() for name in _unconfigured(state, t.spec))
+    templates = (schedule.stored.spec.template for schedule in state.schedules.values())
+    schedules = Counter(name for spec in templates for name in _unconfigured(state, spec))
+    names = (tasks + schedules).most_common()
+    return [Orphan(name, tasks[name], schedules[name]) for name, _ in names]
 
 
 def parent_views(state: State, spec: TaskSpec) -> tuple[ParentView, ...]:
@@ -97,13 +128,20 @@ def _status_of(state: State, target: TaskRef) -> int:
 
 def task_detail(state: State, task: Task) -> TaskDetail:
     """A live task with everything around it."""
-    children = state.children.get(task.id, ())
-    ids = list(dict.fromkeys(child.id for child, _ in children))
     return TaskDetail(
         task_view(state, task),
         task.history,
         parent_views(state, task.spec),
-        tuple(ids[:CHILDREN_SHOWN]),
+        tuple(sorted(state.child_ids.get(task.id, ()))),
+    )
+
+
+def finished_detail(state: State, stored: StoredTask) -> TaskDetail:
+    """A finished task, with its parents and with children that came after its end."""
+    detail = stored_detail(stored)
+    children = sorted({*detail.children, *state.child_ids.get(stored.task_id, ())})
+    return msgspec.structs.replace(
+        detail, parents=parent_views(state, stored.spec), children=tuple(children[:CHILDREN_SHOWN])
     )
 
 
@@ -232,10 +270,10 @@ def stored_view(stored: StoredTask) -> TaskView:
 
 
 def stored_detail(stored: StoredTask) -> TaskDetail:
-    """The same with its past attempts; how its parents ended is no longer known."""
+    """The same with its past attempts and its children; its parents are not looked up."""
     assert stored.change is not None
     parents = tuple(ParentView(e.target, e.condition, 0) for e in stored.spec.dependencies)
-    return TaskDetail(stored_view(stored), stored.change.history, parents, ())
+    return TaskDetail(stored_view(stored), stored.change.history, parents, stored.change.children)
 
 
 def stored_result(stored: StoredTask) -> Result:

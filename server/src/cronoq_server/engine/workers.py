@@ -2,22 +2,26 @@
 
 A worker's name identifies nothing; sessions do. A session whose stream broke has no capacity, but
 its leases stay out for a full TTL, and a worker that comes back with the session's token goes on
-with those that it names. A session that closed in order, or that can't be resumed, fails its
-leases at once.
+with those that it names, also under a new leader (`takeover`). A session that closed in order, or
+that can't be resumed, fails its leases at once, except those that never reached its worker.
 """
 
 from __future__ import annotations
 
+from hashlib import blake2b
+
+from cronoq_server.engine.aborted import handler_ended, renew_permits
 from cronoq_server.engine.attempts import fail_retryable, give_back
 from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Dropped, Joined, NotJoined
 from cronoq_server.engine.events import SlotsSet, WorkerJoined, WorkerLost
-from cronoq_server.engine.model import ErrorReason, Outcome, Refusal
-from cronoq_server.engine.records import Pool, Session
+from cronoq_server.engine.ids import last_lease_after
+from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
+from cronoq_server.engine.records import RESUMABLE_PROTOCOL, Attempt, Pool, Session, TimerKind
 from cronoq_server.engine.state import State
 
-RESUMABLE_PROTOCOL = 4
-"""First protocol version whose sessions outlive their streams."""
+REPORT_GRACE = 2 * SECOND
+"""Time to deliver a result for an attempt whose timeout passed while no leader could take it."""
 
 
 def joined(draft: Draft, event: WorkerJoined) -> None:
@@ -35,7 +39,6 @@ def joined(draft: Draft, event: WorkerJoined) -> None:
         event.labels,
         event.kinds,
         event.protocol,
-        event.credential,
         event.token,
         event.sdk,
         draft.now.wall,
@@ -45,8 +48,9 @@ def joined(draft: Draft, event: WorkerJoined) -> None:
     session.granted = grantable(state, pool, event.slots)
     pool.granted += session.granted
     state.sessions[session.number] = session
-    if event.protocol >= RESUMABLE_PROTOCOL:
-        state.tokens[session.token] = session.number
+    if event.protocol >= RESUMABLE_PROTOCOL and not event.in_process:
+        session.holder = _holder(session.token, event)
+        state.holders[session.holder] = session.number
     labels = [f"{name}={value}" for name, value in session.labels]
     state.placement.session_joined(
         session.number, session.pool, labels, session.kinds, session.free
@@ -74,20 +78,30 @@ def grantable(state: State, pool: Pool, asked: int, has: int = 0) -> int:
     return max(0, granted)
 
 
+def _holder(token: bytes, event: WorkerJoined) -> bytes:
+    """Identifies a session, also in the store, without revealing its token.
+
+    The same token under another credential or for another pool is another holder.
+    """
+    return blake2b(ascii((token, event.credential, event.pool)).encode(), digest_size=12).digest()
+
+
 def _resume(draft: Draft, session: Session, event: WorkerJoined) -> tuple[int, ...]:
     """Takes over the session that the token names: the leases that both sides know of."""
     resume = event.resume
     if resume is None or event.protocol < RESUMABLE_PROTOCOL:
         return ()
     state = draft.state
-    old = state.sessions.get(state.tokens.get(resume.token, -1))
-    if old is None or old.credential != event.credential or old.pool != event.pool:
+    state.lease = last_lease_after(state.lease, resume.leases)
+    number = state.holders.get(_holder(resume.token, event))
+    if number is None:
         return ()
+    old = state.sessions[number]
     if old.connected:
         _disconnect(draft, old)
         draft.effects.append(Dropped(old.number))
     # The token stays: if this answer is lost as well, the worker comes back with the one it has.
-    session.token = old.token
+    session.token = resume.token
     session.reports_seen = old.reports_seen
     named = set(resume.leases)
     adopted = []
@@ -101,13 +115,42 @@ def _resume(draft: Draft, session: Session, event: WorkerJoined) -> tuple[int, .
         attempt.task.session = session.number
         if attempt.released:
             state.pools[session.pool].leases.renew(attempt, draft.lease_now)
+        if old.is_recovered:
+            _resume_timeout(draft, attempt)
         adopted.append(lease)
-    for lease in old.stuck:
-        if lease in named:
-            session.stuck[lease] = None
+    adopted += _resume_aborted(draft, old, session, named)
+    session.last_lease = max(adopted, default=0)
     draft.touched.pop(old.number, None)
     state.drop_session(old)
     return tuple(adopted)
+
+
+def _resume_timeout(draft: Draft, attempt: Attempt) -> None:
+    """Arms what is left of the timeout of an attempt that an earlier leader started."""
+    timeout = attempt.task.spec.timeout
+    if timeout is not None:
+        at = max(attempt.began + timeout, draft.now.mono + REPORT_GRACE)
+        draft.state.resumed_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
+
+
+def _resume_aborted(draft: Draft, old: Session, session: Session, named: set[int]) -> list[int]:
+    """Moves aborted handlers that still run to the new session; returns their leases.
+
+    A worker never reports the end of a lease that is not adopted, so these are adopted and
+    aborted again.
+    """
+    adopted = []
+    for lease, held in list(old.stuck.items()):
+        if lease not in named:
+            handler_ended(draft, old, lease)
+            continue
+        session.stuck[lease] = held
+        if held is not None:
+            held.session = session.number
+            renew_permits(draft, session, lease)
+        draft.abort(session, lease, "the attempt was cancelled, timed out or lost its lease")
+        adopted.append(lease)
+    return adopted
 
 
 def lost(draft: Draft, event: WorkerLost) -> None:
@@ -120,17 +163,31 @@ def lost(draft: Draft, event: WorkerLost) -> None:
         _disconnect(draft, session)
     if event.clean or session.protocol < RESUMABLE_PROTOCOL:
         for attempt in list(session.leases.values()):
-            if attempt.released:
+            if _may_have_run(session, attempt):
                 message = "its worker's session ended"
                 fail_retryable(draft, session, attempt, Outcome.WORKER_LOST, message)
             else:
-                give_back(draft, session, attempt)  # it never left, so it is not used up
+                give_back(draft, session, attempt)
+        for lease in list(session.stuck):
+            handler_ended(draft, session, lease)
     else:
         leases = state.pools[session.pool].leases
         for attempt in session.leases.values():
             if attempt.released:
                 leases.renew(attempt, draft.lease_now)
+        for lease in session.stuck:
+            renew_permits(draft, session, lease)
     draft.touched[session.number] = session
+
+
+def _may_have_run(session: Session, attempt: Attempt) -> bool:
+    """Whether a handler may have started for a lease that a closed session left unreported.
+
+    A worker that drains reports all it started before it closes (WP-42); the rest was on its way.
+    """
+    if session.protocol >= RESUMABLE_PROTOCOL and session.is_draining:
+        return attempt.lease <= session.last_lease
+    return attempt.released
 
 
 def _disconnect(draft: Draft, session: Session) -> None:
@@ -150,6 +207,7 @@ def slots_set(draft: Draft, event: SlotsSet) -> None:
     if session is None or not session.connected:
         return
     pool = state.pools[session.pool]
+    session.unresponsive = False
     pool.granted -= session.granted
     session.asked = event.slots
     session.granted = grantable(state, pool, event.slots)

@@ -24,17 +24,19 @@ from enum import StrEnum
 
 import msgspec
 
-from cronoq_server.engine.effects import Dispatch, Effect, Receipt, SnapshotView
+from cronoq_server.engine.effects import Dispatch, Effect, Receipt, SnapshotView, TaskDetail
 from cronoq_server.engine.engine import Engine, Step
 from cronoq_server.engine.events import (
     ClockSet,
     DispatchRested,
     DispatchStopped,
     Event,
+    GetRelatives,
     Released,
     SnapshotQuery,
 )
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
+from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime.clock import Alarm, Clock, after, within
 from cronoq_server.runtime.inbox import Inbox
@@ -132,7 +134,7 @@ class Driver:
         self.store = store
         self.leadership = leadership
         self.meters = Meters()
-        self.inbox = Inbox(clock, Loader(store), settings.queued_max)
+        self.inbox = Inbox(clock, Loader(store, self._relatives), settings.queued_max)
         self.sessions = Sessions(self.inbox)
         self.watchers = Watchers(
             self.inbox,
@@ -196,6 +198,11 @@ class Driver:
         """Has `tell` called with every dispatch as it goes out; to be said once."""
         self._outbox.on_dispatched(tell)
 
+    async def _relatives(self, task: StoredTask) -> TaskDetail:
+        detail = await self.inbox.ask_raw(lambda call: GetRelatives(call, task))
+        assert isinstance(detail, TaskDetail), detail
+        return detail
+
     async def recover(self) -> int:
         """Loads what the store holds and makes durable what that changes; comes before `run`.
 
@@ -238,6 +245,7 @@ class Driver:
             step = self._engine.restore((), now)
         self._note(step, now)
         self._own.clear()
+        self.recovering.warn_of_orphans()
         return now
 
     async def run(self) -> Ending:

@@ -7,7 +7,7 @@ to its caller, so that a slow look-up holds up nobody else.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -19,6 +19,7 @@ from cronoq_server.engine.effects import (
     PartPage,
     Result,
     StatusEvent,
+    TaskDetail,
     Wanted,
 )
 from cronoq_server.engine.events import Scope
@@ -41,10 +42,14 @@ class Loader:
     Every method raises `Refused` with `store_unavailable` when the store can't be reached.
     """
 
-    __slots__ = ("_store",)
+    __slots__ = ("_relatives", "_store")
 
-    def __init__(self, store: Store) -> None:
+    def __init__(
+        self, store: Store, relatives: Callable[[StoredTask], Awaitable[TaskDetail]] | None = None
+    ) -> None:
+        """`relatives` asks the engine for the detail of a finished task."""
         self._store = store
+        self._relatives = relatives
 
     async def complete(self, answer: Answer) -> Answer:
         """Turns a `FromStore` into what it wants and a `PartPage` into a page.
@@ -56,6 +61,8 @@ class Loader:
             return await self._task(answer)
         if type(answer) is PartPage:
             return await self._page(answer)
+        if type(answer) is TaskDetail:
+            return await self._with_parents(answer)
         return answer
 
     async def with_outputs(self, results: list[Result]) -> list[Result]:
@@ -129,7 +136,18 @@ class Loader:
             return Done(task.change.status == Status.CANCELLED)
         if answer.want is Wanted.OUTPUT:
             return (await self.with_outputs([stored_result(task)]))[0]
-        return stored_detail(await self._with_payload(task))
+        task = await self._with_payload(task)
+        detail = stored_detail(task) if self._relatives is None else await self._relatives(task)
+        return await self._with_parents(detail)
+
+    async def _with_parents(self, detail: TaskDetail) -> TaskDetail:
+        """Adds the statuses of parents that only the store remembers."""
+        found = await self._named([p.target for p in detail.parents if not p.status], None)
+        parents = tuple(
+            replace(p, status=stored_view(found[p.target]).status) if p.target in found else p
+            for p in detail.parents
+        )
+        return replace(detail, parents=parents)
 
     async def _with_payload(self, task: StoredTask) -> StoredTask:
         try:

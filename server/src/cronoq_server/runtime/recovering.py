@@ -28,6 +28,9 @@ log = logging.getLogger(__name__)
 ENDED_FIRST = 2000
 """Ended tasks that are waited for before serving, from a store that answers look-ups."""
 
+ORPHANS_LOGGED = 20
+"""A resource with a counter per value leaves one orphan per value."""
+
 
 class Recovering:
     """The pieces of one recovery.
@@ -69,6 +72,18 @@ class Recovering:
             if may_wait and chunk.finished and self.ended >= ENDED_FIRST:
                 return
         self._rest = None
+
+    def warn_of_orphans(self) -> None:
+        """Logs the pools and resources that recovered work needs and the configuration lacks."""
+        for orphan in self._engine.orphans()[:ORPHANS_LOGGED]:
+            log.warning(
+                "%s is not in the configuration, but %d tasks and %d schedules use it: configure "
+                "it again, or cancel the tasks and remove the schedules",
+                orphan.name,
+                orphan.tasks,
+                orphan.schedules,
+                extra={"action": "config_orphans", "tasks": orphan.tasks},
+            )
 
     def go_on(self, ring: Callable[[], None]) -> None:
         """Begins to read what was left for later; `ring` is called when there is something."""

@@ -1,0 +1,51 @@
+"""What engine and store tell together: a task's parents and children, and work without a pool."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from cronoq_server.engine.events import Cancel, Get
+from cronoq_server.engine.model import Dependency, EdgeCondition, PoolSettings, Status
+from tests.runtime.rig import done, real, real_engine, task
+
+
+async def add(rig, *parents, **fields):
+    """Submits a task that waits for these to end in any way."""
+    edges = tuple(Dependency(parent, EdgeCondition.ON_COMPLETE) for parent in parents)
+    return (await done(rig.submit(task(dependencies=edges, **fields)))).ids[0]
+
+
+async def relatives(rig, task_id):
+    """The statuses of a task's parents, and its children."""
+    detail = await done(rig.ask(lambda call: Get(call, task_id, True)))
+    return [parent.status for parent in detail.parents], detail.children
+
+
+@pytest.mark.parametrize("finished_max", [0, 100])
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_finished_task_has_parents_and_children(finished_max, restarts):
+    """Live or finished, in memory or only in the store, submitted before its end or after."""
+    async with real(remembers=True, engine={"finished_max": finished_max}) as rig:
+        ended, live = await add(rig, key="ended"), await add(rig)
+        middle = await add(rig, "ended", live)
+        early = await add(rig, middle)
+        for target in (ended, middle, early):
+            await done(rig.ask(partial(Cancel, target=target)))
+        late = await add(rig, middle)
+        if restarts:
+            await rig.stop()
+            await rig.lead(partial(real_engine, finished_max=finished_max))
+        assert await relatives(rig, middle) == ([Status.CANCELLED, Status.READY], (early, late))
+        assert await relatives(rig, late) == ([Status.CANCELLED], ())
+        assert await relatives(rig, ended) == await relatives(rig, live) == ([], (middle,))
+
+
+async def test_new_leader_logs_tasks_of_a_pool_that_is_gone(caplog):
+    """With the pool's name and their number."""
+    async with real() as rig:
+        await done(rig.submit(task(), task()))
+        await rig.stop()
+        await rig.lead(partial(real_engine, pools=(PoolSettings("other"),)))
+    assert "pool default is not in the configuration, but 2 tasks and 0 schedules" in caplog.text
