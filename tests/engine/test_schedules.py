@@ -309,7 +309,7 @@ def test_chain_goes_on_while_all_succeed() -> None:
 
 def test_schedule_put_again_still_waits_for_a_live_occurrence() -> None:
     """EN-122: a new chain begins behind what runs, not beside it."""
-    world = World()
+    world = World(PoolSettings("default", lease_ttl=2 * MINUTE))
     put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
     session = world.join(slots=2)
     world.advance(TO_MINUTE)
@@ -573,3 +573,12 @@ def test_thousand_schedules_due_at_once_are_created_once_over_a_failover() -> No
     world.advance(SECOND)
     assert len(world.ledger.rows) == 1000
     assert {s.next_at for s in world.ledger.schedules.values()} == {world.wall - SECOND + MINUTE}
+
+
+def test_late_occurrence_follows_its_miss_policy_beside_a_free_slot() -> None:
+    """EN-120: and does not push out the one that is on time."""
+    world = World()
+    put(world, template=spec(on_miss=MissPolicy.SKIP))
+    world.join()
+    world.leap(TO_MINUTE + MINUTE)
+    assert [world.status(task) for task in world.ledger.rows] == [Status.MISSED, Status.RUNNING]

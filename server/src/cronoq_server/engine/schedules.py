@@ -63,7 +63,7 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.mutations import RecoveredChunk, ScheduleRemoved, StoredSchedule
 from cronoq_server.engine.readiness import settle
 from cronoq_server.engine.records import Schedule, Task, TimerKind
-from cronoq_server.engine.starts import tolerance_of
+from cronoq_server.engine.starts import miss_if_late, tolerance_of
 from cronoq_server.engine.state import State
 
 LEGACY_TAG = "cronoq.recurring"
@@ -377,6 +377,7 @@ def _create(
         first_task=schedule.stored.first_task or task.id,
     )
     draft.saved[stored.spec.name] = schedule
+    miss_if_late(draft, task)
     return task.id
 
 
