@@ -109,6 +109,9 @@ func (a *Attempt) Progress(data []byte, fraction *float64) error {
 	if fraction != nil && !(*fraction >= 0 && *fraction <= 1) {
 		return failure(ErrInvalidField, "progress: fraction %v is outside 0 to 1", *fraction)
 	}
+	if fraction != nil {
+		fraction = new(*fraction) // It is sent later.
+	}
 	a.host.tellProgress(a.run, &pb.Progress{Data: slices.Clone(data), Fraction: fraction})
 	return nil
 }
@@ -124,4 +127,39 @@ func (a *Attempt) Output(ctx context.Context, parent uint64, into any) error {
 		return payloadError(err)
 	}
 	return nil
+}
+
+// ParentResult is how a parent of the running task ended.
+type ParentResult struct {
+	// ID is the parent's task id.
+	ID uint64
+	// Status is how it ended.
+	Status TaskStatus
+	// Output is its encoded output; nil if it has none or that is no longer kept.
+	Output []byte
+	// ContentType is that of the output.
+	ContentType string
+
+	codec Codec
+}
+
+// Decode decodes the output into what into points to. It fails with a [*TaskFailedError] if the parent
+// did not succeed and with ErrOutputUnavailable if the output is no longer kept.
+func (p ParentResult) Decode(into any) error {
+	return decodeResult(p.codec, TaskResult{
+		ID: p.ID, Status: p.Status, Output: p.Output, ContentType: p.ContentType,
+	}, into)
+}
+
+// ParentResult returns status and output of a parent, by its id. A task that depends on others with
+// [OnComplete] uses it to see which of them failed.
+func (a *Attempt) ParentResult(ctx context.Context, parent uint64) (ParentResult, error) {
+	answer, err := a.host.fetchOutput(ctx, a.run.message.GetLease(), parent)
+	if err != nil {
+		return ParentResult{}, err
+	}
+	return ParentResult{
+		ID: parent, Status: TaskStatus(answer.GetStatus()), Output: answer.GetOutput(),
+		ContentType: answer.GetContentType(), codec: a.host.codec(),
+	}, nil
 }

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -61,7 +62,7 @@ type caller struct {
 }
 
 func newCaller(options ClientOptions, connection connectOptions) (*caller, error) {
-	way, err := newConnection(connection)
+	way, err := newConnection(connection, options.Logger)
 	if err != nil {
 		return nil, fmt.Errorf("cronoq: %w", err)
 	}
@@ -141,7 +142,12 @@ func try[Request, Response any](
 	if c.isClosed() {
 		return nil, failure(ErrClosed, "the client is closed")
 	}
-	return nil, callError(err, header, trailer)
+	failed := callError(err, header, trailer)
+	// gRPC reports a request that it cannot encode as an internal error, without the field.
+	if message, isMessage := any(request).(proto.Message); isMessage && errors.Is(failed, ErrInternal) {
+		failed = or(validateStrings(message), failed)
+	}
+	return nil, failed
 }
 
 // call makes a call, again if that is safe, until its deadline.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -207,7 +208,7 @@ func (c *Client) submitBatch(
 		c.trace(ctx, &spec, submission)
 		task, err := writeSpec(&spec, c.caller.options.Codec)
 		if err != nil {
-			return nil, err
+			return nil, atIndex(err, index)
 		}
 		areKeyed = areKeyed && task.GetKey() != ""
 		request.Tasks = append(request.Tasks, task)
@@ -266,6 +267,9 @@ func (c *Client) Wait(ctx context.Context, target TaskRef) (TaskResult, error) {
 		}
 		id = task
 	}
+	if err := validateID("id", id); err != nil {
+		return TaskResult{}, err
+	}
 	waiting := c.waits.begin(id)
 	defer c.waits.forget(id, waiting)
 	return c.waits.result(ctx, id, waiting)
@@ -291,6 +295,11 @@ func (c *Client) idOf(ctx context.Context, target TaskRef) (uint64, error) {
 func (c *Client) WaitMany(ctx context.Context, ids ...uint64) ([]TaskResult, error) {
 	if c.caller.isClosed() {
 		return nil, failure(ErrClosed, "the client is closed")
+	}
+	for _, id := range ids {
+		if err := validateID("ids", id); err != nil {
+			return nil, err
+		}
 	}
 	waiting := make([]*waiter, len(ids))
 	for index, id := range ids {
@@ -326,6 +335,10 @@ func (c *Client) Result(ctx context.Context, target TaskRef, into any) error {
 
 // Decode puts the output in a result into what into points to, as Result does.
 func (c *Client) Decode(result TaskResult, into any) error {
+	return decodeResult(c.caller.options.Codec, result, into)
+}
+
+func decodeResult(codec Codec, result TaskResult, into any) error {
 	if result.Status != Succeeded {
 		return &TaskFailedError{TaskID: result.ID, Status: result.Status, Message: result.Message}
 	}
@@ -335,7 +348,7 @@ func (c *Client) Decode(result TaskResult, into any) error {
 	if into == nil {
 		return nil
 	}
-	if err := c.caller.options.Codec.Decode(result.Output, result.ContentType, into); err != nil {
+	if err := codec.Decode(result.Output, result.ContentType, into); err != nil {
 		return payloadError(err)
 	}
 	return nil
@@ -372,7 +385,7 @@ func (c *Client) Delete(ctx context.Context, target TaskRef) (bool, error) {
 
 // BulkOptions bound one bulk call.
 type BulkOptions struct {
-	// Limit is the most tasks to change; 0 is the server's limit.
+	// Limit is the most tasks to change; 0 is all that match.
 	Limit int
 	// After: only tasks with a higher id.
 	After uint64
@@ -380,8 +393,9 @@ type BulkOptions struct {
 	DryRun bool
 }
 
-// Bulk cancels or retries the tasks that a filter finds, a bounded number per call; go on with the
-// outcome's NextAfter.
+// Bulk cancels or retries the tasks that a filter finds. Without a limit it makes as many requests as
+// it takes; with one it makes a single request, and the outcome's NextAfter says where to continue.
+// After an error the outcome counts what was done before it.
 func (c *Client) Bulk(
 	ctx context.Context, action BulkAction, wanted TaskFilter, options BulkOptions,
 ) (BulkOutcome, error) {
@@ -393,12 +407,23 @@ func (c *Client) Bulk(
 		Filter: writeFilter(wanted), Action: pb.BulkAction(action),
 		Limit: limit, After: options.After, DryRun: options.DryRun,
 	}
-	answer, err := call(ctx, c.caller, "bulk", c.caller.tasks.Bulk, request, options.DryRun)
-	if err != nil {
-		return BulkOutcome{}, err
+	var total BulkOutcome
+	for {
+		answer, err := call(ctx, c.caller, "bulk", c.caller.tasks.Bulk, request, options.DryRun)
+		if err != nil {
+			return total, err
+		}
+		total.Matched += answer.GetMatched()
+		total.Changed += answer.GetChanged()
+		total.NextAfter = answer.GetNextAfter()
+		for _, shard := range answer.GetUnavailableShards() {
+			if !slices.Contains(total.UnavailableShards, shard) {
+				total.UnavailableShards = append(total.UnavailableShards, shard)
+			}
+		}
+		if limit > 0 || total.NextAfter <= request.After {
+			return total, nil
+		}
+		request.After = total.NextAfter
 	}
-	return BulkOutcome{
-		Matched: answer.GetMatched(), Changed: answer.GetChanged(),
-		NextAfter: answer.GetNextAfter(), UnavailableShards: answer.GetUnavailableShards(),
-	}, nil
 }

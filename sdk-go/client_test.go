@@ -516,3 +516,19 @@ func TestClient_AsksAStandbyAgainSoon(t *testing.T) {
 		}
 	}
 }
+
+func TestClient_WatchGivesEveryEventACursor(t *testing.T) {
+	tasks := &scriptedTasks{batches: func(_ *pb.WatchRequest, send func(*pb.StatusEvents) error) error {
+		return send(&pb.StatusEvents{Events: []*pb.StatusEvent{{Id: 1}, {Id: 2}}, Cursor: []byte("after")})
+	}}
+	client := newTestClient(t, tasks, ClientOptions{})
+	var cursors []string
+	for event := range client.Watch(within(t), WatchOptions{AfterCursor: []byte("before")}) {
+		if cursors = append(cursors, string(event.Cursor)); len(cursors) == 2 {
+			break
+		}
+	}
+	if !slices.Equal(cursors, []string{"before", "after"}) {
+		t.Errorf("got %q", cursors)
+	}
+}

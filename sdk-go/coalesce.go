@@ -45,6 +45,10 @@ type member struct {
 	id        uint64
 	duplicate bool
 	err       error
+
+	failuresBefore int    // The batcher's count of failures when this member joined.
+	queueFull      *Error // Set once the server has refused the task for a full pool.
+	hasOwnCall     bool   // It is being sent alone, by a call that ends with its context.
 }
 
 // batch is a request that is being filled, and whose tasks they are, in order.
@@ -134,8 +138,9 @@ type coalescer struct {
 	inFlight    int
 	parked      []parkedTask
 	parkedCount int
-	isOld       bool // The server has no SubmitMany.
-	trouble     *Error
+	isOld       bool   // The server has no SubmitMany.
+	trouble     *Error // Why the server is unavailable, if it is.
+	failures    int
 }
 
 // enqueue puts a task into the next request.
@@ -151,6 +156,7 @@ func (c *coalescer) enqueue(ctx context.Context, spec *TaskSpec) (*member, error
 	made := &member{lane: c, ctx: ctx, isKeyed: spec.Key != "", done: make(chan struct{})}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	made.failuresBefore = c.failures
 	half := c.caller.options.MaxMessageBytes / 2
 	filling := c.open
 	if filling == nil || len(filling.members) >= c.caller.options.MaxTasksPerBatch ||
@@ -171,15 +177,49 @@ func (c *coalescer) admitted(waiting *member) (uint64, bool, error) {
 	select {
 	case <-waiting.done:
 	case <-waiting.ctx.Done():
-		c.mu.Lock()
-		trouble := c.trouble
-		c.mu.Unlock()
-		c.settle(waiting, 0, false, outOfTime(waiting.ctx, "submit", trouble))
+		c.expire(waiting)
 	case <-c.caller.life.Done():
 		c.settle(waiting, 0, false, failure(ErrClosed, "the client is closed"))
 	}
 	<-waiting.done
 	return waiting.id, waiting.duplicate, waiting.err
+}
+
+// expire fails a member whose context has ended, with what held it up.
+func (c *coalescer) expire(waiting *member) {
+	c.mu.Lock()
+	var trouble *Error
+	if c.failures > waiting.failuresBefore && waiting.queueFull == nil {
+		trouble = c.trouble
+	}
+	err, hasOwnCall := waiting.explain(outOfTime(waiting.ctx, "submit", trouble)), waiting.hasOwnCall
+	c.mu.Unlock()
+	if !hasOwnCall {
+		c.settle(waiting, 0, false, err)
+	}
+}
+
+// explain turns a deadline that passed while the pool was full into ErrQueueFull.
+func (m *member) explain(err error) error {
+	if m.queueFull == nil || !errors.Is(err, ErrDeadline) {
+		return err
+	}
+	full := *m.queueFull
+	full.cause = context.DeadlineExceeded
+	return &full
+}
+
+// record remembers whether the latest request found the server unavailable.
+func (c *coalescer) record(err *Error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch {
+	case err == nil:
+		c.trouble = nil
+	case errors.Is(err, ErrUnavailable):
+		c.trouble = err
+		c.failures++
+	}
 }
 
 func (c *coalescer) settle(waiting *member, id uint64, duplicate bool, err error) {
@@ -236,9 +276,7 @@ func (c *coalescer) send(sending *batch) {
 		isOld := c.isOld
 		c.mu.Unlock()
 		if isOld {
-			for index, waiting := range sending.members {
-				c.park(waiting, sending.tasks[index])
-			}
+			c.sendSingly(sending)
 			break
 		}
 		err := c.try(sending)
@@ -264,9 +302,7 @@ func (c *coalescer) try(sending *batch) error {
 	defer cancel()
 	request := &pb.SubmitManyRequest{Tasks: sending.tasks}
 	answer, err := try(ctx, c.caller, c.caller.tasks.SubmitMany, request)
-	c.mu.Lock()
-	c.trouble = err
-	c.mu.Unlock()
+	c.record(err)
 	switch {
 	case err == nil:
 		return c.take(sending, answer)
@@ -274,6 +310,10 @@ func (c *coalescer) try(sending *batch) error {
 		c.mu.Lock()
 		c.isOld, c.trouble = true, nil
 		c.mu.Unlock()
+		return nil
+	case errors.Is(err, ErrTooLarge) && len(sending.members) > 1:
+		// The server's limit is below ours: only the tasks that exceed it shall fail.
+		c.sendSingly(sending)
 		return nil
 	default:
 		sending.keep(func(index int) bool {
@@ -286,6 +326,13 @@ func (c *coalescer) try(sending *batch) error {
 		})
 		return err
 	}
+}
+
+func (c *coalescer) sendSingly(sending *batch) {
+	for index, waiting := range sending.members {
+		c.park(waiting, sending.tasks[index], nil)
+	}
+	*sending = batch{}
 }
 
 func lastDeadline(members []*member) time.Time {
@@ -313,11 +360,12 @@ func (c *coalescer) take(sending *batch, answer *pb.SubmitManyResponse) (again e
 		}
 		err := statusError(outcomes[index].GetError(), fmt.Sprintf("tasks[%d].", index))
 		if errors.Is(err, ErrQueueFull) {
-			c.park(waiting, sending.tasks[index])
+			c.park(waiting, sending.tasks[index], err)
 			return false
 		}
 		if mayRepeat(err, waiting.isKeyed) {
 			again = err
+			c.record(err)
 			return true
 		}
 		c.settle(waiting, 0, false, err)
@@ -327,9 +375,10 @@ func (c *coalescer) take(sending *batch, answer *pb.SubmitManyResponse) (again e
 }
 
 // park has a task sent alone, by a call that waits for room.
-func (c *coalescer) park(waiting *member, task *pb.TaskSpec) {
+func (c *coalescer) park(waiting *member, task *pb.TaskSpec, queueFull *Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	waiting.queueFull = queueFull
 	c.parked = append(c.parked, parkedTask{waiting, task})
 	if c.parkedCount < parkedMax && !c.caller.isClosed() {
 		c.parkedCount++
@@ -351,6 +400,7 @@ func (c *coalescer) submitParked() {
 		c.parked[0] = parkedTask{}
 		c.parked = c.parked[1:]
 		isSettled := next.member.isSettled
+		next.member.hasOwnCall = true
 		c.mu.Unlock()
 		if isSettled {
 			continue
@@ -358,7 +408,7 @@ func (c *coalescer) submitParked() {
 		request := &pb.SubmitRequest{Task: next.task}
 		answer, err := call(next.member.ctx, c.caller, "submit", c.caller.tasks.Submit,
 			request, next.member.isKeyed)
-		c.settle(next.member, answer.GetId(), answer.GetDuplicate(), err)
+		c.settle(next.member, answer.GetId(), answer.GetDuplicate(), next.member.explain(err))
 	}
 }
 

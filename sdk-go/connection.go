@@ -3,11 +3,18 @@ package cronoq
 import (
 	"context"
 	"errors"
+	"io"
+	"log/slog"
+	"strings"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 )
 
 // A client's way to its server: one connection, and another one after an answer that somebody else
@@ -15,6 +22,13 @@ import (
 
 // leaveAfter: a connection that is younger is kept, which bounds how often a client connects.
 const leaveAfter = 100 * time.Millisecond
+
+// streamAccepted is how long a stream must stay open to count as served: a wait may get no answer
+// for minutes.
+const streamAccepted = time.Second
+
+// dialFailed begins gRPC's message for a connection that could not be opened.
+const dialFailed = `connection error: desc = "transport: Error while dialing`
 
 // dialled is a connection with the calls on it. Its fields are guarded by that of the connection.
 type dialled struct {
@@ -27,6 +41,8 @@ type dialled struct {
 // connection makes the calls of a client; it is what the generated stubs call.
 type connection struct {
 	options connectOptions
+	address string
+	outage  outageLog
 
 	mu       sync.Mutex
 	current  *dialled
@@ -34,8 +50,11 @@ type connection struct {
 	isClosed bool
 }
 
-func newConnection(options connectOptions) (*connection, error) {
-	made := &connection{options: options, all: map[*dialled]struct{}{}}
+func newConnection(options connectOptions, logger *slog.Logger) (*connection, error) {
+	made := &connection{
+		options: options, address: options.endpoint.String(), outage: outageLog{logger: logger},
+		all: map[*dialled]struct{}{},
+	}
 	made.mu.Lock()
 	defer made.mu.Unlock()
 	return made, made.dial()
@@ -67,6 +86,9 @@ func (c *connection) enter() (*dialled, error) {
 
 // leave ends a call; err is why it failed if it did.
 func (c *connection) leave(on *dialled, err error, trailer metadata.MD) {
+	if err != nil {
+		c.logFailure(err, trailer)
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	on.open--
@@ -77,6 +99,38 @@ func (c *connection) leave(on *dialled, err error, trailer metadata.MD) {
 		delete(c.all, on)
 		_ = on.conn.Close() // It fails only if it is closed already.
 	}
+}
+
+// logFailure updates the outage log after a call that ended with an error.
+func (c *connection) logFailure(err error, trailer metadata.MD) {
+	switch failed := callError(err, trailer); {
+	case mayRepeat(failed, false):
+		c.outage.failed(c.address, failed.Message)
+	case len(trailer) > 0 && !errors.Is(failed, ErrUnavailable), errors.Is(err, io.EOF):
+		c.outage.connected(c.address)
+	}
+}
+
+// logIfSlow reports a connection that does not become ready soon, unless stop is called first.
+func (c *connection) logIfSlow(on *dialled) (stop func()) {
+	if on.conn.GetState() == connectivity.Ready {
+		return func() {}
+	}
+	timer := time.AfterFunc(slowConnect, func() {
+		if on.conn.GetState() != connectivity.Ready {
+			c.outage.failed(c.address, noAnswerYet)
+		}
+	})
+	return func() { timer.Stop() }
+}
+
+// wasNeverSent reports whether a call failed without reaching a server. gRPC names a peer once it has
+// opened a stream; it dials again after that only if the server left the stream unprocessed.
+func wasNeverSent(err error, server peer.Peer, trailer metadata.MD) bool {
+	if status.Code(err) != codes.Unavailable || len(trailer) > 0 {
+		return false
+	}
+	return server.Addr == nil || strings.HasPrefix(status.Convert(err).Message(), dialFailed)
 }
 
 // saysOther tells whether an answer means that another server leads, or will.
@@ -93,8 +147,16 @@ func (c *connection) Invoke(
 	if err != nil {
 		return err
 	}
+	defer c.logIfSlow(on)()
 	var trailer metadata.MD
-	err = on.conn.Invoke(ctx, method, request, answer, append(options, grpc.Trailer(&trailer))...)
+	var server peer.Peer
+	options = append(options, grpc.Trailer(&trailer), grpc.Peer(&server))
+	err = on.conn.Invoke(ctx, method, request, answer, options...)
+	if err == nil {
+		c.outage.connected(c.address)
+	} else if wasNeverSent(err, server, trailer) {
+		err = unsentError{err}
+	}
 	c.leave(on, err, trailer)
 	return err
 }
@@ -107,12 +169,19 @@ func (c *connection) NewStream(
 	if err != nil {
 		return nil, err
 	}
+	defer c.logIfSlow(on)()
 	stream, err := on.conn.NewStream(ctx, description, method, options...)
 	if err != nil {
+		if status.Code(err) == codes.Unavailable {
+			err = unsentError{err}
+		}
 		c.leave(on, err, nil)
 		return nil, err
 	}
 	counted := &countedStream{ClientStream: stream, connection: c, on: on}
+	if c.outage.isDown.Load() {
+		counted.accepted = time.AfterFunc(streamAccepted, func() { c.outage.connected(c.address) })
+	}
 	// Whoever opened it may go away without reading its end.
 	context.AfterFunc(ctx, func() { counted.ended(nil) })
 	return counted, nil
@@ -137,6 +206,7 @@ type countedStream struct {
 	connection *connection
 	on         *dialled
 	once       sync.Once
+	accepted   *time.Timer // Set only during an outage.
 }
 
 // RecvMsg reads the next answer.
@@ -144,12 +214,17 @@ func (s *countedStream) RecvMsg(message any) error {
 	err := s.ClientStream.RecvMsg(message)
 	if err != nil {
 		s.ended(err)
+	} else if s.accepted != nil && s.accepted.Stop() {
+		s.connection.outage.connected(s.connection.address)
 	}
 	return err
 }
 
 func (s *countedStream) ended(err error) {
 	s.once.Do(func() {
+		if s.accepted != nil {
+			s.accepted.Stop()
+		}
 		var trailer metadata.MD
 		if err != nil {
 			trailer = s.Trailer()

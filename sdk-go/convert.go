@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"maps"
 	"math"
 	"time"
 
@@ -85,8 +86,8 @@ func writeRef(ref TaskRef) *pb.TaskRef {
 
 func readRef(ref *pb.TaskRef) TaskRef { return TaskRef{ID: ref.GetId(), Key: ref.GetKey()} }
 
-// writeSpec puts a spec into a message; it fails when the payload cannot be encoded or a number does
-// not fit the wire.
+// writeSpec validates a spec and copies it into a message. The message shares no memory with the spec,
+// since it may be sent after the call has returned at its deadline.
 func writeSpec(spec *TaskSpec, codec Codec) (*pb.TaskSpec, error) {
 	of := "task of kind \"" + spec.Kind + "\""
 	if err := checkInstants(of, spec.DeadlineAt, spec.StartAt, spec.NotBefore); err != nil {
@@ -100,11 +101,11 @@ func writeSpec(spec *TaskSpec, codec Codec) (*pb.TaskSpec, error) {
 		ToleranceS: secondsPtr(spec.Tolerance), DurationHintS: secondsPtr(spec.DurationHint),
 		TimeoutS: secondsPtr(spec.Timeout), DelayS: secondsPtr(spec.Delay),
 		NotBeforeUnixNs: unixNs(spec.NotBefore), ExpiresInS: secondsPtr(spec.ExpiresIn),
-		Resources: spec.Resources, Tags: spec.Tags, Labels: spec.Labels,
-		TraceContext: spec.TraceContext,
+		Resources: maps.Clone(spec.Resources), Tags: maps.Clone(spec.Tags),
+		Labels: maps.Clone(spec.Labels), TraceContext: maps.Clone(spec.TraceContext),
 	}
 	if spec.Payload != nil {
-		payload, contentType, err := codec.Encode(spec.Payload)
+		payload, contentType, err := encodeOwned(codec, spec.Payload)
 		if err != nil {
 			return nil, payloadError(err)
 		}
@@ -121,12 +122,15 @@ func writeSpec(spec *TaskSpec, codec Codec) (*pb.TaskSpec, error) {
 		message.Retry = &pb.RetryPolicy{
 			MaxAttempts: attempts, InitialBackoffS: secondsOf(retry.InitialBackoff),
 			Multiplier: retry.Multiplier, MaxBackoffS: secondsOf(retry.MaxBackoff),
-			Jitter: retry.Jitter == nil || *retry.Jitter,
+			Jitter: retry.Jitter == nil || *retry.Jitter, InheritJitter: retry.Jitter == nil,
 		}
 	}
 	for _, dep := range spec.Deps {
 		edge := &pb.Dep{Target: writeRef(dep.Target), Cond: pb.EdgeCond(dep.Cond)}
 		message.Deps = append(message.Deps, edge)
+	}
+	if err := validateTask(message); err != nil {
+		return nil, err
 	}
 	return message, nil
 }
@@ -150,7 +154,9 @@ func readSpec(message *pb.TaskSpec) TaskSpec {
 		spec.Retry = &RetryPolicy{
 			MaxAttempts: int(retry.GetMaxAttempts()), InitialBackoff: durationOf(retry.GetInitialBackoffS()),
 			Multiplier: retry.GetMultiplier(), MaxBackoff: durationOf(retry.GetMaxBackoffS()),
-			Jitter: new(retry.GetJitter()),
+		}
+		if !retry.GetInheritJitter() {
+			spec.Retry.Jitter = new(retry.GetJitter())
 		}
 	}
 	for _, dep := range message.GetDeps() {

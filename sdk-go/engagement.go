@@ -38,6 +38,7 @@ type engagement struct {
 	ends     *queue[endedRun]
 	hooks    *queue[func()]
 	stopped  chan struct{}
+	report   DrainReport // Valid once stopped is closed.
 
 	mu          sync.Mutex
 	backlog     []*run
@@ -70,6 +71,7 @@ func newEngagement(
 	made.link = &link{
 		session: made.session, policy: newReconnectPolicy(settings, rand.Float64),
 		options: connection, listener: made, logger: options.Logger, clock: monotonic,
+		outage: outageLog{logger: options.Logger},
 	}
 	return made
 }
@@ -116,7 +118,6 @@ func (e *engagement) stopRuns(runs []*run) {
 }
 
 func (e *engagement) connected(endpoint string) {
-	e.options.Logger.Info("cronoq: connected", "endpoint", endpoint)
 	if e.options.OnConnect != nil {
 		e.hooks.put(func() { e.options.OnConnect(endpoint) })
 	}
@@ -149,6 +150,8 @@ func (e *engagement) gaveUp(code codes.Code, message string) {
 	e.mu.Lock()
 	e.failure = made
 	e.mu.Unlock()
+	// No heartbeat will renew their leases, so the tasks will run elsewhere.
+	e.stopRuns(e.session.stopRuns(stopLost))
 	e.changed()
 }
 
@@ -300,8 +303,6 @@ func (e *engagement) reportEnds() {
 	}
 }
 
-// --- stopping -------------------------------------------------------------------------------------
-
 // until waits for a fact that some change of this worker brings about, or the end of the context.
 func (e *engagement) until(ctx context.Context, isTrue func() bool) error {
 	for {
@@ -319,122 +320,5 @@ func (e *engagement) until(ctx context.Context, isTrue func() bool) error {
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
-	}
-}
-
-// stop drains (WP-40); the end of the context ends the drain. It returns when all is over.
-func (e *engagement) stop(ctx context.Context, drain time.Duration) {
-	e.shorten(drain)
-	select {
-	case <-e.stopped:
-	case <-ctx.Done():
-		e.shorten(0)
-		<-e.stopped
-	}
-}
-
-func (e *engagement) shorten(drain time.Duration) {
-	e.mu.Lock()
-	defer e.changed()
-	defer e.mu.Unlock()
-	endsAt := monotonic() + drain
-	if !e.isStopping {
-		e.isStopping = true
-		e.drainEndsAt = endsAt
-		go e.runStop()
-		return
-	}
-	e.drainEndsAt = min(e.drainEndsAt, endsAt)
-}
-
-func (e *engagement) setDrainEnd(choose func(present instant) instant) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.drainEndsAt = choose(e.drainEndsAt)
-}
-
-func (e *engagement) runStop() {
-	e.session.drain()
-	e.mu.Lock()
-	if e.failure != nil {
-		// No server takes what handlers come to, so nothing is worth waiting for.
-		e.drainEndsAt = monotonic()
-	}
-	for _, waiting := range e.backlog { // WP-41
-		e.end(waiting, nacked{"worker is stopping"})
-	}
-	e.backlog = nil
-	e.mu.Unlock()
-	e.untilDrained(e.isIdle)
-	if !e.isIdle() {
-		e.cancelRest()
-	}
-	e.setDrainEnd(func(present instant) instant { return max(present, monotonic()+stopGrace) })
-	e.link.close()
-	e.untilDrained(func() bool { return e.session.isSettled() || e.link.over() })
-	e.closeLink()
-	e.ends.close()
-	e.hooks.close()
-	close(e.stopped)
-	e.changed()
-}
-
-func (e *engagement) isIdle() bool {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return len(e.active) == 0
-}
-
-// cancelRest is WP-42: handlers are told to stop, and what does not end is reported without them.
-func (e *engagement) cancelRest() {
-	e.stopRuns(e.session.stopRuns(stopStopped))
-	e.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
-	e.untilDrained(e.isIdle)
-	rest := e.session.openRuns()
-	if len(rest) == 0 {
-		return
-	}
-	ends := make([]endedRun, len(rest))
-	tasks := make([]uint64, len(rest))
-	for index, each := range rest {
-		ends[index] = endedRun{each, failed{message: string(stopStopped)}}
-		tasks[index] = each.message.GetTaskId()
-	}
-	e.options.Logger.Warn("cronoq: handlers do not end", "tasks", tasks)
-	e.session.report(ends, monotonic())
-}
-
-// untilDrained waits for a fact, at most until the drain's end, which a second stop may draw nearer.
-func (e *engagement) untilDrained(isTrue func() bool) {
-	for {
-		e.mu.Lock()
-		changes, endsAt := e.changes, e.drainEndsAt
-		e.mu.Unlock()
-		left := endsAt - monotonic()
-		if isTrue() || left <= 0 {
-			return
-		}
-		timer := time.NewTimer(left)
-		select {
-		case <-changes:
-		case <-timer.C:
-		}
-		timer.Stop()
-	}
-}
-
-// closeLink is WP-44.
-func (e *engagement) closeLink() {
-	if tasks := e.session.unconfirmedTasks(); len(tasks) > 0 {
-		e.options.Logger.Warn("cronoq: stopped before the server confirmed", "tasks", tasks)
-	}
-	e.link.halfClose()
-	for range 2 {
-		e.setDrainEnd(func(instant) instant { return monotonic() + streamEndTime })
-		e.untilDrained(e.link.hasEnded)
-		if e.link.hasEnded() {
-			return
-		}
-		e.link.abandon()
 	}
 }

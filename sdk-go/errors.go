@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"strings"
@@ -286,8 +287,13 @@ func callError(err error, headers ...metadata.MD) *Error {
 			}
 		}
 	}
-	if from.Code() == codes.Unavailable && wasNeverSent(from.Message()) {
+	if _, isUnsent := errors.AsType[unsentError](err); isUnsent {
 		made.NotExecuted = true
+	}
+	// gRPC rejects an oversized message before the server can give a reason. Retrying cannot help.
+	if made.Reason == "" && from.Code() == codes.ResourceExhausted &&
+		strings.Contains(from.Message(), "larger than max") {
+		made.kind, made.Reason, made.NotExecuted = ErrTooLarge, ReasonTooLarge, true
 	}
 	made.cause = err
 	return made
@@ -335,20 +341,8 @@ func reasonOf(word string) ErrorReason {
 	return ErrorReason(strings.TrimPrefix(strings.ToLower(word), "error_reason_"))
 }
 
-// neverSent is what gRPC says when there was no connection to send the call on.
-var neverSent = []string{
-	"connection error: desc",
-	"error while dialing",
-	"name resolver error",
-	"produced zero addresses",
-}
+// unsentError marks the gRPC error of a call that no server has processed.
+type unsentError struct{ error }
 
-func wasNeverSent(message string) bool {
-	text := strings.ToLower(message)
-	for _, mark := range neverSent {
-		if strings.Contains(text, mark) {
-			return true
-		}
-	}
-	return false
-}
+// GRPCStatus returns the status of the wrapped error.
+func (e unsentError) GRPCStatus() *status.Status { return status.Convert(e.error) }

@@ -142,7 +142,7 @@ func called(found handler, attempt *Attempt, interceptors []Interceptor) outcome
 	if _, isNothing := value.(struct{}); isNothing {
 		value = nil
 	}
-	output, contentType, err := attempt.host.codec().Encode(value)
+	output, contentType, err := encodeOwned(attempt.host.codec(), value)
 	if err != nil { // WP-18
 		return failed{message: fmt.Sprintf("output not encodable: %s", err), isPermanent: true}
 	}
@@ -153,11 +153,16 @@ func called(found handler, attempt *Attempt, interceptors []Interceptor) outcome
 	return completed{output, contentType}
 }
 
-// afterStop is what a failure comes to when the handler had been told to stop (WP-24).
+// afterStop is what a failure comes to when the handler had been told to stop (WP-24, WP-42).
 func afterStop(of *run, how outcome, err error) outcome {
+	// Many libraries report a cancelled context by an error of their own.
+	fail, isFailed := how.(failed)
+	isPlainError := err != nil && isFailed && !fail.isPermanent && fail.retryAfter == nil
 	switch kind := of.stop(); {
 	case kind == "":
 		return how
+	case kind == stopStopped && (isPlainError || errors.Is(err, context.Canceled)):
+		return interrupted
 	case kind == stopExpired, errors.Is(err, context.Canceled):
 		return failed{message: string(kind)}
 	}

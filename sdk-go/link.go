@@ -50,8 +50,10 @@ type link struct {
 	options  connectOptions
 	listener listener
 	logger   *slog.Logger
+	outage   outageLog
 	clock    func() instant
 
+	slow  *time.Timer   // Logs a connection attempt that stays unanswered.
 	wake  chan struct{} // The link's goroutine has something to look at.
 	pulse chan struct{} // The time keeper has.
 
@@ -153,9 +155,11 @@ func (l *link) await(until instant) event {
 
 // attempt opens one stream on a connection of its own and follows it to its end (RR-08).
 func (l *link) attempt(to endpoint, maySendToken bool) event {
+	l.slow = time.AfterFunc(slowConnect, func() { l.outage.failed(to.String(), noAnswerYet) })
+	defer l.slow.Stop()
 	conn, err := dial(l.options, to)
 	if err != nil {
-		return ended{code: codes.Unavailable, message: err.Error()}
+		return l.notConnected(to.String(), ended{code: codes.Unavailable, message: err.Error()})
 	}
 	defer conn.Close()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -180,10 +184,14 @@ func (l *link) attempt(to endpoint, maySendToken bool) event {
 	}()
 	stream, err := pb.NewWorkersClient(conn).Work(withToken(ctx, token))
 	if err != nil {
-		l.logger.Debug("cronoq: no connection", "endpoint", to.String(), "error", err)
-		return ended{code: status.Code(err), message: status.Convert(err).Message()}
+		failed := status.Convert(err)
+		return l.notConnected(to.String(), ended{code: failed.Code(), message: failed.Message()})
 	}
-	outbox.put(l.session.opening(l.clock()))
+	register := l.session.opening(l.clock())
+	if l.mayEnd() { // Checked after opening: either a stop waits for the answer or nothing is sent.
+		return ended{code: codes.OK}
+	}
+	outbox.put(register)
 	writing := make(chan struct{})
 	go func() {
 		defer close(writing)
@@ -193,6 +201,15 @@ func (l *link) attempt(to endpoint, maySendToken bool) event {
 	cancel()
 	outbox.close()
 	<-writing
+	return what
+}
+
+// notConnected logs an attempt that ended before registration, and returns its event.
+func (l *link) notConnected(at string, what event) event {
+	if end, isEnd := what.(ended); isEnd && !isFatal(end.code) && !l.mayEnd() {
+		l.logger.Debug("cronoq: no session", "endpoint", at, "reason", end.message)
+		l.outage.failed(at, or(end.message, "the server ended the stream"))
+	}
 	return what
 }
 
@@ -221,12 +238,11 @@ func (l *link) follow(stream workStream, outbox *queue[*pb.WorkerMessage], at st
 		message, err := stream.Recv()
 		if err != nil {
 			what, reason := l.endOf(stream, err)
-			if isRegistered {
-				l.session.broken()
-				l.listener.disconnected(at, reason)
-			} else {
-				l.logger.Debug("cronoq: no session", "endpoint", at, "reason", reason)
+			if !isRegistered {
+				return l.notConnected(at, what)
 			}
+			l.session.broken()
+			l.listener.disconnected(at, reason)
 			return what
 		}
 		if isRegistered {
@@ -247,6 +263,10 @@ func (l *link) accepted(answer *pb.Registered, outbox *queue[*pb.WorkerMessage],
 	l.policy.decide(registered{}, l.clock())
 	lost := l.session.accepted(answer, outbox.put, l.clock())
 	nudge(l.pulse)
+	l.slow.Stop()
+	if !l.outage.connected(at) {
+		l.logger.Info("cronoq: connected", "endpoint", at)
+	}
 	l.listener.connected(at)
 	if len(lost) > 0 {
 		l.listener.stopRuns(lost)

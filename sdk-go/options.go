@@ -1,12 +1,15 @@
 package cronoq
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
+	"math"
 	"os"
+	"slices"
 	"strings"
 	"time"
 )
@@ -15,6 +18,8 @@ const (
 	keepaliveMin = 10 * time.Second
 	// messageRoom is how many bytes of a message are kept free around one payload or output.
 	messageRoom = 64 * 1024
+	// forever caps durations in options, so that sums with them cannot overflow.
+	forever = 365 * 24 * time.Hour
 )
 
 // TLSOptions names the files for TLS. They are read for each connection.
@@ -76,6 +81,8 @@ type ClientOptions struct {
 	// OnSubmit is called as a submission begins, with the context of the call; what it returns is
 	// called with the error, or nil, as it ends. The module cronoqotel has one for OpenTelemetry.
 	OnSubmit func(ctx context.Context, submission *Submission) (ended func(error)) `json:"-"`
+	// Logger is told when the server cannot be reached and when it is back; slog.Default() when nil.
+	Logger *slog.Logger `json:"-"`
 }
 
 // Submission is one call that submits tasks, as ClientOptions.OnSubmit sees it.
@@ -199,17 +206,44 @@ func or[T comparable](value, fallback T) T {
 	return value
 }
 
+// durationOr is [or] for durations, capped at forever.
+func durationOr(value, fallback time.Duration) time.Duration {
+	return min(or(value, fallback), forever)
+}
+
+func inRange(option string, value int, lowest, highest int64) *Error {
+	switch {
+	case int64(value) < lowest:
+		return invalidField(option, "at least %d, not %d", lowest, value)
+	case int64(value) > highest:
+		return invalidField(option, "at most %d, not %d", highest, value)
+	}
+	return nil
+}
+
+func positive(option string, value time.Duration) *Error {
+	if value <= 0 {
+		return invalidField(option, "must be positive, not %s", value)
+	}
+	return nil
+}
+
 // filled returns the options with their defaults; it fails when one is out of its range.
 func (o ClientOptions) filled() (ClientOptions, connectOptions, error) {
 	o.MaxMessageBytes = or(o.MaxMessageBytes, defaultMaxMessageBytes)
-	o.Deadline = or(o.Deadline, defaultDeadline)
-	o.MaxWait = or(o.MaxWait, defaultMaxWait)
+	o.Deadline = durationOr(o.Deadline, defaultDeadline)
+	o.MaxWait = durationOr(o.MaxWait, defaultMaxWait)
 	o.MaxTasksPerBatch = or(o.MaxTasksPerBatch, defaultMaxTasks)
 	if o.Codec == nil {
 		o.Codec = JSONCodec{}
 	}
-	if min(o.MaxMessageBytes-messageRoom, int(o.Deadline), int(o.MaxWait), o.MaxTasksPerBatch) <= 0 {
-		return o, connectOptions{}, errors.New("cronoq: a limit or duration of the client is not positive")
+	o.Logger = or(o.Logger, slog.Default())
+	if err := cmp.Or(
+		inRange("MaxMessageBytes", o.MaxMessageBytes, messageRoom+1, math.MaxInt),
+		inRange("MaxTasksPerBatch", o.MaxTasksPerBatch, 1, math.MaxInt),
+		positive("Deadline", o.Deadline), positive("MaxWait", o.MaxWait),
+	); err != nil {
+		return o, connectOptions{}, err
 	}
 	connection, err := connectOptions{
 		token: o.Token, tls: o.TLS, backoff: o.Backoff,
@@ -222,9 +256,10 @@ func (o ClientOptions) filled() (ClientOptions, connectOptions, error) {
 func (o WorkerOptions) filled() (WorkerOptions, connectOptions, error) {
 	o.MaxMessageBytes = or(o.MaxMessageBytes, defaultMaxMessageBytes)
 	o.Slots = or(o.Slots, defaultSlots)
-	o.DrainTimeout = or(o.DrainTimeout, defaultDrainTimeout)
-	o.SessionReset = or(o.SessionReset, defaultSessionReset)
+	o.DrainTimeout = durationOr(o.DrainTimeout, defaultDrainTimeout)
+	o.SessionReset = durationOr(o.SessionReset, defaultSessionReset)
 	o.Labels = maps.Clone(o.Labels)
+	o.Interceptors = slices.Clone(o.Interceptors)
 	if o.Codec == nil {
 		o.Codec = JSONCodec{}
 	}
@@ -236,13 +271,19 @@ func (o WorkerOptions) filled() (WorkerOptions, connectOptions, error) {
 		if err != nil {
 			host = "unknown"
 		}
-		o.Name = fmt.Sprintf("%s:%d", host, os.Getpid())
+		o.Name = fmt.Sprintf("%s:%d", strings.ToValidUTF8(host, "?"), os.Getpid())
 	}
-	if o.Slots < 1 {
-		return o, connectOptions{}, errors.New("cronoq: slots: at least 1")
+	if err := cmp.Or(
+		inRange("Slots", o.Slots, 1, math.MaxUint32),
+		inRange("MaxMessageBytes", o.MaxMessageBytes, messageRoom+1, math.MaxInt),
+		positive("DrainTimeout", o.DrainTimeout), positive("SessionReset", o.SessionReset),
+	); err != nil {
+		return o, connectOptions{}, err
 	}
-	if min(o.MaxMessageBytes-messageRoom, int(o.DrainTimeout), int(o.SessionReset)) <= 0 {
-		return o, connectOptions{}, errors.New("cronoq: a limit or duration of the worker is not positive")
+	if err := cmp.Or(
+		validateText("Pool", o.Pool), validateText("Name", o.Name), validatePairs("Labels", o.Labels),
+	); err != nil {
+		return o, connectOptions{}, err
 	}
 	connection, err := connectOptions{
 		token: o.Token, tls: o.TLS, backoff: o.Backoff,
@@ -255,11 +296,11 @@ func (o WorkerOptions) filled() (WorkerOptions, connectOptions, error) {
 func isUnsendable(letter rune) bool { return letter <= ' ' || letter > '~' }
 
 func (o connectOptions) filled(configured string) (connectOptions, error) {
-	o.backoff.Initial = or(o.backoff.Initial, defaultBackoffInitial)
-	o.backoff.Maximum = or(o.backoff.Maximum, max(defaultBackoffMax, o.backoff.Initial))
-	o.connectTimeout = or(o.connectTimeout, defaultConnectTimeout)
-	o.keepalive.Interval = or(o.keepalive.Interval, defaultKeepalive)
-	o.keepalive.Timeout = or(o.keepalive.Timeout, defaultKeepaliveWait)
+	o.backoff.Initial = durationOr(o.backoff.Initial, defaultBackoffInitial)
+	o.backoff.Maximum = durationOr(o.backoff.Maximum, max(defaultBackoffMax, o.backoff.Initial))
+	o.connectTimeout = durationOr(o.connectTimeout, defaultConnectTimeout)
+	o.keepalive.Interval = durationOr(o.keepalive.Interval, defaultKeepalive)
+	o.keepalive.Timeout = durationOr(o.keepalive.Timeout, defaultKeepaliveWait)
 	switch {
 	case strings.ContainsFunc(o.token, isUnsendable):
 		return o, errors.New("cronoq: token: printable ASCII without spaces")
@@ -279,5 +320,8 @@ func (o connectOptions) filled(configured string) (connectOptions, error) {
 		return o, fmt.Errorf("cronoq: %w", err)
 	}
 	o.endpoint = parsed
+	if o.tls != nil {
+		o.tls = new(*o.tls)
+	}
 	return o, nil
 }

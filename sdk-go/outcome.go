@@ -96,10 +96,14 @@ type completed struct {
 
 // failed: the attempt failed.
 type failed struct {
-	message     string
-	isPermanent bool
-	retryAfter  *time.Duration
+	message       string
+	isPermanent   bool
+	retryAfter    *time.Duration
+	isInterrupted bool
 }
+
+// interrupted is the outcome of an attempt that the worker's own stop ended (WP-42).
+var interrupted = failed{message: string(stopStopped), isInterrupted: true}
 
 // nacked: the attempt was given back unrun.
 type nacked struct{ reason string }
@@ -151,7 +155,10 @@ func writeReport(lease uint64, how outcome) *pb.Report {
 			Lease: lease, Output: how.output, ContentType: how.contentType,
 		}}}
 	case failed:
-		fail := &pb.Fail{Lease: lease, Message: cleanMessage(how.message), Permanent: how.isPermanent}
+		fail := &pb.Fail{
+			Lease: lease, Message: cleanMessage(how.message), Permanent: how.isPermanent,
+			Interrupted: how.isInterrupted,
+		}
 		if how.retryAfter != nil {
 			fail.RetryAfterS = new(how.retryAfter.Seconds())
 		}

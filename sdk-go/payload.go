@@ -11,8 +11,6 @@ import (
 	"reflect"
 	"strings"
 	"unicode/utf8"
-
-	"github.com/vmihailenco/msgpack/v5"
 )
 
 // How values become bytes and bytes become values. A codec names the content type of what it makes
@@ -55,13 +53,7 @@ func (JSONCodec) Encode(value any) ([]byte, string, error) {
 	if raw, isBytes := value.([]byte); isBytes {
 		return raw, bytesType, nil
 	}
-	var buffer bytes.Buffer
-	encoder := json.NewEncoder(&buffer)
-	encoder.SetEscapeHTML(false)
-	if err := encoder.Encode(value); err != nil {
-		return nil, "", payloadError(fmt.Errorf("cannot encode %T: %w", value, err))
-	}
-	return bytes.TrimSuffix(buffer.Bytes(), []byte("\n")), jsonType, nil
+	return encodeAs(jsonType, encodeJSON, value)
 }
 
 // Decode puts the value in payload into what into points to.
@@ -78,15 +70,7 @@ func (MsgpackCodec) Encode(value any) ([]byte, string, error) {
 	if raw, isBytes := value.([]byte); isBytes {
 		return raw, bytesType, nil
 	}
-	var buffer bytes.Buffer
-	encoder := msgpack.NewEncoder(&buffer)
-	encoder.SetCustomStructTag("json")
-	encoder.UseCompactInts(true)
-	encoder.SetSortMapKeys(true)
-	if err := encoder.Encode(value); err != nil {
-		return nil, "", payloadError(fmt.Errorf("cannot encode %T: %w", value, err))
-	}
-	return buffer.Bytes(), msgpackType, nil
+	return encodeAs(msgpackType, encodeMsgpack, value)
 }
 
 // Decode puts the value in payload into what into points to.
@@ -200,9 +184,32 @@ func payloadError(err error) error {
 	return made
 }
 
+func encodeAs(media string, encode func(any) ([]byte, error), value any) ([]byte, string, error) {
+	payload, err := encode(value)
+	if err != nil {
+		return nil, "", payloadError(fmt.Errorf("cannot encode %T: %w", value, err))
+	}
+	return payload, media, nil
+}
+
+// encodeOwned encodes into bytes that neither the caller nor the codec can change afterwards.
+func encodeOwned(codec Codec, value any) ([]byte, string, error) {
+	payload, contentType, err := codec.Encode(value)
+	switch codec.(type) {
+	case JSONCodec, MsgpackCodec:
+		if contentType != bytesType {
+			return payload, contentType, err
+		}
+	}
+	return bytes.Clone(payload), contentType, err
+}
+
 func decode(payload []byte, contentType string, into any, ownType string) error {
 	if _, name, isWrapped := strings.Cut(contentType, transformMark); isWrapped {
 		return failure(ErrPayload, "payload needs transform %q, which is not configured", name)
+	}
+	if target := reflect.ValueOf(into); target.Kind() != reflect.Pointer || target.IsNil() {
+		return failure(ErrPayload, "cannot decode into %T: pass a non-nil pointer", into)
 	}
 	switch into := into.(type) {
 	case *[]byte:
@@ -230,7 +237,7 @@ func decode(payload []byte, contentType string, into any, ownType string) error 
 		if string(bytes.TrimSpace(payload)) == "null" {
 			return decodeNull(into)
 		}
-		return decoded(json.Unmarshal(payload, into), into, jsonType)
+		return decoded(decodeJSON(payload, into), into, jsonType)
 	case msgpackType:
 		return decoded(decodeMsgpack(payload, into), into, msgpackType)
 	}
@@ -243,15 +250,6 @@ func lowerASCII(letter rune) rune {
 		return letter + 'a' - 'A'
 	}
 	return letter
-}
-
-func decodeMsgpack(payload []byte, into any) error {
-	if err := checkMsgpack(payload); err != nil {
-		return err
-	}
-	decoder := msgpack.NewDecoder(bytes.NewReader(payload))
-	decoder.SetCustomStructTag("json")
-	return decoder.Decode(into)
 }
 
 func decoded(err error, into any, media string) error {

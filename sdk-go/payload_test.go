@@ -138,3 +138,17 @@ func TestTryHandler_RunsAHandlerAsAWorkerWould(t *testing.T) {
 		t.Errorf("got %+v, %v", outcome, err)
 	}
 }
+
+func TestTryHandler_ShowsHowParentsEnded(t *testing.T) {
+	outcome, err := TryHandler(within(t), func(ctx context.Context, _ struct{}) (seen []any, _ error) {
+		for _, id := range AttemptFrom(ctx).Parents() {
+			parent, output := must(AttemptFrom(ctx).ParentResult(ctx, id)), 0
+			hasFailed := errors.Is(parent.Decode(&output), ErrTaskFailed)
+			seen = append(seen, parent.Status.String(), output, hasFailed)
+		}
+		return seen, nil
+	}, nil, FakeAttempt{Outputs: map[uint64]any{1: 42}, ParentStatuses: map[uint64]TaskStatus{2: Failed}})
+	if err != nil || string(outcome.Output) != `["succeeded",42,false,"failed",0,true]` {
+		t.Errorf("got %s, %v", outcome.Output, err)
+	}
+}

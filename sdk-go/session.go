@@ -135,6 +135,8 @@ type session struct {
 	confirmedAt     instant
 	openedAt        instant
 	isDraining      bool
+	drained         DrainReport
+	isRegistering   bool // Register is on its way and has no answer yet.
 	isRegistered    bool
 	isServing       bool
 	notLeader       bool
@@ -164,6 +166,7 @@ func (s *session) opening(now instant) *pb.WorkerMessage {
 		}
 	}
 	s.openedAt = now
+	s.isRegistering = true
 	s.notLeader = false
 	return &pb.WorkerMessage{Message: &pb.WorkerMessage_Register{Register: register}}
 }
@@ -185,7 +188,7 @@ func (s *session) accepted(
 	s.confirmedAt = s.openedAt
 	s.beatAt = now
 	s.beats = nil
-	s.isRegistered = true
+	s.isRegistering, s.isRegistered = false, true
 	s.isServing = !s.isDraining
 	lost := s.loseUnadopted(answer.GetAdopted())
 	if len(answer.GetAdopted()) == 0 && answer.GetReportsSeen() == 0 {
@@ -249,7 +252,7 @@ func (s *session) broken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.write = nil
-	s.isRegistered = false
+	s.isRegistering, s.isRegistered = false, false
 	s.isServing = false
 }
 
@@ -351,6 +354,9 @@ func (s *session) put(ends []endedRun) {
 		delete(s.runs, lease)
 		s.remember(lease)
 		how := s.sendable(end)
+		if s.isDraining {
+			s.drained.add(end.run.message.GetTaskId(), how)
+		}
 		report := writeReport(lease, how)
 		size := proto.Size(report) + reportRoom
 		if filling != nil && (size > left || len(filling.leases) >= reportsPerMessage) {
@@ -473,6 +479,19 @@ func (s *session) isSettled() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.runs) == 0 && len(s.sent) == 0
+}
+
+func (s *session) awaitsRegistration() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isRegistering
+}
+
+// drainReport returns what has been reported since the drain began.
+func (s *session) drainReport() DrainReport {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.drained
 }
 
 // isReady is WP-03.

@@ -133,7 +133,7 @@ type RetryPolicy struct {
 	Multiplier float64
 	// MaxBackoff is its upper bound.
 	MaxBackoff time.Duration
-	// Jitter says whether the delay is drawn from [0, backoff]; nil is true.
+	// Jitter says whether the delay is drawn from [0, backoff]; nil takes the pool's setting.
 	Jitter *bool
 }
 

@@ -35,6 +35,8 @@ type FakeAttempt struct {
 	LastProgress *Progress
 	// Outputs are the values of parents by task id.
 	Outputs map[uint64]any
+	// ParentStatuses says how parents ended, by task id; those only in Outputs succeeded.
+	ParentStatuses map[uint64]TaskStatus
 	// OnProgress is called with each progress that the handler tells.
 	OnProgress func(Progress)
 	// Codec of the worker; JSON when nil.
@@ -104,12 +106,14 @@ func TryHandler[In, Out any](
 }
 
 func (f FakeAttempt) lease() *pb.Lease {
+	parents := slices.AppendSeq(slices.Collect(maps.Keys(f.Outputs)), maps.Keys(f.ParentStatuses))
+	slices.Sort(parents)
 	return &pb.Lease{
 		Lease: 1, TaskId: or(f.TaskID, 1), Attempt: uint32(or(f.Number, 1)),
 		Kind: or(f.Kind, "test"), Key: f.Key, Pool: or(f.Pool, "default"), Tags: f.Tags,
 		DeadlineUnixNs: unixNs(f.Deadline), TimeoutS: secondsPtr(f.Timeout),
 		TraceContext: f.TraceContext, LastProgress: writeProgress(f.LastProgress),
-		Parents: slices.Sorted(maps.Keys(f.Outputs)),
+		Parents: slices.Compact(parents),
 	}
 }
 
@@ -154,6 +158,10 @@ func (h *fakeHost) tellProgress(_ *run, progress *pb.Progress) {
 
 func (h *fakeHost) fetchOutput(_ context.Context, _, taskID uint64) (*pb.Output, error) {
 	value, isThere := h.fake.Outputs[taskID]
+	status, hasStatus := h.fake.ParentStatuses[taskID]
+	if hasStatus && !isThere {
+		return &pb.Output{Status: pb.TaskStatus(status)}, nil
+	}
 	if !isThere {
 		return nil, failure(ErrTaskUnknown, "task %d is no parent of this one", taskID)
 	}
@@ -161,7 +169,9 @@ func (h *fakeHost) fetchOutput(_ context.Context, _, taskID uint64) (*pb.Output,
 	if err != nil {
 		return nil, payloadError(err)
 	}
-	return &pb.Output{Output: output, ContentType: contentType}, nil
+	return &pb.Output{
+		Output: output, ContentType: contentType, Status: pb.TaskStatus(or(status, Succeeded)),
+	}, nil
 }
 
 // panicked is silent: the outcome tells what was thrown.

@@ -284,8 +284,12 @@ func (w *sharedWaits) deliver(stream *waitStream, results []*pb.TaskResult) {
 
 // settle tells everyone who waits for a task; the lock is held.
 func (w *sharedWaits) settle(target uint64, result TaskResult, err error) {
-	for _, waiting := range w.waiting[target] {
+	waiters := w.waiting[target]
+	for index, waiting := range waiters {
 		waiting.result, waiting.err = result, err
+		if index < len(waiters)-1 { // Each caller owns its bytes.
+			waiting.result.Output = slices.Clone(result.Output)
+		}
 		close(waiting.done)
 	}
 	delete(w.waiting, target)

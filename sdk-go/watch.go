@@ -53,6 +53,9 @@ type watchReader struct {
 }
 
 func (w *watchReader) run(ctx context.Context) error {
+	if err := validateStrings(w.request); err != nil {
+		return err
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(w.caller.life, cancel)()
@@ -88,7 +91,15 @@ func (w *watchReader) isResumable(err error) bool {
 func (w *watchReader) readBatches(ctx context.Context, series *delays) error {
 	return readStream(ctx, w.caller.tasks.WatchBatches, w.request,
 		func(message *pb.StatusEvents) bool {
-			for _, event := range message.GetEvents() {
+			events := message.GetEvents()
+			for index, event := range events {
+				// Older servers send only the batch's cursor, which is valid after its last event.
+				if len(event.Cursor) == 0 {
+					event.Cursor = w.request.AfterCursor
+					if index == len(events)-1 {
+						event.Cursor = message.GetCursor()
+					}
+				}
 				if !w.tell(event, series) {
 					return false
 				}

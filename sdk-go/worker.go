@@ -58,29 +58,44 @@ func (w *Worker) Start() error {
 	if w.present != nil {
 		return failure(ErrClosed, "the worker was started already")
 	}
+	for _, kind := range w.handlers.kinds() {
+		if err := validateText("kind", kind); err != nil {
+			return err
+		}
+	}
 	w.handlers.isFixed = true
 	w.present = newEngagement(w.options, w.connection, w.handlers)
 	w.present.start()
 	return nil
 }
 
-// WaitReady waits until the worker receives work. It fails with ErrGaveUp when it never will, and
-// when the context ends.
+// WaitReady waits until the worker receives work. It fails with ErrGaveUp when it never will, with
+// ErrClosed when it is stopped, and when the context ends.
 func (w *Worker) WaitReady(ctx context.Context) error {
 	present, err := w.current()
 	if err != nil {
 		return err
 	}
-	return present.until(ctx, present.session.isReady)
+	err = present.until(ctx, func() bool { return present.stopping() || present.session.isReady() })
+	if err != nil || !present.stopping() {
+		return err
+	}
+	present.mu.Lock()
+	defer present.mu.Unlock()
+	return or[error](present.failure, failure(ErrClosed, "the worker was stopped"))
 }
 
 // Stop takes no more work, lets handlers finish, reports and disconnects; it returns when that is
 // done. Handlers get DrainTimeout, or until the context ends if that is sooner; then they are told to
 // stop. It may be called again, and by several at once: the shortest time counts.
-func (w *Worker) Stop(ctx context.Context) {
+func (w *Worker) Stop(ctx context.Context) { w.Drain(ctx) }
+
+// Drain is [Worker.Stop] that also reports what became of the running attempts. The report is empty if
+// the worker was not running.
+func (w *Worker) Drain(ctx context.Context) DrainReport {
 	present, err := w.current()
 	if err != nil {
-		return
+		return DrainReport{}
 	}
 	present.stop(ctx, w.options.DrainTimeout)
 	w.mu.Lock()
@@ -88,6 +103,7 @@ func (w *Worker) Stop(ctx context.Context) {
 	if w.present == present {
 		w.present = nil
 	}
+	return present.report
 }
 
 // Run runs the worker until the context ends or Stop is called, and drains in both cases. It fails

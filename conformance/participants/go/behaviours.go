@@ -125,6 +125,16 @@ func (p *participant) act(
 	case "by_attempt":
 		index := min(attempt.Number(), len(does.Attempts)) - 1
 		return p.act(ctx, does.Attempts[index], attempt, payload)
+	case "parent_statuses":
+		statuses := []string{}
+		for _, parent := range attempt.Parents() {
+			result, err := attempt.ParentResult(ctx, parent)
+			if err != nil {
+				return nil, err
+			}
+			statuses = append(statuses, result.Status.String())
+		}
+		return statuses, nil
 	case "parent_outputs":
 		outputs := make([]any, len(attempt.Parents()))
 		for index, parent := range attempt.Parents() {

@@ -1,0 +1,85 @@
+package cronoq
+
+import (
+	"context"
+	"errors"
+	"math"
+	"reflect"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+func TestDrain_ReportsWhatBecameOfEachAttempt(t *testing.T) {
+	server, gate := newScriptedServer(t), newGate()
+	worker := must(NewWorker(WorkerOptions{
+		Endpoint: server.endpoint, Slots: 2, Logger: quiet, DrainTimeout: math.MaxInt64,
+	}))
+	Handle(worker, "gate", gate.handle)
+	Handle(worker, "query", func(ctx context.Context, _ struct{}) (string, error) {
+		<-ctx.Done()
+		return "", errors.New("a driver's own word for a cancelled query")
+	})
+	if err := worker.Start(); err != nil {
+		t.Fatal(err)
+	}
+	stream, _ := server.register(t, &pb.Registered{Slots: 2})
+	stream.lease(lease(1, "gate", ""), lease(2, "query", ""), lease(3, "gate", ""))
+	gate.wait(t)
+	ctx, endDrain := context.WithCancel(within(t))
+	defer endDrain()
+	report := make(chan DrainReport)
+	go func() { report <- worker.Drain(ctx) }()
+	stream.nextReports()
+	gate.let <- "done"
+	stream.nextReports()
+	endDrain()
+	if last := stream.nextReports(); !last.GetReports()[0].GetFail().GetInterrupted() {
+		t.Errorf("got %v", last)
+	}
+	stream.receipt(3)
+	expected := DrainReport{Finished: []uint64{101}, Interrupted: []uint64{102}, Returned: []uint64{103}}
+	if got := <-report; !reflect.DeepEqual(got, expected) {
+		t.Errorf("got %+v", got)
+	}
+}
+
+func TestStop_DuringRegistrationEndsWaitReadyAndStillDrains(t *testing.T) {
+	server := newScriptedServer(t)
+	worker := startWorker(t, WorkerOptions{Endpoint: server.endpoint}, nil)
+	stream := server.next(t)
+	stream.next()
+	go worker.Stop(within(t))
+	if err := worker.WaitReady(within(t)); !errors.Is(err, ErrClosed) {
+		t.Fatalf("got %v", err)
+	}
+	answer := &pb.Registered{Slots: 1, ProtocolVersion: protocolVersion}
+	stream.send(&pb.ServerMessage{Message: &pb.ServerMessage_Registered{Registered: answer}})
+	if message := stream.next(); message.GetSetSlots() == nil {
+		t.Errorf("got %v", message)
+	}
+}
+
+func TestWorker_CancelsHandlersWhenItGivesUp(t *testing.T) {
+	server, gate := newScriptedServer(t), newGate()
+	isCancelled := make(chan bool, 1)
+	startWorker(t, WorkerOptions{
+		Endpoint: server.endpoint,
+		OnAbort:  func(attempt *Attempt, _ string) { isCancelled <- attempt.IsCancelled() },
+	}, gate)
+	stream, _ := server.register(t, &pb.Registered{Slots: 1})
+	stream.lease(lease(1, "gate", ""))
+	gate.wait(t)
+	stream.finish <- status.Error(codes.Unauthenticated, "revoked")
+	select {
+	case got := <-isCancelled:
+		if !got {
+			t.Error("the handler's context has not ended")
+		}
+	case <-within(t).Done():
+		t.Error("the handler was not told to stop")
+	}
+}

@@ -1,0 +1,159 @@
+package cronoq
+
+import (
+	"bytes"
+	"encoding"
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+)
+
+// encoding/json changes two kinds of values silently: it replaces bytes that are not UTF-8, and it
+// rounds integers above 2^53 when it decodes into an interface. Payloads that cannot be affected skip
+// the reflection below.
+
+const (
+	exactIntegerMax    = 1 << 53
+	exactIntegerDigits = 16 // Of exactIntegerMax.
+)
+
+func encodeJSON(value any) ([]byte, error) {
+	var buffer bytes.Buffer
+	encoder := json.NewEncoder(&buffer)
+	encoder.SetEscapeHTML(false)
+	if err := encoder.Encode(value); err != nil {
+		return nil, err
+	}
+	payload := bytes.TrimSuffix(buffer.Bytes(), []byte("\n"))
+	if !bytes.Contains(payload, []byte(`\ufffd`)) {
+		return payload, nil
+	}
+	return payload, checkUTF8(reflect.ValueOf(value))
+}
+
+// checkUTF8 fails for a string that is not UTF-8 in the encoded parts of a value.
+func checkUTF8(value reflect.Value) error {
+	if !value.IsValid() || implements[json.Marshaler](value.Type()) ||
+		implements[encoding.TextMarshaler](value.Type()) {
+		return nil
+	}
+	if value.Kind() == reflect.String && !utf8.ValidString(value.String()) {
+		return fmt.Errorf("the string %.32q is not valid UTF-8; use []byte", value.String())
+	}
+	if value.Kind() != reflect.Map {
+		return eachPart(value, checkUTF8)
+	}
+	for key, item := range value.Seq2() {
+		if err := or(checkUTF8(key), checkUTF8(item)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func decodeJSON(payload []byte, into any) error {
+	if !hasLongInteger(payload) || !json.Valid(payload) {
+		return json.Unmarshal(payload, into)
+	}
+	decoder := json.NewDecoder(bytes.NewReader(payload))
+	decoder.UseNumber()
+	if err := decoder.Decode(into); err != nil {
+		return err
+	}
+	return resolveNumbers(reflect.ValueOf(into))
+}
+
+// hasLongInteger may also be true for digits in a string.
+func hasLongInteger(payload []byte) bool {
+	digits, isFraction := 0, false
+	for _, letter := range payload {
+		if letter < '0' || letter > '9' {
+			digits, isFraction = 0, letter == '.'
+		} else if digits++; digits >= exactIntegerDigits && !isFraction {
+			return true
+		}
+	}
+	return false
+}
+
+// resolveNumbers replaces each json.Number that the decoder has put into an interface.
+func resolveNumbers(value reflect.Value) error {
+	switch {
+	case !value.IsValid() || implements[json.Unmarshaler](value.Type()):
+		return nil
+	case value.Kind() == reflect.Interface && value.CanSet():
+		if text, isNumber := value.Interface().(json.Number); isNumber {
+			number, err := exactNumber(text)
+			value.Set(reflect.ValueOf(number))
+			return err
+		}
+	case value.Kind() == reflect.Map && value.CanInterface():
+		settable := reflect.New(value.Type().Elem()).Elem()
+		for key, item := range value.Seq2() {
+			settable.Set(item)
+			if err := resolveNumbers(settable); err != nil {
+				return err
+			}
+			value.SetMapIndex(key, settable)
+		}
+	}
+	return eachPart(value, resolveNumbers)
+}
+
+// exactNumber returns a float64, as encoding/json does, except for integers beyond 2^53.
+func exactNumber(number json.Number) (any, error) {
+	text := number.String()
+	if strings.ContainsAny(text, ".eE") {
+		return number.Float64()
+	}
+	if signed, err := number.Int64(); err == nil {
+		if -exactIntegerMax <= signed && signed <= exactIntegerMax {
+			return number.Float64()
+		}
+		return signed, nil
+	}
+	if unsigned, err := strconv.ParseUint(text, 10, 64); err == nil {
+		return unsigned, nil
+	}
+	// Go and JavaScript write floats below 1e21 without an exponent.
+	if float, err := number.Float64(); err == nil && strconv.FormatFloat(float, 'f', -1, 64) == text {
+		return float, nil
+	}
+	return number, nil
+}
+
+// eachPart visits what a pointer, interface, list or struct holds, as far as JSON covers it.
+func eachPart(value reflect.Value, visit func(reflect.Value) error) error {
+	switch value.Kind() {
+	case reflect.Pointer, reflect.Interface:
+		return visit(value.Elem())
+	case reflect.Slice, reflect.Array:
+		if value.Type().Elem().Kind() <= reflect.Complex128 {
+			return nil // Numbers, bytes or booleans.
+		}
+		for index := range value.Len() {
+			if err := visit(value.Index(index)); err != nil {
+				return err
+			}
+		}
+	case reflect.Struct:
+		for field, part := range value.Fields() {
+			if (!field.IsExported() && !field.Anonymous) || field.Tag.Get("json") == "-" {
+				continue
+			}
+			if err := visit(part); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// implements reports whether a type or a pointer to it implements I.
+func implements[I any](of reflect.Type) bool {
+	wanted := reflect.TypeFor[I]()
+	return of.Implements(wanted) || reflect.PointerTo(of).Implements(wanted)
+}

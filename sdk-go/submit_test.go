@@ -1,0 +1,159 @@
+package cronoq
+
+import (
+	"context"
+	"errors"
+	"math"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+func admitting() *scriptedTasks {
+	return &scriptedTasks{
+		submitMany: func(_ context.Context, asked *pb.SubmitManyRequest) (*pb.SubmitManyResponse, error) {
+			return admitAll(asked), nil
+		},
+		submit: func(context.Context, *pb.SubmitRequest) (*pb.SubmitResponse, error) {
+			return &pb.SubmitResponse{Id: 1}, nil
+		},
+	}
+}
+
+func TestSubmit_CopiesWhatTheCallerMayReuse(t *testing.T) {
+	for _, codec := range []Codec{JSONCodec{}, TransformingCodec{Inner: JSONCodec{}}} {
+		payload, pairs, amounts := []byte("a"), map[string]string{"a": "b"}, map[string]uint32{"a": 1}
+		task := must(writeSpec(&TaskSpec{
+			Payload: payload, Tags: pairs, Labels: pairs, TraceContext: pairs, Resources: amounts,
+		}, codec))
+		before := task.String()
+		payload[0], pairs["a"], amounts["a"] = 'z', "z", 2
+		if task.String() != before {
+			t.Errorf("%s became %s", before, task)
+		}
+	}
+}
+
+func TestSubmit_AnInvalidTaskFailsAlone(t *testing.T) {
+	client := newTestClient(t, admitting(), ClientOptions{})
+	const bad = "caf\xe9"
+	pairs := map[string]string{"a": bad}
+	for field, task := range map[string]TaskSpec{
+		"kind": {Kind: bad}, "pool": {Pool: bad}, "key": {Key: bad}, "tenant": {Tenant: bad},
+		"content_type": {ContentType: bad}, "tags": {Tags: pairs}, "labels": {Labels: pairs},
+		"trace_context": {TraceContext: pairs}, "resources": {Resources: map[string]uint32{bad: 1}},
+		"deps": {Deps: []Dep{{Target: ByKey(bad)}}}, "deps[0]": {Deps: []Dep{{}}},
+		"timeout_s": {Timeout: new(time.Duration)},
+	} {
+		outcomes := client.SubmitMany(within(t), []TaskSpec{{Kind: "a"}, task, {Kind: "bb"}})
+		expectField(t, outcomes[1].Err, field)
+		if outcomes[0].Err != nil || outcomes[2].Err != nil || outcomes[2].Handle.ID != 2 {
+			t.Errorf("%s: got %+v", field, outcomes)
+		}
+	}
+	_, err := client.SubmitBatch(within(t), []TaskSpec{{}, {Kind: bad}})
+	if !errors.Is(err, ErrInvalidField) || !strings.Contains(err.Error(), "tasks[1]") {
+		t.Errorf("got %v", err)
+	}
+}
+
+func expectField(t *testing.T, err error, field string) {
+	t.Helper()
+	if refused, isOurs := errors.AsType[*Error](err); !isOurs || refused.Details["field"] != field {
+		t.Errorf("%s: got %v", field, err)
+	}
+}
+
+func TestInvalidArguments_AreRefusedByName(t *testing.T) {
+	client := newTestClient(t, admitting(), ClientOptions{})
+	_, err := client.Get(within(t), ByKey("\xff"))
+	expectField(t, err, "key")
+	_, err = client.Wait(within(t), ByID(0))
+	expectField(t, err, "id")
+	for _, err := range client.Watch(within(t), WatchOptions{Pools: []string{"\xff"}}) {
+		expectField(t, err, "pools")
+	}
+	for field, options := range map[string]WorkerOptions{
+		"Slots": {Slots: 1 << 32}, "Name": {Name: "\xff"}, "Pool": {Pool: "\xff"},
+		"Labels": {Labels: map[string]string{"\xff": ""}}, "DrainTimeout": {DrainTimeout: -1},
+	} {
+		_, err := NewWorker(options)
+		expectField(t, err, field)
+	}
+	worker := must(NewWorker(WorkerOptions{Endpoint: newScriptedServer(t).endpoint}))
+	Handle(worker, "\xff", newGate().handle)
+	expectField(t, worker.Start(), "kind")
+}
+
+func TestSubmit_IsNotRepeatedBecauseOfAnErrorsText(t *testing.T) {
+	for _, failure := range []error{
+		refusal(t, codes.Unavailable, "STORE_UNAVAILABLE", dialFailed, nil),
+		status.Error(codes.Unavailable, dialFailed),
+	} {
+		var requests atomic.Int32
+		client := newTestClient(t, &scriptedTasks{submitMany: func(
+			_ context.Context, asked *pb.SubmitManyRequest,
+		) (*pb.SubmitManyResponse, error) {
+			if requests.Add(1) == 1 {
+				return nil, failure
+			}
+			return admitAll(asked), nil
+		}}, ClientOptions{})
+		if _, err := client.Submit(within(t), TaskSpec{}); !errors.Is(err, ErrUnavailable) {
+			t.Errorf("got %v after %d requests", err, requests.Load())
+		}
+	}
+	broken := status.Error(codes.Unavailable, `connection error: desc = "error reading from server: EOF"`)
+	if wasNeverSent(broken, peer.Peer{Addr: &net.TCPAddr{}}, nil) {
+		t.Error("a call on a connection that broke may have been executed")
+	}
+}
+
+func TestSubmit_IsNotBlamedForAnEarlierFailure(t *testing.T) {
+	for _, code := range []codes.Code{codes.DeadlineExceeded, codes.Unavailable} {
+		client := newTestClient(t, &scriptedTasks{submitMany: func(
+			context.Context, *pb.SubmitManyRequest,
+		) (*pb.SubmitManyResponse, error) {
+			return nil, status.Error(code, "earlier")
+		}}, ClientOptions{})
+		client.Submit(within(t), TaskSpec{})
+		late, cancel := context.WithTimeout(within(t), 0)
+		defer cancel()
+		if _, err := client.Submit(late, TaskSpec{}); !errors.Is(err, ErrDeadline) || errors.Is(err, ErrUnavailable) {
+			t.Errorf("got %v", err)
+		}
+	}
+}
+
+func TestSubmit_OverTheServersLimitIsTooLargeAlone(t *testing.T) {
+	server := startScripted(t, admitting(), nil, grpc.MaxRecvMsgSize(1000))
+	client := must(NewClient(ClientOptions{Endpoint: server.endpoint}))
+	defer client.Close()
+	outcomes := client.SubmitMany(within(t), []TaskSpec{{}, {Payload: make([]byte, 2000)}, {}})
+	if outcomes[0].Err != nil || !errors.Is(outcomes[1].Err, ErrTooLarge) || outcomes[2].Err != nil {
+		t.Errorf("got %+v", outcomes)
+	}
+}
+
+func TestClient_TakesTheLargestDurations(t *testing.T) {
+	tasks := &scriptedTasks{waitMany: func(
+		_ *pb.WaitManyRequest, send func(*pb.TaskResults) error, _ context.Context,
+	) error {
+		return send(&pb.TaskResults{Results: []*pb.TaskResult{{Id: 1, Output: []byte("a")}}})
+	}}
+	client := newTestClient(t, tasks, ClientOptions{
+		MaxWait: math.MaxInt64, Deadline: math.MaxInt64, ConnectTimeout: math.MaxInt64,
+	})
+	if _, err := client.Wait(within(t), ByID(1)); err != nil {
+		t.Error(err)
+	}
+}
