@@ -3,7 +3,6 @@
 //! A handler ends an attempt by returning `Ok(value)` or an error: a [`HandlerError`] made by one
 //! of its functions, or any other error, which counts as retryable, as does a panic.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::error::Error as StdError;
 use std::fmt;
@@ -16,19 +15,20 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use crate::convert::{duration_of, maybe_instant, read_progress};
-use crate::errors::{Error, ErrorKind, Result};
+use crate::convert::{duration_of, maybe_instant, read_progress, read_status};
+use crate::errors::{Error, ErrorKind, Result, TaskFailure};
 use crate::payload::{self, Codec};
 use crate::proto;
 use crate::run::Run;
-use crate::spec::{Numbered, Priority};
+use crate::spec::{Numbered, Priority, TaskStatus};
 use crate::views::Progress;
 
 pub(crate) const PROGRESS_BYTES_MAX: usize = 1024;
 
 /// How a handler ends its attempt without a value.
 ///
-/// Any error converts into one with `?`, as a failure that another attempt may mend.
+/// `?` converts into a retryable failure: any `Send + Sync` error, `anyhow::Error`,
+/// `Box<dyn Error + Send + Sync>`, `String` and `&str`.
 pub struct HandlerError(pub(crate) Ending);
 
 pub(crate) enum Ending {
@@ -76,11 +76,12 @@ impl HandlerError {
     }
 }
 
-impl<E: StdError + Send + Sync + 'static> From<E> for HandlerError {
+impl<E: Into<Box<dyn StdError + Send + Sync>>> From<E> for HandlerError {
     fn from(error: E) -> Self {
+        let error = error.into();
         let mut message = error.to_string();
         // Our own errors say all that is for people in their message.
-        let is_ours = (&error as &dyn Any).is::<Error>();
+        let is_ours = error.is::<Error>();
         let mut cause = if is_ours { None } else { error.source() };
         while let Some(inner) = cause {
             let text = inner.to_string();
@@ -301,10 +302,69 @@ impl Attempt {
 
     /// The same, for handlers that block their thread.
     pub fn output_blocking<T: DeserializeOwned + 'static>(&self, parent: u64) -> Result<T> {
-        let runtime = Handle::try_current()
-            .map_err(|error| Error::new(ErrorKind::Closed, "no runtime here").caused_by(error))?;
-        runtime.block_on(self.output(parent))
+        block_on(self.output(parent))
     }
+
+    /// Status and output of a parent. A task that depends on others with
+    /// [`EdgeCond::OnComplete`](crate::EdgeCond::OnComplete) uses it to see which of them failed.
+    pub async fn parent_result(&self, parent: u64) -> Result<ParentResult> {
+        let answer = self.host.fetch_output(self.run.lease(), parent).await?;
+        Ok(ParentResult {
+            id: parent,
+            status: read_status(answer.status)?,
+            output: answer.output.map(Vec::from),
+            content_type: answer.content_type,
+            host: Arc::clone(&self.host),
+        })
+    }
+
+    /// The same, for handlers that block their thread.
+    pub fn parent_result_blocking(&self, parent: u64) -> Result<ParentResult> {
+        block_on(self.parent_result(parent))
+    }
+}
+
+/// How a parent of the running task ended.
+#[derive(Clone)]
+pub struct ParentResult {
+    /// The parent's task id.
+    pub id: u64,
+    /// How it ended.
+    pub status: TaskStatus,
+    /// Its encoded output; `None` if it has none or that is no longer kept.
+    pub output: Option<Vec<u8>>,
+    /// Content type of the output.
+    pub content_type: String,
+    host: Arc<dyn Host>,
+}
+
+impl ParentResult {
+    /// The decoded output. Fails with [`ErrorKind::TaskFailed`] if the parent did not succeed and
+    /// with [`ErrorKind::OutputUnavailable`] if the output is no longer kept.
+    pub fn decode<T: DeserializeOwned + 'static>(&self) -> Result<T> {
+        if self.status != TaskStatus::Succeeded {
+            let failure =
+                TaskFailure { task_id: self.id, status: self.status, message: String::new() };
+            return Err(Error::task_failed(failure));
+        }
+        let output = self.output.as_ref().ok_or_else(|| Error::output_unavailable(self.id))?;
+        payload::decode(self.host.codec(), output, &self.content_type)
+    }
+}
+
+impl fmt::Debug for ParentResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ParentResult")
+            .field("id", &self.id)
+            .field("status", &self.status)
+            .finish_non_exhaustive()
+    }
+}
+
+fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = Handle::try_current()
+        .map_err(|error| Error::new(ErrorKind::Closed, "no runtime here").caused_by(error))?;
+    runtime.block_on(work)
 }
 
 fn borrowed(pairs: &std::collections::HashMap<String, String>) -> BTreeMap<&str, &str> {

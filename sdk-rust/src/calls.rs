@@ -12,25 +12,28 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::chance::fraction;
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
 use crate::options::{Backoff, ClientOptions, ConnectOptions};
+use crate::outage::if_slow;
 use crate::reconnect::jittered;
 use crate::transport::{Connection, Live, call_error, is_broken_connection, request_of};
 
 /// A call with less time left than this is not made again.
 const LAST_TRY: Duration = Duration::from_millis(10);
-/// The server gets to know a deadline that is this much later than ours, which counts.
-const DEADLINE_ROOM: Duration = Duration::from_millis(500);
+/// The server gets to know a deadline that is this much later than ours, which counts. It must stay
+/// small: shortly before that deadline the server answers that a pool is still full.
+const DEADLINE_ROOM: Duration = Duration::from_millis(10);
+/// How long a stream must stay open to count as served: a wait may get no answer for minutes.
+const STREAM_ACCEPTED: Duration = Duration::from_secs(1);
 /// For waits, which have no deadline of their own.
 pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 86_400);
 
 /// When a time that begins now is over.
 pub(crate) fn end_of(time: Duration) -> Instant {
-    let now = Instant::now();
-    now.checked_add(time).unwrap_or(now + FOREVER)
+    Instant::now() + time.min(FOREVER)
 }
 
 /// Makes the function that makes one call: `rpc!(tasks, cancel)`.
@@ -82,7 +85,7 @@ pub(crate) struct Delays {
 
 impl Delays {
     pub(crate) fn new(options: &ClientOptions) -> Self {
-        Self { bounds: options.backoff, failures: 0 }
+        Self { bounds: options.backoff.capped(), failures: 0 }
     }
 
     /// The next delay, after a call that failed with this if it did.
@@ -188,17 +191,26 @@ impl Caller {
         message: Q,
         left: Duration,
     ) -> Result<A> {
+        let ends_at = end_of(left);
+        let timed_out = || Error::new(ErrorKind::Deadline, "the deadline passed, outcome unknown");
         let work = async {
             let live = self.connection.live().await?;
             let mut request = self.request(message);
-            request.set_timeout(left + DEADLINE_ROOM);
-            let answer = rpc(live.channel.clone(), request).await;
-            answer.map(Response::into_inner).map_err(|status| self.failed(&status, &live))
+            request.set_timeout(ends_at.saturating_duration_since(Instant::now()) + DEADLINE_ROOM);
+            match rpc(live.channel.clone(), request).await {
+                Ok(answer) => {
+                    self.connection.log_connected();
+                    Ok(answer.into_inner())
+                }
+                // tonic's own timer, when a busy runtime sees it before ours.
+                Err(status) if status.code() == Code::Cancelled && Instant::now() >= ends_at => {
+                    Err(timed_out())
+                }
+                Err(status) => Err(self.failed(&status, &live)),
+            }
         };
-        match tokio::time::timeout(left, self.while_open(work)).await {
-            Ok(answered) => answered,
-            Err(_) => Err(Error::new(ErrorKind::Deadline, "the deadline passed, outcome unknown")),
-        }
+        let answer = tokio::time::timeout_at(ends_at, self.while_open(work)).await;
+        answer.unwrap_or_else(|_| Err(timed_out()))
     }
 
     /// Opens a stream of answers.
@@ -209,11 +221,16 @@ impl Caller {
     ) -> Result<Answers<A>> {
         self.while_open(async {
             let live = self.connection.live().await?;
-            let answer = rpc(live.channel.clone(), self.request(message)).await;
+            let answer = self.served(rpc(live.channel.clone(), self.request(message))).await;
             let stream = answer.map_err(|status| self.failed(&status, &live))?.into_inner();
-            Ok(Answers { caller: Arc::clone(self), live, stream })
+            Ok(Answers { caller: Arc::clone(self), live, stream, is_new: true })
         })
         .await
+    }
+
+    /// Awaits the start of a stream; one that is not refused soon ends an outage.
+    async fn served<T>(&self, start: impl Future<Output = T>) -> T {
+        if_slow(start, STREAM_ACCEPTED, || self.connection.log_connected()).await
     }
 
     fn request<Q>(&self, message: Q) -> Request<Q> {
@@ -228,6 +245,11 @@ impl Caller {
         let error = call_error(status, None);
         if error.reason().is_some_and(ErrorReason::says_not_executed) {
             self.connection.leave(live);
+            self.connection.log_failure(error.message());
+        } else if is_broken_connection(status) && live.is_new() {
+            self.connection.log_failure(error.message());
+        } else if !error.is_unavailable() {
+            self.connection.log_connected();
         }
         error
     }
@@ -238,6 +260,7 @@ pub(crate) struct Answers<A> {
     caller: Arc<Caller>,
     live: Live,
     stream: Streaming<A>,
+    is_new: bool,
 }
 
 impl<A> Answers<A> {
@@ -246,10 +269,13 @@ impl<A> Answers<A> {
         let caller = Arc::clone(&self.caller);
         caller
             .while_open(async {
-                self.stream
-                    .message()
-                    .await
-                    .map_err(|status| self.caller.failed(&status, &self.live))
+                let message = if std::mem::take(&mut self.is_new) {
+                    let first = caller.served(self.stream.message()).await;
+                    first.inspect(|_| caller.connection.log_connected())
+                } else {
+                    self.stream.message().await
+                };
+                message.map_err(|status| caller.failed(&status, &self.live))
             })
             .await
     }

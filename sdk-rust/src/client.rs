@@ -13,7 +13,9 @@ use tokio::time::Instant;
 use crate::calls::{Answered, Caller, FOREVER, end_of, rpc};
 use crate::coalesce::Coalescer;
 use crate::convert::{missing, read_detail, read_info, write_filter, write_ref, write_spec};
-use crate::errors::{Error, ErrorKind, ErrorReason, Result, TaskFailure};
+#[cfg(doc)]
+use crate::errors::ErrorKind;
+use crate::errors::{Error, ErrorReason, Result, TaskFailure};
 use crate::options::{ClientOptions, OnSubmitted, Submission};
 use crate::payload;
 use crate::proto;
@@ -116,7 +118,7 @@ impl Watched {
 /// Bounds of one bulk call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BulkOptions {
-    /// Most tasks to change; 0 is the server's limit.
+    /// Most tasks to change; 0 is all that match.
     pub limit: u32,
     /// Only tasks with a higher id.
     pub after: u64,
@@ -274,7 +276,8 @@ impl Client {
 
     async fn submit_all(&self, tasks: Vec<TaskSpec>) -> Result<Vec<TaskHandle>> {
         let codec = self.caller.options.codec.as_ref();
-        let written = tasks.iter().map(|task| write_spec(task, codec)).collect::<Result<_>>()?;
+        let write = |(index, task)| write_spec(task, codec).map_err(|error| error.at_index(index));
+        let written = tasks.iter().enumerate().map(write).collect::<Result<_>>()?;
         // With a key on each, a repetition finds the tasks of the first try.
         let are_keyed = tasks.iter().all(|task| !task.key.is_empty());
         let request = proto::SubmitBatchRequest { tasks: written };
@@ -340,7 +343,7 @@ impl Client {
         if self.caller.is_closed() {
             return Err(Error::closed());
         }
-        self.waits.begin(id).result().await
+        self.waits.begin(id)?.result().await
     }
 
     /// The same, at most for `timeout`: then [`ErrorReason::WaitTimeout`].
@@ -365,7 +368,8 @@ impl Client {
         if self.caller.is_closed() {
             return Err(Error::closed());
         }
-        let waits: Vec<_> = ids.into_iter().map(|id| self.waits.begin(id)).collect();
+        let waits: Vec<_> =
+            ids.into_iter().map(|id| self.waits.begin(id)).collect::<Result<_>>()?;
         let mut results = Vec::with_capacity(waits.len());
         for wait in waits {
             results.push(wait.result().await?);
@@ -414,10 +418,7 @@ impl Client {
         match &result.output {
             Some(output) => payload::decode(codec, output, &result.content_type),
             None if result.output_available => payload::decode(codec, &[], ""),
-            None => {
-                let text = format!("the output of task {} is no longer kept", result.id);
-                Err(Error::new(ErrorKind::OutputUnavailable, text))
-            }
+            None => Err(Error::output_unavailable(result.id)),
         }
     }
 
@@ -447,28 +448,39 @@ impl Client {
         Ok(answer.deleted)
     }
 
-    /// Cancels or retries the tasks that a filter finds, a bounded number per call; go on with the
-    /// outcome's `next_after`.
+    /// Cancels or retries the tasks that a filter finds. Without a limit it makes as many requests as
+    /// it takes; with one it makes a single request, and `next_after` says where to continue.
     pub async fn bulk(
         &self,
         action: BulkAction,
         wanted: &TaskFilter,
         options: BulkOptions,
     ) -> Result<BulkOutcome> {
-        let request = proto::BulkRequest {
+        let mut request = proto::BulkRequest {
             filter: Some(write_filter(wanted)),
             action: action.number(),
             limit: options.limit,
             after: options.after,
             dry_run: options.dry_run,
         };
-        let answer = self.ask("bulk", rpc!(tasks, bulk), request, options.dry_run).await?;
-        Ok(BulkOutcome {
-            matched: answer.matched,
-            changed: answer.changed,
-            next_after: answer.next_after,
-            unavailable_shards: answer.unavailable_shards,
-        })
+        let mut total =
+            BulkOutcome { matched: 0, changed: 0, next_after: 0, unavailable_shards: Vec::new() };
+        loop {
+            let answer =
+                self.ask("bulk", rpc!(tasks, bulk), request.clone(), options.dry_run).await?;
+            total.matched += answer.matched;
+            total.changed += answer.changed;
+            total.next_after = answer.next_after;
+            for shard in answer.unavailable_shards {
+                if !total.unavailable_shards.contains(&shard) {
+                    total.unavailable_shards.push(shard);
+                }
+            }
+            if options.limit > 0 || answer.next_after <= request.after {
+                return Ok(total);
+            }
+            request.after = answer.next_after;
+        }
     }
 }
 

@@ -525,3 +525,6 @@ async fn handles_name_their_tasks() {
     assert_eq!((handle.key(), handle.duplicate()), ("k", false));
     assert_eq!(format!("{handle:?}"), r#"TaskHandle { id: 4, key: "k", duplicate: false, .. }"#);
 }
+
+#[path = "client_failure_tests.rs"]
+mod failures;

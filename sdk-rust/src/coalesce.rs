@@ -38,9 +38,15 @@ const TASK_ROOM: usize = 8;
 /// A task's id, and whether its key was known.
 pub(crate) type Admitted = (u64, bool);
 
+enum Reply {
+    Done(Result<Admitted>),
+    /// The pool is full and the task waits for room; the outcome follows on this channel.
+    Full(Error, oneshot::Receiver<Reply>),
+}
+
 /// One caller's place in a request.
 struct Member {
-    reply: oneshot::Sender<Result<Admitted>>,
+    reply: oneshot::Sender<Reply>,
     ends_at: Instant,
     is_keyed: bool,
 }
@@ -52,7 +58,14 @@ impl Member {
 
     fn settle(self, outcome: Result<Admitted>) {
         // Who gave up meanwhile hears nothing.
-        let _ = self.reply.send(outcome);
+        let _ = self.reply.send(Reply::Done(outcome));
+    }
+
+    /// Tells the caller what to report if its deadline passes.
+    fn waiting_for_room(self, full: Error) -> Self {
+        let (reply, answer) = oneshot::channel();
+        let _ = self.reply.send(Reply::Full(full, answer));
+        Self { reply, ..self }
     }
 }
 
@@ -66,7 +79,9 @@ struct Batch {
 /// One caller's wait for its task to be admitted.
 pub(crate) struct Waiting {
     lane: Arc<Lane>,
-    answer: oneshot::Receiver<Result<Admitted>>,
+    answer: oneshot::Receiver<Reply>,
+    /// The count of failures when this task joined: earlier ones did not hold it up.
+    failures_before: u64,
     ends_at: Instant,
 }
 
@@ -78,7 +93,18 @@ struct State {
     parked_count: usize,
     /// The server has no `SubmitMany`.
     is_old: bool,
+    /// Why the server is unavailable, if it is.
     trouble: Option<Error>,
+    failures: u64,
+}
+
+impl State {
+    fn record(&mut self, error: &Error) {
+        if error.is_unavailable() {
+            self.trouble = Some(error.clone());
+            self.failures += 1;
+        }
+    }
 }
 
 /// Joins the submits of one client into requests, those to each pool by themselves.
@@ -128,12 +154,21 @@ impl Coalescer {
 impl Waiting {
     /// Waits for a task's outcome, at most until its deadline.
     pub(crate) async fn admitted(&mut self) -> Result<Admitted> {
-        match tokio::time::timeout_at(self.ends_at, &mut self.answer).await {
-            Ok(Ok(outcome)) => outcome,
-            // Its request was dropped: only the end of the client or of its runtime does that.
-            Ok(Err(_)) => Err(Error::closed()),
-            Err(_) => Err(out_of_time("submit", self.lane.state().trouble.as_ref())),
+        let mut queue_full = None;
+        while let Ok(reply) = tokio::time::timeout_at(self.ends_at, &mut self.answer).await {
+            match reply {
+                Ok(Reply::Full(error, answer)) => (queue_full, self.answer) = (Some(error), answer),
+                Ok(Reply::Done(Err(error))) if error.is_deadline() => {
+                    return Err(queue_full.unwrap_or(error));
+                }
+                Ok(Reply::Done(outcome)) => return outcome,
+                // Its request was dropped: only the end of the client or of its runtime does that.
+                Err(_) => return Err(Error::closed()),
+            }
         }
+        let state = self.lane.state();
+        let trouble = state.trouble.as_ref().filter(|_| state.failures > self.failures_before);
+        Err(queue_full.unwrap_or_else(|| out_of_time("submit", trouble)))
     }
 }
 
@@ -185,7 +220,7 @@ impl Lane {
             batch.size += size;
         }
         self.schedule(&state);
-        Ok(Waiting { lane: Arc::clone(self), answer, ends_at })
+        Ok(Waiting { lane: Arc::clone(self), answer, failures_before: state.failures, ends_at })
     }
 
     fn schedule(self: &Arc<Self>, state: &State) {
@@ -268,10 +303,16 @@ impl Lane {
                 batch.entries = entries;
                 true
             }
-            Err(error) => {
-                if !error.is_deadline() {
-                    state.trouble = Some(error.clone());
+            Err(error) if error.reason() == Some(ErrorReason::TooLarge) && entries.len() > 1 => {
+                // The server's limit is below ours: only the tasks that exceed it shall fail.
+                drop(state);
+                for (member, task) in entries {
+                    self.park(member, task);
                 }
+                false
+            }
+            Err(error) => {
+                state.record(&error);
                 drop(state);
                 for (member, task) in entries {
                     if may_repeat(&error, member.is_keyed) {
@@ -301,10 +342,10 @@ impl Lane {
                 Some(Told::Error(status)) => {
                     let error = status_error(&status, &format!("tasks[{index}]."));
                     if error.reason() == Some(ErrorReason::QueueFull) {
-                        self.park(member, task);
+                        self.park(member.waiting_for_room(error), task);
                     } else if may_repeat(&error, member.is_keyed) {
                         again.push((member, task));
-                        self.state().trouble = Some(error);
+                        self.state().record(&error);
                     } else {
                         member.settle(Err(error));
                     }

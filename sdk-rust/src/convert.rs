@@ -94,6 +94,12 @@ fn read_ref(target: Option<proto::TaskRef>) -> TaskRef {
 }
 
 pub(crate) fn write_spec(spec: &TaskSpec, codec: &dyn Codec) -> Result<proto::TaskSpec> {
+    if spec.timeout == Some(Duration::ZERO) {
+        return Err(Error::invalid_field("timeout_s", "must be positive; None means no limit"));
+    }
+    if let Some(index) = spec.deps.iter().position(|dep| dep.target == TaskRef::Id(0)) {
+        return Err(Error::invalid_field(&format!("deps[{index}]"), "0 is not a task id"));
+    }
     let encoded = spec.payload.encode(codec)?;
     let (payload, mut content_type) = match encoded {
         Some(encoded) => (encoded.payload, encoded.content_type),
@@ -137,6 +143,7 @@ fn write_retry(retry: RetryPolicy) -> proto::RetryPolicy {
         multiplier: retry.multiplier,
         max_backoff_s: retry.max_backoff.as_secs_f64(),
         jitter: retry.jitter,
+        inherit_jitter: retry.jitter,
     }
 }
 
@@ -269,7 +276,7 @@ fn read_retry(retry: proto::RetryPolicy) -> RetryPolicy {
         initial_backoff: duration_of(retry.initial_backoff_s),
         multiplier: retry.multiplier,
         max_backoff: duration_of(retry.max_backoff_s),
-        jitter: retry.jitter,
+        jitter: retry.jitter || retry.inherit_jitter,
     }
 }
 

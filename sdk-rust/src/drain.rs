@@ -71,6 +71,11 @@ impl Engagement {
                 Phase::Settling(until)
                     if self.session.is_settled() || self.link.is_over() || until <= now =>
                 {
+                    Phase::Registering(now + STOP_GRACE)
+                }
+                Phase::Registering(until)
+                    if self.session.is_registered || !self.link.is_active() || until <= now =>
+                {
                     self.close()
                 }
                 Phase::Closing(until) if until <= now => {
@@ -91,7 +96,7 @@ impl Engagement {
         if !rest.is_empty() {
             let tasks: Vec<u64> = rest.iter().map(|run| run.message.task_id).collect();
             tracing::warn!(?tasks, "handlers do not end");
-            let ended = rest.into_iter().map(|run| (run, Outcome::retryable(Stop::Stopped.text())));
+            let ended = rest.into_iter().map(|run| (run, Outcome::Interrupted));
             self.session.report(ended.collect(), self.now());
         }
         self.active.values().for_each(AbortHandle::abort);

@@ -23,12 +23,13 @@ use crate::errors::{Error, ErrorKind, Result, code_name};
 use crate::handlers::{Handlers, execute, text_of};
 use crate::link::{Happening, Link, Outputs};
 use crate::options::{ConnectOptions, WorkerOptions};
+use crate::outage::{self, NO_ANSWER_YET, OutageLog, SLOW_CONNECT};
 use crate::outcome::Outcome;
 use crate::payload::Codec;
 use crate::proto;
 use crate::proto::server_message::Message as Heard;
-use crate::reconnect::{Decision, Event, Moment, ReconnectPolicy, ReconnectSettings};
-use crate::run::Run;
+use crate::reconnect::{Decision, Event, FATAL_CODES, Moment, ReconnectPolicy, ReconnectSettings};
+use crate::run::{Run, Stop};
 use crate::session::{PROTOCOL_VERSION, Session};
 
 #[path = "drain.rs"]
@@ -66,6 +67,9 @@ enum Phase {
     Cancelling(Moment),
     /// All has been reported; receipts are awaited.
     Settling(Moment),
+    /// A registration is under way. The server returns the leases that are in transit only after
+    /// `SetSlots(0)`, which needs its answer.
+    Registering(Moment),
     /// The server ends the stream.
     Closing(Moment),
     Over,
@@ -85,6 +89,9 @@ pub(crate) struct Engagement {
     session: Session,
     policy: ReconnectPolicy,
     link: Link,
+    outage: OutageLog,
+    /// When a connection attempt that is still unanswered is logged.
+    slow_at: Option<Moment>,
     progress: Arc<Notify>,
     commands: mpsc::UnboundedReceiver<Command>,
     ends: mpsc::UnboundedReceiver<Ended>,
@@ -143,6 +150,8 @@ impl Engagement {
             active: HashMap::new(),
             unknown: VecDeque::new(),
             phase: Phase::Running,
+            outage: OutageLog::default(),
+            slow_at: None,
         }
     }
 
@@ -195,12 +204,13 @@ impl Engagement {
     }
 
     fn wake_at(&self) -> Moment {
-        let pulse = self.session.next_pulse();
+        let pulse = self.session.next_pulse().min(self.slow_at.unwrap_or(Moment::MAX));
         match self.phase {
             Phase::Running | Phase::Over => pulse,
             Phase::Draining(until)
             | Phase::Cancelling(until)
             | Phase::Settling(until)
+            | Phase::Registering(until)
             | Phase::Closing(until) => pulse.min(until),
         }
     }
@@ -248,7 +258,10 @@ impl Engagement {
         // Whoever hears of the connection finds the worker ready.
         self.publish();
         let endpoint = self.link.endpoint();
-        tracing::info!(endpoint, slots = answer.slots, "connected");
+        self.slow_at = None;
+        if !self.outage.connected(&endpoint) {
+            tracing::info!(endpoint, slots = answer.slots, "connected");
+        }
         if let Some(hook) = self.options.on_connect.clone() {
             self.hook(move || hook(&endpoint));
         }
@@ -259,11 +272,15 @@ impl Engagement {
         let endpoint = self.link.endpoint();
         let was_registered = self.session.is_registered;
         self.session.broken();
+        self.slow_at = None;
         self.publish();
         let event = match event {
             Event::Ended { code, not_leader, message } => {
                 let not_leader = not_leader || self.session.saw_not_leader;
                 self.note_end(&endpoint, was_registered, &message);
+                if !was_registered && !FATAL_CODES.contains(&code) && self.phase == Phase::Running {
+                    self.outage.failed(&endpoint, &message);
+                }
                 Event::Ended { code, not_leader, message }
             }
             redirected => {
@@ -271,7 +288,7 @@ impl Engagement {
                 redirected
             }
         };
-        if matches!(self.phase, Phase::Closing(_)) {
+        if matches!(self.phase, Phase::Registering(_) | Phase::Closing(_)) {
             self.phase = Phase::Over;
         } else {
             self.happen(event);
@@ -304,6 +321,7 @@ impl Engagement {
         match decision {
             Decision::Connect { endpoint, may_send_token, .. } => {
                 let first = self.session.opening(now);
+                self.slow_at = Some(now + SLOW_CONNECT);
                 self.link.open(endpoint, may_send_token, first);
             }
             Decision::Wait { until, .. } => self.link.wait(until),
@@ -330,9 +348,13 @@ impl Engagement {
     fn give_up(&mut self, code: tonic::Code, message: &str) {
         let code = code_name(code);
         tracing::error!(code, why = message, "giving up");
+        outage::print_if_unsubscribed(format_args!("the worker gives up: {code}: {message}"));
         let details = [("code".to_owned(), code.to_owned())].into();
         let error = Error::new(ErrorKind::GaveUp, format!("{code}: {message}"));
         self.state.send_modify(|state| state.failure = Some(error.with_details(details)));
+        // No heartbeat will renew their leases, so the tasks will run elsewhere.
+        let lost = self.session.stop_runs(Stop::Lost);
+        self.told_to_stop(lost);
         // No server takes what handlers come to, so a stop has nothing to wait for.
         let now = self.now();
         self.shorten(now);
@@ -394,7 +416,11 @@ impl Engagement {
     }
 
     fn on_time(&mut self) {
-        let expired = self.session.pulse(self.now());
+        let now = self.now();
+        if self.slow_at.take_if(|due| *due <= now).is_some() {
+            self.outage.failed(&self.link.endpoint(), NO_ANSWER_YET);
+        }
+        let expired = self.session.pulse(now);
         self.told_to_stop(expired);
     }
 

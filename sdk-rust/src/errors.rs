@@ -262,6 +262,26 @@ impl Error {
         Self::new(ErrorKind::TaskFailed, text).changed(|inner| inner.failure = Some(failure))
     }
 
+    /// A refusal before sending that names the field, as the server's do.
+    pub(crate) fn invalid_field(field: &str, problem: &str) -> Self {
+        Self::of(ErrorReason::InvalidField, format!("{field}: {problem}"))
+            .with_details([("field".to_owned(), field.to_owned())].into())
+            .never_executed()
+    }
+
+    /// Adds which task of a batch caused the error.
+    pub(crate) fn at_index(self, index: usize) -> Self {
+        self.changed(|inner| {
+            inner.message = format!("tasks[{index}]: {}", inner.message);
+            inner.details.insert("index".to_owned(), index.to_string());
+        })
+    }
+
+    pub(crate) fn output_unavailable(task_id: u64) -> Self {
+        let text = format!("the output of task {task_id} is no longer kept");
+        Self::new(ErrorKind::OutputUnavailable, text)
+    }
+
     pub(crate) fn closed() -> Self {
         Self::new(ErrorKind::Closed, "the client is closed")
     }

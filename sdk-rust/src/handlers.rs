@@ -7,12 +7,13 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::attempt::{Attempt, Ending, HandlerError};
 use crate::errors::{Error, ErrorKind, Result};
@@ -47,6 +48,19 @@ where
     })
 }
 
+/// Threads for blocking handlers. A runtime that is dropped waits for its blocking tasks, so on the
+/// program's own a handler that ignores its stop would keep the process from ending.
+static BLOCKING_POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+    // The workers' slots bound the threads.
+    Builder::new_current_thread()
+        .thread_name("cronoq-handler")
+        .max_blocking_threads(1 << 20)
+        .thread_stack_size(BLOCKING_STACK_BYTES)
+        .build()
+});
+/// As much as a main thread usually has, since the program cannot configure these threads.
+const BLOCKING_STACK_BYTES: usize = 8 * 1024 * 1024;
+
 /// Makes a handler of a function that blocks; it runs on a thread for such work.
 pub(crate) fn typed_blocking<In, Out, E, F>(function: F) -> Handler
 where
@@ -59,7 +73,11 @@ where
     typed(move |attempt: Attempt, input: In| {
         let function = Arc::clone(&function);
         async move {
-            let running = tokio::task::spawn_blocking(move || function(attempt, input));
+            let runtime = Handle::current();
+            let running = BLOCKING_POOL.as_ref()?.spawn_blocking(move || {
+                let _entered = runtime.enter();
+                function(attempt, input)
+            });
             match running.await {
                 Ok(ended) => ended.map_err(Into::into),
                 Err(error) => match error.try_into_panic() {
@@ -195,6 +213,12 @@ fn meaning_of(run: &Run, ended: Ended) -> Outcome {
         Err(error) => error,
     };
     let outcome = match error.0 {
+        // Libraries report a cancellation by errors of their own.
+        Ending::Stopped | Ending::Retryable { retry_after: None, .. }
+            if run.stop() == Some(Stop::Stopped) =>
+        {
+            Outcome::Interrupted
+        }
         Ending::Retryable { message, retry_after } => {
             Outcome::Failed { message, is_permanent: false, retry_after }
         }

@@ -46,9 +46,12 @@ mod errors;
 mod fuzz_tests;
 mod handlers;
 mod link;
+mod lossless;
+mod msgpack;
 mod options;
 #[cfg(feature = "otel")]
 pub mod otel;
+mod outage;
 mod outcome;
 mod payload;
 mod reconnect;
@@ -56,10 +59,13 @@ mod run;
 #[cfg(test)]
 mod scripted;
 mod session;
+mod shutdown;
 mod spec;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod transport;
+#[cfg(test)]
+mod values_tests;
 mod views;
 mod waits;
 mod watch;
@@ -80,7 +86,7 @@ mod proto {
 }
 
 pub use admin::{ResourceSize, ScheduleRef};
-pub use attempt::{Attempt, HandlerError};
+pub use attempt::{Attempt, HandlerError, ParentResult};
 pub use client::{BulkOptions, Client, TaskHandle};
 pub use errors::{Error, ErrorKind, ErrorReason, Result, TaskFailure};
 pub use handlers::{Interceptor, Next};

@@ -84,6 +84,11 @@ impl Link {
         matches!(self.way, Way::Open(_))
     }
 
+    /// True while a stream is open or being opened.
+    pub(crate) fn is_active(&self) -> bool {
+        matches!(self.way, Way::Opening(_) | Way::Open(_))
+    }
+
     /// True when no stream will come unless one is opened.
     pub(crate) fn is_over(&self) -> bool {
         matches!(self.way, Way::Over)

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::attempt::Attempt;
+use crate::calls::FOREVER;
 use crate::endpoint::{Endpoint, parse_configured};
 use crate::errors::{Error, ErrorKind, Result};
 use crate::handlers::Interceptor;
@@ -39,6 +40,13 @@ pub struct Backoff {
     pub initial: Duration,
     /// Upper end that no delay exceeds.
     pub maximum: Duration,
+}
+
+impl Backoff {
+    /// The same bounds, small enough to add to an instant.
+    pub(crate) fn capped(self) -> Self {
+        Self { initial: self.initial.min(FOREVER), maximum: self.maximum.min(FOREVER) }
+    }
 }
 
 impl Default for Backoff {
@@ -286,7 +294,7 @@ impl ConnectOptions {
         .checked()
     }
 
-    fn checked(self) -> Result<Self> {
+    fn checked(mut self) -> Result<Self> {
         if let Some(tls) = &self.tls {
             require(tls.cert.is_some() == tls.key.is_some(), "tls: cert and key go together")?;
         }
@@ -303,6 +311,9 @@ impl ConnectOptions {
         require(!self.keepalive.timeout.is_zero(), "keepalive: timeout is not positive")?;
         let is_sendable = |token: &String| token.bytes().all(|byte| matches!(byte, 0x20..=0x7e));
         require(self.token.as_ref().is_none_or(is_sendable), "token: not printable ASCII")?;
+        self.backoff = self.backoff.capped();
+        self.keepalive.interval = self.keepalive.interval.min(FOREVER);
+        self.keepalive.timeout = self.keepalive.timeout.min(FOREVER);
         Ok(self)
     }
 }

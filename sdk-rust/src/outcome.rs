@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::payload::Encoded;
 use crate::proto;
 use crate::proto::report::Report as Told;
+use crate::run::Stop;
 
 pub(crate) const MESSAGE_BYTES_MAX: usize = 32 * 1024;
 const CUT_MARK: &str = " … (cut)";
@@ -17,6 +18,8 @@ pub(crate) enum Outcome {
     Completed(Encoded),
     /// The attempt failed; `is_permanent` means that no other attempt shall follow.
     Failed { message: String, is_permanent: bool, retry_after: Option<Duration> },
+    /// The worker's own stop ended the attempt (WP-42).
+    Interrupted,
     /// The attempt was given back unrun.
     Nacked { reason: String },
     /// The handler cancelled its task, or ended after the server cancelled it.
@@ -47,6 +50,13 @@ impl Outcome {
                 message: clean_message(&message).into_owned(),
                 permanent: is_permanent,
                 retry_after_s: retry_after.map(|wait| wait.as_secs_f64()),
+                interrupted: false,
+            }),
+            Self::Interrupted => Told::Fail(proto::Fail {
+                lease,
+                message: Stop::Stopped.text().to_owned(),
+                interrupted: true,
+                ..proto::Fail::default()
             }),
             Self::Nacked { reason } => {
                 Told::Nack(proto::Nack { lease, reason: clean_message(&reason).into_owned() })

@@ -18,6 +18,9 @@ use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::errors::{Error, ErrorKind, Result};
+use crate::lossless::Lossless;
+use crate::msgpack;
+use crate::spec::TaskStatus;
 
 const BYTES_TYPE: &str = "application/octet-stream";
 const JSON_TYPE: &str = "application/json";
@@ -88,7 +91,7 @@ pub struct JsonCodec;
 impl Codec for JsonCodec {
     fn encode(&self, value: Value<'_>) -> Result<Encoded> {
         encode_with(value, JSON_TYPE, |typed| {
-            serde_json::to_vec(typed).map_err(|error| error.to_string())
+            serde_json::to_vec(&Lossless(typed)).map_err(|error| error.to_string())
         })
     }
 
@@ -104,7 +107,7 @@ pub struct MsgpackCodec;
 impl Codec for MsgpackCodec {
     fn encode(&self, value: Value<'_>) -> Result<Encoded> {
         encode_with(value, MSGPACK_TYPE, |typed| {
-            rmp_serde::to_vec_named(typed).map_err(|error| error.to_string())
+            rmp_serde::to_vec_named(&Lossless(typed)).map_err(|error| error.to_string())
         })
     }
 
@@ -252,15 +255,7 @@ fn decode_known(payload: &[u8], content_type: &str, own_type: &str, slot: Slot<'
                 .map_err(|error| error.to_string())
                 .and_then(|()| source.end().map_err(|error| error.to_string()))
         }
-        MSGPACK_TYPE => {
-            let mut rest = payload;
-            let mut source = rmp_serde::Deserializer::new(&mut rest);
-            let erased = &mut <dyn erased_serde::Deserializer<'_>>::erase(&mut source);
-            read(erased).map_err(|error| error.to_string()).and_then(|()| {
-                let is_whole = rest.is_empty();
-                is_whole.then_some(()).ok_or_else(|| "there is more behind the value".to_owned())
-            })
-        }
+        MSGPACK_TYPE => msgpack::decode(payload, read),
         BYTES_TYPE => {
             let erased = &mut <dyn erased_serde::Deserializer<'_>>::erase(RawBytes(payload));
             read(erased).map_err(|error| error.to_string())
@@ -316,8 +311,8 @@ pub(crate) fn decode<T: DeserializeOwned + 'static>(
 
 /// Bytes or a value: what a task carries for its handler.
 ///
-/// As a handler's or result's type it takes whatever there is: bytes as bytes, anything else as a
-/// [`serde_json::Value`]. What a handler returns as one is encoded as what it holds.
+/// As a handler's or result's type it takes whatever there is: bytes as bytes, anything else as an
+/// untyped value. What a handler returns as one is encoded as what it holds.
 #[derive(Clone, Default)]
 pub struct Payload(pub(crate) Content);
 
@@ -325,6 +320,9 @@ pub struct Payload(pub(crate) Content);
 pub(crate) enum Content {
     #[default]
     Nothing,
+    /// Stands for the output of a fake parent that ended with this status.
+    #[cfg_attr(not(feature = "testing"), allow(dead_code))]
+    Absent(TaskStatus),
     Bytes(Vec<u8>),
     Value(Arc<dyn erased_serde::Serialize + Send + Sync>),
 }
@@ -359,7 +357,7 @@ impl Payload {
     #[must_use]
     pub fn as_bytes(&self) -> Option<&[u8]> {
         match &self.0 {
-            Content::Nothing => Some(&[]),
+            Content::Nothing | Content::Absent(_) => Some(&[]),
             Content::Bytes(bytes) => Some(bytes),
             Content::Value(_) => None,
         }
@@ -367,7 +365,7 @@ impl Payload {
 
     pub(crate) fn encode(&self, codec: &dyn Codec) -> Result<Option<Encoded>> {
         match &self.0 {
-            Content::Nothing => Ok(None),
+            Content::Nothing | Content::Absent(_) => Ok(None),
             Content::Bytes(bytes) => codec.encode(Value::Bytes(bytes)).map(Some),
             Content::Value(value) => codec.encode(Value::Typed(value.as_ref())).map(Some),
         }
@@ -380,7 +378,7 @@ const PAYLOAD_NAME: &str = "$cronoq::Payload";
 impl Serialize for Payload {
     fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
         match &self.0 {
-            Content::Nothing => serializer.serialize_unit(),
+            Content::Nothing | Content::Absent(_) => serializer.serialize_unit(),
             Content::Bytes(bytes) => serializer.serialize_bytes(bytes),
             Content::Value(value) => erased_serde::serialize(value.as_ref(), serializer),
         }
@@ -410,7 +408,13 @@ impl<'de> Visitor<'de> for PayloadVisitor {
         self,
         source: D,
     ) -> std::result::Result<Payload, D::Error> {
-        serde_json::Value::deserialize(source).map(Payload::new)
+        if source.is_human_readable() {
+            return serde_json::Value::deserialize(source).map(Payload::new);
+        }
+        // A JSON value cannot hold NaN, nested bytes or keys that are not text.
+        let mut value = rmpv::Value::deserialize(source)?;
+        msgpack::replace_timestamps(&mut value);
+        Ok(Payload::new(value))
     }
 }
 
@@ -449,7 +453,7 @@ impl fmt::Debug for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Payloads are the user's secrets, so only their size is shown.
         match &self.0 {
-            Content::Nothing => f.write_str("Payload(nothing)"),
+            Content::Nothing | Content::Absent(_) => f.write_str("Payload(nothing)"),
             Content::Bytes(bytes) => write!(f, "Payload({} bytes)", bytes.len()),
             Content::Value(_) => f.write_str("Payload(value)"),
         }

@@ -214,7 +214,8 @@ pub struct RetryPolicy {
     pub multiplier: f64,
     /// Upper bound.
     pub max_backoff: Duration,
-    /// Whether the delay is drawn from [0, backoff].
+    /// `true`, the default, takes the pool's setting: the delay is drawn from [0, backoff] unless the
+    /// pool has jitter turned off. `false` turns it off for this task.
     pub jitter: bool,
 }
 

@@ -41,7 +41,7 @@ use crate::errors::{Error, ErrorKind, Result};
 use crate::handlers::{Handler, Interceptor, execute, typed, typed_blocking};
 use crate::options::{ConnectOptions, WorkerOptions};
 use crate::outcome::Outcome;
-use crate::payload::{self, Codec, JsonCodec, Payload};
+use crate::payload::{self, Codec, Content, JsonCodec, Payload};
 use crate::proto;
 use crate::proto::testing_client::TestingClient;
 use crate::run::{Run, Stop};
@@ -125,6 +125,13 @@ impl FakeAttempt {
     /// An attempt with a payload, and defaults for all else.
     pub fn with_payload<T: Serialize + Send + Sync + 'static>(payload: T) -> Self {
         Self { payload: Payload::new(payload), ..Self::default() }
+    }
+
+    /// Adds a parent that ended with this status and has no output.
+    #[must_use]
+    pub fn with_parent_status(mut self, parent: u64, status: TaskStatus) -> Self {
+        self.outputs.insert(parent, Payload(Content::Absent(status)));
+        self
     }
 
     fn lease(&self) -> Result<proto::Lease> {
@@ -219,6 +226,7 @@ impl HandlerOutcome {
                 told.is_permanent = is_permanent;
                 told.retry_after = retry_after;
             }
+            Outcome::Interrupted => told.failure = Some(Stop::Stopped.text().to_owned()),
             Outcome::Nacked { reason } => told.rejection = Some(reason),
             Outcome::Cancelled { .. } => told.is_cancelled = true,
         }
@@ -290,12 +298,16 @@ impl Host for FakeHost {
 
     fn fetch_output(&self, _lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>> {
         let found = self.0.outputs.get(&task_id).ok_or_else(|| missing("that parent's output"));
+        let status = match found {
+            Ok(Payload(Content::Absent(status))) => *status,
+            _ => TaskStatus::Succeeded,
+        };
         let encoded = found.and_then(|output| output.encode(self.codec()));
         let answer = encoded.map(|encoded| {
             let (output, content_type) = encoded
                 .map(|made| (Some(made.payload.into()), made.content_type))
                 .unwrap_or_default();
-            proto::Output { output, content_type, status: TaskStatus::Succeeded.number() }
+            proto::Output { output, content_type, status: status.number() }
         });
         futures_util::future::ready(answer).boxed()
     }

@@ -52,3 +52,32 @@ async fn attempts_are_what_the_test_says() {
     assert_eq!(outcome.value::<u64>().unwrap(), 142);
     assert_eq!(progress.recv().unwrap(), b"x");
 }
+
+#[tokio::test]
+async fn common_error_types_convert_with_the_question_mark() {
+    async fn failing(_: Attempt, how: u8) -> Result<(), HandlerError> {
+        match how {
+            0 => Err(anyhow::anyhow!("disk full").context("saving"))?,
+            1 => Err(Box::<dyn std::error::Error + Send + Sync>::from("boxed"))?,
+            2 => Err("owned".to_owned())?,
+            _ => Err("borrowed")?,
+        }
+    }
+    for (how, text) in (0u8..).zip(["saving: disk full", "boxed", "owned", "borrowed"]) {
+        let outcome = run_handler(failing, FakeAttempt::with_payload(how)).await.unwrap();
+        assert_eq!((outcome.failure.as_deref(), outcome.is_permanent), (Some(text), false));
+    }
+}
+
+#[tokio::test]
+async fn handlers_see_how_parents_ended() {
+    let join = |attempt: Attempt, (): ()| -> anyhow::Result<u8> {
+        let failed = attempt.parent_result_blocking(2)?;
+        assert_eq!(failed.status, TaskStatus::DeadLettered);
+        assert_eq!(failed.decode::<u8>().unwrap_err().kind(), ErrorKind::TaskFailed);
+        Ok(attempt.parent_result_blocking(1)?.decode()?)
+    };
+    let fake = FakeAttempt { outputs: [(1, Payload::new(42))].into(), ..FakeAttempt::default() };
+    let outcome = run_handler_blocking(join, fake.with_parent_status(2, TaskStatus::DeadLettered));
+    assert_eq!(outcome.await.unwrap().value::<u8>().unwrap(), 42);
+}

@@ -31,6 +31,7 @@ use tonic_types::pb;
 use crate::endpoint::Endpoint;
 use crate::errors::{Error, ErrorReason, Result};
 use crate::options::{ConnectOptions, TlsOptions};
+use crate::outage::{NO_ANSWER_YET, OutageLog, SLOW_CONNECT, if_slow};
 
 pub(crate) const SHARD_ENDPOINT_KEY: &str = "cronoq-shard-endpoint";
 const METADATA_PREFIX: &str = "cronoq-";
@@ -259,6 +260,10 @@ pub(crate) fn call_error(status: &Status, initial: Option<&MetadataMap>) -> Erro
     for metadata in initial.into_iter().chain([status.metadata()]) {
         details.extend(cronoq_metadata(metadata));
     }
+    // gRPC rejects an oversized message before the server can give a reason. Retrying cannot help.
+    let is_too_large =
+        status.code() == Code::ResourceExhausted && status.message().contains("larger than max");
+    let reason = reason.or(is_too_large.then_some(ErrorReason::TooLarge));
     Error::from_code(status.code(), reason, status.message())
         .with_details(details)
         .caused_by(status.clone())
@@ -303,17 +308,23 @@ pub(crate) fn status_error(status: &pb::Status, place: &str) -> Error {
 fn was_never_sent(status: &Status) -> bool {
     let mut cause: Option<&(dyn StdError + 'static)> = status.source();
     while let Some(error) = cause {
-        let is_unsent = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
+        let is_unsent = error
+            .downcast_ref::<hyper::Error>()
+            .is_some_and(|error| error.is_canceled() || error.is_closed())
             || error.is::<Spent>()
-            || error
-                .downcast_ref::<h2::Error>()
-                .is_some_and(|error| error.reason() == Some(h2::Reason::REFUSED_STREAM));
+            || error.downcast_ref::<h2::Error>().is_some_and(is_unprocessed);
         if is_unsent {
             return true;
         }
         cause = error.source();
     }
     false
+}
+
+/// h2 fails a stream with the peer's GOAWAY only if its id is above the last one that the peer
+/// processes. That happens when a server closes an idle connection just as a call begins.
+fn is_unprocessed(error: &h2::Error) -> bool {
+    (error.is_go_away() && error.is_remote()) || error.reason() == Some(h2::Reason::REFUSED_STREAM)
 }
 
 /// The text of the innermost cause, which says what happened.
@@ -337,6 +348,14 @@ pub(crate) struct Live {
     made_at: Instant,
 }
 
+impl Live {
+    /// A connection that breaks this early was never usable: a proxy without a backend, or a refused
+    /// client certificate.
+    pub(crate) fn is_new(&self) -> bool {
+        self.made_at.elapsed() < SLOW_CONNECT
+    }
+}
+
 /// A connection that is younger is kept when its server says that another leads, which bounds how often
 /// a client connects.
 const LEAVE_AFTER: Duration = Duration::from_millis(100);
@@ -348,6 +367,7 @@ pub(crate) struct Connection {
     options: ConnectOptions,
     pub(crate) credential: Option<AsciiMetadataValue>,
     state: Mutex<ConnectionState>,
+    outage: OutageLog,
 }
 
 #[derive(Default)]
@@ -361,7 +381,15 @@ struct ConnectionState {
 impl Connection {
     pub(crate) fn new(options: ConnectOptions) -> Self {
         let credential = options.token.as_deref().and_then(bearer);
-        Self { options, credential, state: Mutex::default() }
+        Self { options, credential, state: Mutex::default(), outage: OutageLog::default() }
+    }
+
+    pub(crate) fn log_failure(&self, cause: &str) {
+        self.outage.failed(&self.options.endpoint, cause);
+    }
+
+    pub(crate) fn log_connected(&self) {
+        self.outage.connected(&self.options.endpoint);
     }
 
     fn state(&self) -> MutexGuard<'_, ConnectionState> {
@@ -398,7 +426,10 @@ impl Connection {
         let connection = Arc::clone(self);
         // As a task: it ends with its runtime, where a future that another one goes on with panics.
         let task = tokio::spawn(async move {
-            let dialled = dial(&connection.options, &connection.options.endpoint).await;
+            let dialling = dial(&connection.options, &connection.options.endpoint);
+            let dialled = if_slow(dialling, SLOW_CONNECT, || connection.log_failure(NO_ANSWER_YET))
+                .await
+                .inspect_err(|error| connection.log_failure(error.message()));
             let live = dialled.map(|channel| Live { channel, number, made_at: Instant::now() });
             let mut state = connection.state();
             // A dial that was overtaken, since certificates changed meanwhile, serves its callers only.

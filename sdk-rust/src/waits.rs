@@ -139,7 +139,11 @@ impl SharedWaits {
     }
 
     /// Starts a wait for a task id.
-    pub(crate) fn begin(self: &Arc<Self>, target: u64) -> Wait {
+    pub(crate) fn begin(self: &Arc<Self>, target: u64) -> Result<Wait> {
+        if target == 0 {
+            // Older servers would refuse the whole shared request.
+            return Err(Error::invalid_field("id", "0 is not a task id"));
+        }
         let (reply, answer) = oneshot::channel();
         let mut state = self.state();
         let number = state.number();
@@ -150,7 +154,7 @@ impl SharedWaits {
             self.schedule();
         }
         drop(state);
-        Wait { waits: Arc::clone(self), target, number, answer }
+        Ok(Wait { waits: Arc::clone(self), target, number, answer })
     }
 
     fn schedule(self: &Arc<Self>) {

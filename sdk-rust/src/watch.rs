@@ -109,7 +109,16 @@ impl Watching {
             return None;
         }
         loop {
-            if let Some(event) = self.events.pop_front() {
+            if let Some(mut event) = self.events.pop_front() {
+                if event.cursor.is_empty() {
+                    // Older servers send only the batch's cursor, which is valid after its last event.
+                    let is_last = self.events.is_empty();
+                    event.cursor.clone_from(if is_last {
+                        &self.bookmark
+                    } else {
+                        &self.request.after_cursor
+                    });
+                }
                 self.delays.reset();
                 // Moved only now: a break before the reader asked would resume before it.
                 if !event.cursor.is_empty() {

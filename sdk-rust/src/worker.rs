@@ -15,6 +15,7 @@ use crate::engagement::{Command, Engagement, State};
 use crate::errors::{Error, ErrorKind, Result};
 use crate::handlers::{Handlers, typed, typed_blocking};
 use crate::options::{ConnectOptions, WorkerOptions};
+use crate::shutdown::StopSignals;
 
 /// Runs handlers for the tasks of one pool.
 ///
@@ -98,8 +99,8 @@ impl Worker {
         Ok(self)
     }
 
-    /// Makes a function that blocks its thread the handler of a kind; it runs on tokio's threads
-    /// for such work. A thread cannot be ended from outside, so look at
+    /// Makes a function that blocks its thread the handler of a kind; it runs on a thread pool that
+    /// does not keep the process alive. A thread cannot be ended from outside, so look at
     /// [`Attempt::is_cancelled`] now and then.
     pub fn handler_blocking<In, Out, E, F>(
         &mut self,
@@ -250,17 +251,12 @@ impl Worker {
         }
     }
 
-    /// Runs until SIGTERM or SIGINT, then drains; a second signal ends the drain. Fails as
-    /// [`run`](Self::run) does.
-    #[cfg(unix)]
+    /// Runs until SIGTERM or SIGINT (Ctrl-C on Windows), then drains. A second signal ends the drain;
+    /// one after the drain ends the process. Fails as [`run`](Self::run) does.
     pub async fn run_forever(&self) -> Result<()> {
-        use tokio::signal::unix::{SignalKind, signal};
-
-        let failed = |error: std::io::Error| {
+        let mut signals = StopSignals::listen().map_err(|error| {
             Error::new(ErrorKind::Internal, "cannot listen for signals").caused_by(error)
-        };
-        let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+        })?;
         self.start()?;
         let running = self.current()?;
         let mut drain_timeout = self.options.drain_timeout;
@@ -269,8 +265,7 @@ impl Worker {
         loop {
             tokio::select! {
                 outcome = &mut ended => return outcome,
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
+                () = signals.next() => {}
             }
             running.order(Command::Stop(drain_timeout));
             drain_timeout = Duration::ZERO;

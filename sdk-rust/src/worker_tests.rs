@@ -766,3 +766,7 @@ fn tokens_are_never_shown() {
     let client = crate::ClientOptions { token, ..crate::ClientOptions::default() };
     assert!(!format!("{worker:?} {client:?}").contains("secret"));
 }
+
+#[cfg(unix)]
+#[path = "shutdown_tests.rs"]
+mod shutdown;

@@ -98,6 +98,13 @@ impl Behaviours {
                     let place = (attempt.number() as usize).min(choices.len()) - 1;
                     return self.act(&choices[place], attempt, payload).await;
                 }
+                "parent_statuses" => {
+                    let mut statuses = Vec::new();
+                    for parent in attempt.parents() {
+                        statuses.push(attempt.parent_result(*parent).await?.status.word());
+                    }
+                    return Ok(Payload::new(statuses));
+                }
                 "parent_outputs" => {
                     let mut outputs = Vec::new();
                     for parent in attempt.parents() {

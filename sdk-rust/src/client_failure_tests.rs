@@ -1,0 +1,77 @@
+//! What a client reports and repeats at limits and on closing connections.
+
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+
+use super::*;
+
+/// Answers the first request of a connection with a GOAWAY.
+async fn go_away(socket: &mut TcpStream, last_stream: u8) {
+    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const END_OF_DATA: [u8; 2] = [0, 1];
+    socket.write_all(&SETTINGS).await.unwrap();
+    socket.read_exact(&mut [0; 24]).await.unwrap();
+    let mut head = [0; 9];
+    while head[3..5] != END_OF_DATA {
+        socket.read_exact(&mut head).await.unwrap();
+        let length = u16::from_be_bytes([head[1], head[2]]);
+        socket.read_exact(&mut vec![0; length.into()]).await.unwrap();
+    }
+    socket.write_all(&[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0]).await.unwrap();
+    socket.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_keyless_submit_is_repeated_only_if_goaway_left_it_unprocessed() {
+    for (last_stream, is_repeated) in [(0, true), (1, false)] {
+        let server = ScriptedServer::start().await;
+        server.reply("submit_many", Ok(admitted([1])));
+        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (endpoint, backend) = (front.local_addr().unwrap().to_string(), server.address);
+        tokio::spawn(async move {
+            let mut first = front.accept().await.unwrap().0;
+            go_away(&mut first, last_stream).await;
+            let mut second = front.accept().await.unwrap().0;
+            let mut backend = TcpStream::connect(backend).await.unwrap();
+            tokio::io::copy_bidirectional(&mut second, &mut backend).await
+        });
+        let client = Client::new(ClientOptions { endpoint, ..options(&server) }).unwrap();
+        let outcome = soon(client.submit(TaskSpec::of("k"))).await;
+        assert_eq!(outcome.is_ok(), is_repeated, "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_over_the_servers_limit_fails_only_the_large_task() {
+    let server = ScriptedServer::start().await;
+    let too_large = || Status::resource_exhausted("Received message larger than max (9 vs. 8)");
+    server.reply::<proto::SubmitManyResponse>("submit_many", Err(too_large()));
+    server.reply::<proto::SubmitResponse>("submit", Err(too_large()));
+    server.reply("submit", Ok(proto::SubmitResponse { id: 1, ..Default::default() }));
+    let outcomes = soon(client_of(&server).submit_many(["a", "b"].map(TaskSpec::of))).await;
+    let errors = outcomes.into_iter().filter_map(Result::err).map(|error| error.reason());
+    assert_eq!(errors.collect::<Vec<_>>(), [Some(ErrorReason::TooLarge)]);
+}
+
+#[tokio::test]
+async fn the_largest_durations_are_usable() {
+    let server = ScriptedServer::start().await;
+    server.reply("submit_many", Ok(admitted([1])));
+    let keepalive = crate::Keepalive { interval: Duration::MAX, timeout: Duration::MAX };
+    let patient = ClientOptions { keepalive, deadline: Duration::MAX / 4, ..options(&server) };
+    soon(Client::new(patient).unwrap().submit(TaskSpec::of("k"))).await.unwrap();
+}
+
+#[tokio::test]
+async fn every_watched_event_has_a_cursor() {
+    let server = ScriptedServer::start().await;
+    let event =
+        proto::StatusEvent { id: 1, status: TaskStatus::Failed.number(), ..Default::default() };
+    let batch = proto::StatusEvents { events: vec![event; 2], cursor: "after".into() };
+    server.reply("watch_batches", Ok(endless(vec![batch])));
+    let resumed = WatchOptions { after_cursor: "before".into(), ..Default::default() };
+    let mut watch = client_of(&server).watch(resumed);
+    for cursor in ["before", "after"] {
+        assert_eq!(soon(watch.next()).await.unwrap().unwrap().cursor, cursor.as_bytes());
+    }
+}

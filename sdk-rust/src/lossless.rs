@@ -1,0 +1,150 @@
+//! A serializer adapter for the numbers that the encoders would change silently.
+//!
+//! `serde_json` writes NaN and infinities as `null`: they are refused. `rmp_serde` writes every 128-bit
+//! integer as bytes: those that fit in 64 bits become integers, which other languages can read.
+
+use serde::ser::{self, Serialize, Serializer};
+
+/// Wraps a value, a serializer or one of its compound states, and everything nested in it.
+pub(crate) struct Lossless<T>(pub(crate) T);
+
+impl<T: Serialize + ?Sized> Serialize for Lossless<&T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(Lossless(serializer))
+    }
+}
+
+impl<S: Serializer> Lossless<S> {
+    fn check_float(&self, value: f64) -> Result<(), S::Error> {
+        if value.is_finite() || !self.0.is_human_readable() {
+            return Ok(());
+        }
+        Err(ser::Error::custom(format!("JSON cannot hold {value}; use an Option or MsgpackCodec")))
+    }
+}
+
+type Name = &'static str;
+
+macro_rules! forward {
+    (plain $($method:ident($($name:ident: $type:ty),*);)*) => {$(
+        fn $method(self, $($name: $type),*) -> Result<S::Ok, S::Error> {
+            self.0.$method($($name),*)
+        }
+    )*};
+    (nested $($method:ident($($name:ident: $type:ty),*);)*) => {$(
+        fn $method<T>(self, $($name: $type,)* value: &T) -> Result<S::Ok, S::Error>
+        where
+            T: Serialize + ?Sized,
+        {
+            self.0.$method($($name,)* &Lossless(value))
+        }
+    )*};
+    (compound $($method:ident($($name:ident: $type:ty),*) -> $state:ident;)*) => {$(
+        type $state = Lossless<S::$state>;
+
+        fn $method(self, $($name: $type),*) -> Result<Self::$state, S::Error> {
+            self.0.$method($($name),*).map(Lossless)
+        }
+    )*};
+}
+
+impl<S: Serializer> Serializer for Lossless<S> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+
+    fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {
+        self.check_float(value.into())?;
+        self.0.serialize_f32(value)
+    }
+
+    fn serialize_f64(self, value: f64) -> Result<S::Ok, S::Error> {
+        self.check_float(value)?;
+        self.0.serialize_f64(value)
+    }
+
+    fn serialize_i128(self, value: i128) -> Result<S::Ok, S::Error> {
+        match (i64::try_from(value), u64::try_from(value)) {
+            (Ok(signed), _) => self.0.serialize_i64(signed),
+            (_, Ok(unsigned)) => self.0.serialize_u64(unsigned),
+            _ => self.0.serialize_i128(value),
+        }
+    }
+
+    fn serialize_u128(self, value: u128) -> Result<S::Ok, S::Error> {
+        match u64::try_from(value) {
+            Ok(unsigned) => self.0.serialize_u64(unsigned),
+            Err(_) => self.0.serialize_u128(value),
+        }
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.0.is_human_readable()
+    }
+
+    forward! { plain
+        serialize_bool(value: bool);
+        serialize_i8(value: i8);
+        serialize_i16(value: i16);
+        serialize_i32(value: i32);
+        serialize_i64(value: i64);
+        serialize_u8(value: u8);
+        serialize_u16(value: u16);
+        serialize_u32(value: u32);
+        serialize_u64(value: u64);
+        serialize_char(value: char);
+        serialize_str(value: &str);
+        serialize_bytes(value: &[u8]);
+        serialize_none();
+        serialize_unit();
+        serialize_unit_struct(name: Name);
+        serialize_unit_variant(name: Name, index: u32, variant: Name);
+    }
+
+    forward! { nested
+        serialize_some();
+        serialize_newtype_struct(name: Name);
+        serialize_newtype_variant(name: Name, index: u32, variant: Name);
+    }
+
+    forward! { compound
+        serialize_seq(len: Option<usize>) -> SerializeSeq;
+        serialize_map(len: Option<usize>) -> SerializeMap;
+        serialize_tuple(len: usize) -> SerializeTuple;
+        serialize_struct(name: Name, len: usize) -> SerializeStruct;
+        serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
+        serialize_tuple_variant(name: Name, index: u32, variant: Name, len: usize)
+            -> SerializeTupleVariant;
+        serialize_struct_variant(name: Name, index: u32, variant: Name, len: usize)
+            -> SerializeStructVariant;
+    }
+}
+
+macro_rules! compound {
+    ($($state:ident: $($method:ident($($key:ident)?)),*;)*) => {$(
+        impl<S: ser::$state> ser::$state for Lossless<S> {
+            type Ok = S::Ok;
+            type Error = S::Error;
+
+            $(fn $method<T>(&mut self, $($key: Name,)? value: &T) -> Result<(), S::Error>
+            where
+                T: Serialize + ?Sized,
+            {
+                self.0.$method($($key,)? &Lossless(value))
+            })*
+
+            fn end(self) -> Result<S::Ok, S::Error> {
+                self.0.end()
+            }
+        }
+    )*};
+}
+
+compound! {
+    SerializeSeq: serialize_element();
+    SerializeMap: serialize_key(), serialize_value();
+    SerializeTuple: serialize_element();
+    SerializeStruct: serialize_field(key);
+    SerializeTupleStruct: serialize_field();
+    SerializeTupleVariant: serialize_field();
+    SerializeStructVariant: serialize_field(key);
+}

@@ -1,0 +1,101 @@
+//! Reads `MessagePack`. Its timestamps arrive as RFC 3339 text, as they do in JSON: serde has no type
+//! for instants, and the date libraries read that form.
+
+use chrono::{DateTime, SecondsFormat};
+use rmp::Marker;
+use rmpv::Value;
+
+use crate::payload::ReadTyped;
+
+const TIMESTAMP_TYPE: i8 = -1;
+
+pub(crate) fn decode(payload: &[u8], read: &mut ReadTyped<'_>) -> Result<(), String> {
+    // `rmp_serde` would pass such text on as bytes.
+    if find_invalid_text(payload).is_some() {
+        return Err("its text is not UTF-8".to_owned());
+    }
+    // Unchanged first: most payloads have no timestamp, and a type may read the extension itself.
+    decode_exactly(payload, read).or_else(|error| match with_text_timestamps(payload) {
+        Some(rewritten) => decode_exactly(&rewritten, read),
+        None => Err(error),
+    })
+}
+
+/// The first string that is not UTF-8. A payload that is cut off is left to the decoder.
+fn find_invalid_text(mut rest: &[u8]) -> Option<&[u8]> {
+    use Marker as M;
+    loop {
+        let marker = M::from_u8(*rest.split_off_first()?);
+        // Bytes of the length that follows, and bytes that follow in any case.
+        let (width, fixed) = match marker {
+            M::FixStr(length) => (0, length.into()),
+            M::Str8 | M::Bin8 => (1, 0),
+            M::Str16 | M::Bin16 => (2, 0),
+            M::Str32 | M::Bin32 => (4, 0),
+            M::Ext8 => (1, 1),
+            M::Ext16 => (2, 1),
+            M::Ext32 => (4, 1),
+            M::U8 | M::I8 => (0, 1),
+            M::U16 | M::I16 | M::Array16 | M::Map16 | M::FixExt1 => (0, 2),
+            M::U32 | M::I32 | M::F32 | M::Array32 | M::Map32 => (0, 4),
+            M::U64 | M::I64 | M::F64 => (0, 8),
+            M::FixExt2 => (0, 3),
+            M::FixExt4 => (0, 5),
+            M::FixExt8 => (0, 9),
+            M::FixExt16 => (0, 17),
+            _ => continue,
+        };
+        let digits = rest.split_off(..width)?.iter();
+        let length = digits.fold(0usize, |length, digit| (length << 8) | usize::from(*digit));
+        let body = rest.split_off(..length.checked_add(fixed)?)?;
+        let is_text = matches!(marker, M::FixStr(_) | M::Str8 | M::Str16 | M::Str32);
+        if is_text && str::from_utf8(body).is_err() {
+            return Some(body);
+        }
+    }
+}
+
+fn decode_exactly(mut payload: &[u8], read: &mut ReadTyped<'_>) -> Result<(), String> {
+    let mut source = rmp_serde::Deserializer::new(&mut payload);
+    read(&mut <dyn erased_serde::Deserializer<'_>>::erase(&mut source))
+        .map_err(|error| error.to_string())?;
+    if payload.is_empty() { Ok(()) } else { Err("there is more behind the value".to_owned()) }
+}
+
+/// `None` if the payload is malformed or has no timestamp.
+fn with_text_timestamps(mut payload: &[u8]) -> Option<Vec<u8>> {
+    let mut value: Value = rmp_serde::from_read(&mut payload).ok()?;
+    let is_changed = payload.is_empty() && replace_timestamps(&mut value) > 0;
+    is_changed.then(|| rmp_serde::to_vec(&value).ok())?
+}
+
+/// Replaces every timestamp by its text and returns how many there were.
+pub(crate) fn replace_timestamps(value: &mut Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter_mut().map(replace_timestamps).sum(),
+        Value::Map(pairs) => {
+            pairs.iter_mut().flat_map(|(key, item)| [key, item]).map(replace_timestamps).sum()
+        }
+        Value::Ext(TIMESTAMP_TYPE, data) => {
+            let Some(text) = timestamp_text(data) else { return 0 };
+            *value = text.into();
+            1
+        }
+        _ => 0,
+    }
+}
+
+fn timestamp_text(data: &[u8]) -> Option<String> {
+    let (seconds, nanoseconds) = if let Ok(seconds) = data.try_into() {
+        (i64::from(u32::from_be_bytes(seconds)), 0)
+    } else if let Ok(packed) = data.try_into() {
+        // 30 bits of nanoseconds, then 34 bits of seconds.
+        let packed = u64::from_be_bytes(packed);
+        ((packed % (1 << 34)).cast_signed(), u32::try_from(packed >> 34).ok()?)
+    } else {
+        let (nanoseconds, seconds) = data.split_first_chunk()?;
+        (i64::from_be_bytes(seconds.try_into().ok()?), u32::from_be_bytes(*nanoseconds))
+    };
+    let instant = DateTime::from_timestamp(seconds, nanoseconds)?;
+    Some(instant.to_rfc3339_opts(SecondsFormat::AutoSi, true))
+}

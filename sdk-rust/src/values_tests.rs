@@ -1,0 +1,87 @@
+//! The table of values that all SDKs share, and the cases that only Rust has.
+
+use std::collections::BTreeMap;
+
+use rmpv::Value;
+use serde_json::Value as Json;
+
+use crate::payload::{decode, encode};
+use crate::{Codec, ErrorKind, JsonCodec, MsgpackCodec, Payload};
+
+fn from_hex(text: &str) -> Vec<u8> {
+    let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+    (0..text.len()).step_by(2).map(byte).collect()
+}
+
+fn native(value: &Json) -> Value {
+    let text = value["text"].as_str().unwrap_or_default();
+    let parts = |name: &str| value[name].as_array().unwrap().iter().map(native);
+    match value["type"].as_str().unwrap() {
+        "null" => Value::Nil,
+        "bool" | "int" => serde_json::from_str(text).unwrap(),
+        "float" => Value::F64(text.parse().unwrap()),
+        "string" => text.into(),
+        "bytes" => Value::Binary(from_hex(text)),
+        "list" | "set" => Value::Array(parts("items").collect()),
+        "map" => Value::Map(parts("keys").zip(parts("items")).collect()),
+        other => panic!("unknown type {other}"),
+    }
+}
+
+#[test]
+fn values_match_the_shared_table() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../conformance/vectors/values.json");
+    let table: Json = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    for row in table["vectors"].as_array().unwrap() {
+        for (name, codec) in [("json", &JsonCodec as &dyn Codec), ("msgpack", &MsgpackCodec)] {
+            let cell = &row[name];
+            let own = |key| cell["rust"].get(key).or(cell.get(key));
+            let bytes = |text: &str| if name == "json" { text.into() } else { from_hex(text) };
+            if cell["rust"]["write"] != "no_type" {
+                let written = encode(codec, &native(&row["value"])).map(|made| made.payload);
+                let expected = own("wire").unwrap().as_str().map(bytes).ok_or(ErrorKind::Payload);
+                assert_eq!(written.map_err(|error| error.kind()), expected, "{name}: {row}");
+            }
+            if let Some(wire) = cell["wire"].as_str() {
+                let read: Payload = decode(codec, &bytes(wire), "").unwrap();
+                let expected = native(own("arrives").unwrap_or(&row["value"]));
+                // Compared as bytes, so that NaN equals itself.
+                assert_eq!(
+                    rmp_serde::to_vec(&read).unwrap(),
+                    rmp_serde::to_vec(&expected).unwrap(),
+                    "{name}: {row}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn json_refuses_nan_at_any_depth() {
+    #[derive(serde::Serialize)]
+    enum Reading {
+        Taken { values: Vec<Option<(u8, f32)>> },
+    }
+    let reading = Reading::Taken { values: vec![None, Some((1, f32::NAN))] };
+    assert!(encode(&JsonCodec, &reading).unwrap_err().message().contains("NaN"));
+}
+
+#[test]
+fn typed_targets_read_timestamps_of_every_width() {
+    for (wire, text) in [
+        ("d6ff0000003c", "1970-01-01T00:01:00Z"),
+        ("d7ff1d53530069a43175", "2026-03-01T12:30:45.123Z"),
+        ("c70cff00000001ffffffffffffffff", "1969-12-31T23:59:59.000000001Z"),
+    ] {
+        let read: BTreeMap<u8, String> =
+            decode(&MsgpackCodec, &from_hex(&format!("8101{wire}")), "").unwrap();
+        assert_eq!(read[&1], text);
+    }
+}
+
+#[test]
+fn wide_integer_types_are_written_as_integers() {
+    let written = encode(&MsgpackCodec, &(7u128, -1i128)).unwrap().payload;
+    assert_eq!(written, [0x92, 7, 0xff]);
+    assert_eq!(decode::<(u128, i128)>(&MsgpackCodec, &written, "").unwrap(), (7, -1));
+}
