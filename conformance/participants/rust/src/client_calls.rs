@@ -44,7 +44,13 @@ impl ClientCalls {
             return Err(Failure::Impossible(field));
         }
         let target = || target_in(&fields["target"]);
-        let specs = || list_in(fields, "tasks").iter().map(to_spec).collect::<Vec<_>>();
+        let specs = || {
+            let tasks = list_in(fields, "tasks").iter();
+            tasks
+                .filter(|task| impossible_duration(task).is_none())
+                .map(to_spec)
+                .collect::<Vec<_>>()
+        };
         Ok(match name {
             "close_client" => {
                 client.close();
@@ -54,12 +60,17 @@ impl ClientCalls {
             "submit_together" => {
                 let tasks = if fields["tasks"].is_array() { specs() } else { copies(fields) };
                 let calls = tasks.into_iter().map(|task| client.submit(task));
-                json!({"outcomes": told_outcomes(join_all(calls).await)})
+                json!({"outcomes": told_outcomes(fields, join_all(calls).await)})
             }
-            "submit_many" => json!({"outcomes": told_outcomes(client.submit_many(specs()).await)}),
+            "submit_many" => {
+                json!({"outcomes": told_outcomes(fields, client.submit_many(specs()).await)})
+            }
             "submit_batch" => {
+                if let Some(field) = list_in(fields, "tasks").iter().find_map(impossible_duration) {
+                    return Err(Failure::Impossible(field));
+                }
                 let handles = client.submit_batch(specs()).await?;
-                json!({"outcomes": told_outcomes(handles.into_iter().map(Ok).collect())})
+                json!({"outcomes": told_outcomes(fields, handles.into_iter().map(Ok).collect())})
             }
             "get" => json!({"task": told_info(&client.get(target()).await?)}),
             "detail" => told_detail(&client.detail(target()).await?),
@@ -162,12 +173,20 @@ fn told_handle(handle: &TaskHandle) -> Value {
     json!({"task_id": handle.id().to_string(), "duplicate": handle.duplicate()})
 }
 
-fn told_outcomes(outcomes: Vec<Result<TaskHandle, Error>>) -> Vec<Value> {
+/// The outcomes in order, with a refusal for each task that no `TaskSpec` can express.
+fn told_outcomes(fields: &Value, outcomes: Vec<Result<TaskHandle, Error>>) -> Vec<Value> {
     let told = |outcome: &Result<TaskHandle, Error>| match outcome {
         Ok(handle) => told_handle(handle),
         Err(error) => told_error(error),
     };
-    outcomes.iter().map(told).collect()
+    let mut all: Vec<Value> = outcomes.iter().map(told).collect();
+    for (index, task) in list_in(fields, "tasks").iter().enumerate() {
+        if let Some(field) = impossible_duration(task) {
+            let (kind, family) = ("invalid_field", "invalid_request");
+            all.insert(index, json!({"type": kind, "family": family, "message": field}));
+        }
+    }
+    all
 }
 
 fn told_output(output: &Payload) -> Value {
