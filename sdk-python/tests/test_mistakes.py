@@ -24,7 +24,7 @@ from cronoq import (
 )
 from cronoq._proto import tasks_pb2
 from cronoq.errors import InvalidFieldError, TooLargeError
-from cronoq.testing import run_handler_blocking
+from cronoq.testing import run_handler, run_handler_blocking
 
 
 class FaultyCodec(JsonCodec):
@@ -205,3 +205,8 @@ def test_a_join_sees_which_parent_failed():
 
     outcome = run_handler_blocking(join, outputs={1: 5, 2: ParentResult(TaskStatus.FAILED)})
     assert outcome.value() == [["SUCCEEDED", 5], ["FAILED", None]]
+
+
+async def test_run_handler_takes_a_sync_handler_too():
+    """As a worker does."""
+    assert (await run_handler(lambda number: number + 1, 1)).value() == 2

@@ -157,7 +157,7 @@ def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         message.priority = spec.priority  # type: ignore[assignment]
     if spec.timeout is not None:
         message.timeout_s = seconds(spec.timeout)
-        if not message.timeout_s > 0:
+        if message.timeout_s == 0:  # The server refuses the other values that are out of range.
             raise InvalidFieldError("must be above 0; None means no limit")
     if spec.retry is not None:
         _fill_retry(message.retry, spec.retry)

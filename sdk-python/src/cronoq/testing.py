@@ -140,7 +140,7 @@ async def run_handler(
     on_progress: Callable[[Progress], object] | None = None,
     **fields: Any,
 ) -> HandlerOutcome:
-    """Runs an async handler as a worker would.
+    """Runs a handler as a worker would: a sync one in a thread.
 
     Args:
         handler: The function.
@@ -152,6 +152,8 @@ async def run_handler(
     """
     used = codec or JsonCodec()
     prepared, attempt, run = _prepare(handler, payload, used, outputs, on_progress, fields)
+    if not prepared.is_async:
+        return _told(await asyncio.to_thread(prepared.run_blocking, attempt, run), used)
     return _told(await prepared.run_async(attempt, run), used)
 
 
