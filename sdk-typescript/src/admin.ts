@@ -1,9 +1,22 @@
 /** Decides how the calls of those who run the queue are made: the `Admin` service. */
 
+import {
+  BACKFILL_OPTIONS,
+  type BackfillOptions,
+  CALL_OPTIONS,
+  type CallOptions,
+  PREVIEW_OPTIONS,
+  type PreviewOptions,
+  RESOURCE_SIZE,
+  type ResourceSize,
+  SCHEDULE_OPTIONS,
+  type ScheduleCallOptions,
+} from "./call-options.js";
 import { type CallPlan, Caller } from "./calls.js";
 import { monotonicMs } from "./clock.js";
 import { instantOf, maybeInstant, unixNs } from "./convert.js";
 import { ClosedError } from "./errors.js";
+import { type AnyShape, checkFields } from "./fields.js";
 import { AdminService, type RecurringRequest } from "./gen/cronoq/v1/admin.js";
 import type {
   Backfill,
@@ -29,41 +42,7 @@ import type { Instant, ScheduleSpec } from "./spec.js";
 import type { Method } from "./transport.js";
 
 const PREVIEW_COUNT = 10;
-
-/** What bounds one call. */
-export interface CallOptions {
-  /** Time for this call with all its retries, ms; the client's deadline if not given. */
-  readonly callDeadlineMs?: number | undefined;
-  /** Ends the call; its reason is thrown then. */
-  readonly signal?: AbortSignal | undefined;
-}
-
-/** Tells apart schedules of one name in several shards. */
-export interface ScheduleCallOptions extends CallOptions {
-  readonly pool?: string | undefined;
-}
-
-/** How a backfill is done. */
-export interface BackfillOptions extends ScheduleCallOptions {
-  /** Count, but make nothing. */
-  readonly dryRun?: boolean | undefined;
-}
-
-/** How far a preview looks. */
-export interface PreviewOptions extends ScheduleCallOptions {
-  /** How many instants, at most 100; 10. */
-  readonly count?: number | undefined;
-}
-
-/** Another size of a resource; what is absent stays as it is. */
-export interface ResourceSize {
-  /** Of a semaphore. */
-  readonly permits?: number | undefined;
-  /** Of a token bucket, per second. */
-  readonly rate?: number | undefined;
-  /** Of a token bucket. */
-  readonly burst?: number | undefined;
-}
+const BY_NAME = { shape: SCHEDULE_OPTIONS };
 
 /** The part of a client that operators use. */
 export class AdminCalls {
@@ -89,8 +68,9 @@ export class AdminCalls {
     method: Method<Request, Response>,
     request: Request,
     options: CallOptions,
-    idempotent = true,
+    { idempotent = true, shape = CALL_OPTIONS }: { idempotent?: boolean; shape?: AnyShape } = {},
   ): Promise<Response> {
+    checkFields(options, shape);
     const plan: CallPlan = {
       idempotent,
       endsAt: this.endsAt(options.callDeadlineMs),
@@ -130,7 +110,7 @@ export class AdminCalls {
   /** Removes a schedule; its tasks stay. True if it was there. */
   async removeSchedule(name: string, options: ScheduleCallOptions = {}): Promise<boolean> {
     const request = { name, pool: options.pool };
-    return (await this.call(AdminService.removeRecurring, request, options)).removed;
+    return (await this.call(AdminService.removeRecurring, request, options, BY_NAME)).removed;
   }
 
   /** Returns all schedules. */
@@ -146,25 +126,32 @@ export class AdminCalls {
    */
   async schedule(name: string, options: ScheduleCallOptions = {}): Promise<ScheduleDetail> {
     const request = { name, pool: options.pool };
-    return readScheduleDetail(await this.call(AdminService.getRecurring, request, options));
+    return readScheduleDetail(
+      await this.call(AdminService.getRecurring, request, options, BY_NAME),
+    );
   }
 
   /** Lets a schedule rest; pausing twice is pausing once. */
   async pauseSchedule(name: string, options: ScheduleCallOptions = {}): Promise<void> {
     const request = { name, paused: true, pool: options.pool };
-    await this.call(AdminService.pauseRecurring, request, options);
+    await this.call(AdminService.pauseRecurring, request, options, BY_NAME);
   }
 
   /** Lets a schedule go on. */
   async resumeSchedule(name: string, options: ScheduleCallOptions = {}): Promise<void> {
     const request = { name, paused: false, pool: options.pool };
-    await this.call(AdminService.pauseRecurring, request, options);
+    await this.call(AdminService.pauseRecurring, request, options, BY_NAME);
   }
 
   /** Makes an occurrence now and returns its task's id; never repeated by itself. */
   async triggerSchedule(name: string, options: ScheduleCallOptions = {}): Promise<bigint> {
     const request = { name, pool: options.pool };
-    return (await this.call(AdminService.triggerRecurring, request, options, false)).taskId;
+    return (
+      await this.call(AdminService.triggerRecurring, request, options, {
+        idempotent: false,
+        shape: SCHEDULE_OPTIONS,
+      })
+    ).taskId;
   }
 
   /** Makes the occurrences of a past range that have no task; never repeated by itself. */
@@ -182,7 +169,10 @@ export class AdminCalls {
       pool: options.pool,
       dryRun,
     };
-    const answer = await this.call(AdminService.backfillRecurring, request, options, dryRun);
+    const answer = await this.call(AdminService.backfillRecurring, request, options, {
+      idempotent: dryRun,
+      shape: BACKFILL_OPTIONS,
+    });
     return { created: Number(answer.created), nextAt: maybeInstant(answer.nextUnixNs) };
   }
 
@@ -197,7 +187,9 @@ export class AdminCalls {
         : { $case: "spec" as const, value: this.#scheduleRequest(schedule) };
     const count = options.count ?? PREVIEW_COUNT;
     const request = { schedule: asked, count, pool: options.pool };
-    const answer = await this.call(AdminService.previewRecurring, request, options);
+    const answer = await this.call(AdminService.previewRecurring, request, options, {
+      shape: PREVIEW_OPTIONS,
+    });
     return answer.atUnixNs.map(instantOf);
   }
 
@@ -231,6 +223,7 @@ export class AdminCalls {
     size: ResourceSize,
     options: CallOptions = {},
   ): Promise<ResourceInfo> {
+    checkFields(size, RESOURCE_SIZE);
     const { burst, permits, rate } = size;
     const request = { name, permits, rate, burst };
     return readResource(await this.call(AdminService.setResource, request, options));

@@ -5,12 +5,24 @@
  * `Cancel`, `Reject`, or anything else, which counts as retryable.
  */
 
-import { maybeInstant, msOf, readMap, readProgress, wordOf } from "./convert.js";
+import { types } from "node:util";
+
+import {
+  checkedId,
+  maybeInstant,
+  msOf,
+  readMap,
+  readProgress,
+  readStatus,
+  wordOf,
+} from "./convert.js";
 import { Priority as WirePriority } from "./gen/cronoq/v1/task.js";
 import type { Output } from "./gen/cronoq/v1/workers.js";
+import type { Logger } from "./logger.js";
 import { type Codec, decodeWith, type Parser } from "./payload.js";
 import type { Run } from "./run.js";
-import { Priority } from "./spec.js";
+import { Priority, type TaskStatus } from "./spec.js";
+import { textOf } from "./thrown.js";
 import type { Progress } from "./views.js";
 
 export const PROGRESS_BYTES_MAX = 1024;
@@ -34,10 +46,10 @@ export class Retryable extends Error {
 
   /** @throws {RangeError} The wait is negative or no number. */
   constructor(message = "", options: RetryableOptions = {}) {
-    super(message, options);
+    super(textOf(message), options);
     this.name = "Retryable";
     const wait = options.retryAfterMs;
-    if (wait !== undefined && !(wait >= 0 && wait < Infinity)) {
+    if (wait !== undefined && !(wait >= 0 && Number.isFinite(wait))) {
       throw new RangeError(`retryAfterMs: ${wait} is no time to wait`);
     }
     this.retryAfterMs = wait;
@@ -49,7 +61,7 @@ export class Permanent extends Error {
   readonly [END] = "permanent";
 
   constructor(message = "", options: ErrorOptions = {}) {
-    super(message, options);
+    super(textOf(message), options);
     this.name = "Permanent";
   }
 }
@@ -59,7 +71,7 @@ export class Cancel extends Error {
   readonly [END] = "cancel";
 
   constructor(reason = "", options: ErrorOptions = {}) {
-    super(reason, options);
+    super(textOf(reason), options);
     this.name = "Cancel";
   }
 }
@@ -69,7 +81,7 @@ export class Reject extends Error {
   readonly [END] = "reject";
 
   constructor(reason = "", options: ErrorOptions = {}) {
-    super(reason, options);
+    super(textOf(reason), options);
     this.name = "Reject";
   }
 }
@@ -87,6 +99,7 @@ export function kindOfEnd(end: End): End[typeof END] {
 /** What an attempt needs of the worker that runs it. */
 export interface Host {
   readonly codec: Codec;
+  readonly logger: Logger;
   /** An attempt has new progress. */
   noteProgress(run: Run): void;
   /** Fetches a parent's output. */
@@ -100,6 +113,14 @@ export type Interceptor = (attempt: Attempt, next: () => Promise<unknown>) => Pr
 export interface OutputOptions<T> {
   /** Makes sure that it is what is wanted. */
   readonly as?: Parser<T> | undefined;
+}
+
+/** How a parent ended. */
+export interface ParentResult<T = unknown> {
+  readonly id: bigint;
+  readonly status: TaskStatus;
+  /** Decoded; undefined if the parent has none, or it is no longer kept. */
+  readonly output: T | undefined;
 }
 
 /** Tells what is behind an attempt; for this package alone. */
@@ -213,16 +234,24 @@ export class Attempt {
   /**
    * Says how far the handler is; only the last word counts, and it goes out soon (WP-25).
    *
-   * @param data Anything, at most 1024 bytes; handed to the next attempt.
+   * @param data Anything, at most 1024 bytes; handed to the next attempt. A number alone is the
+   *   fraction.
    * @param fraction Done part, 0 to 1.
    * @throws {RangeError} The data is too long or the fraction outside its range.
    */
-  progress(data: Uint8Array | string = NOTHING, fraction?: number): void {
-    const raw = typeof data === "string" ? Buffer.from(data) : data;
+  progress(data: Uint8Array | string | number = NOTHING, fraction?: number): void {
+    if (typeof data === "number" && fraction === undefined) {
+      this.progress(NOTHING, data);
+      return;
+    }
+    if (typeof data !== "string" && !types.isUint8Array(data)) {
+      throw new TypeError("progress: data must be a string or a Uint8Array");
+    }
+    const raw = Buffer.from(data); // A copy: it is sent later.
     if (raw.length > PROGRESS_BYTES_MAX) {
       throw new RangeError(`progress: ${raw.length} bytes, at most ${PROGRESS_BYTES_MAX}`);
     }
-    if (fraction !== undefined && !(fraction >= 0 && fraction <= 1)) {
+    if (fraction !== undefined && !(Number.isFinite(fraction) && fraction >= 0 && fraction <= 1)) {
       throw new RangeError(`progress: fraction ${fraction} is outside 0 to 1`);
     }
     this.#run.setProgress({ data: raw, fraction });
@@ -237,8 +266,22 @@ export class Attempt {
    * @throws {PayloadError} The output is not what is wanted.
    */
   async output<T = unknown>(parent: bigint, options: OutputOptions<T> = {}): Promise<T> {
-    const answer = await this.#host.fetchOutput(this.#run.lease, parent);
+    const answer = await this.#host.fetchOutput(this.#run.lease, checkedId(parent, "parent"));
     const { codec } = this.#host;
     return decodeWith(codec, answer.output ?? NOTHING, answer.contentType, options.as) as T;
+  }
+
+  /** Returns the status of a parent, and its output if it has one. Throws as `output` does. */
+  async parentResult<T = unknown>(
+    parent: bigint,
+    options: OutputOptions<T> = {},
+  ): Promise<ParentResult<T>> {
+    const id = checkedId(parent, "parent");
+    const { contentType, output, status } = await this.#host.fetchOutput(this.#run.lease, id);
+    return {
+      id,
+      status: readStatus(status),
+      output: output && (decodeWith(this.#host.codec, output, contentType, options.as) as T),
+    };
   }
 }

@@ -5,15 +5,18 @@
  * it changes nothing. Delays grow with full jitter; the deadline covers all tries together.
  */
 
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
 import { clamped, monotonicMs } from "./clock.js";
 import {
   CronoqError,
   DeadlineError,
+  InvalidFieldError,
   NotLeaderError,
   StoppingError,
   UnavailableError,
 } from "./errors.js";
 import type { ClientSettings } from "./options.js";
+import { textOf } from "./thrown.js";
 import type { Connection, Method } from "./transport.js";
 
 // A call with less time left than this is not made again.
@@ -74,13 +77,21 @@ export interface CallPlan {
 
 /** Makes single calls for a client, with deadline and repetition. */
 export class Caller {
+  readonly #settings: ClientSettings;
   readonly #pauses = new Set<(reason: Error) => void>();
   #closedBy: CronoqError | undefined;
 
   constructor(
-    readonly settings: ClientSettings,
+    settings: ClientSettings,
     readonly connection: Connection,
-  ) {}
+  ) {
+    this.#settings = settings;
+  }
+
+  /** A getter, so that logging a client does not show its token. */
+  get settings(): ClientSettings {
+    return this.#settings;
+  }
 
   /** Waits; throws when the client is closed or the signal aborted meanwhile. */
   pause(ms: number, signal?: AbortSignal): Promise<void> {
@@ -92,7 +103,7 @@ export class Caller {
       const end = (): void => {
         clearTimeout(timer);
         this.#pauses.delete(fail);
-        signal?.removeEventListener("abort", onAbort);
+        removeAbortCallback(signal, onAbort);
       };
       const fail = (reason: Error): void => {
         end();
@@ -106,7 +117,7 @@ export class Caller {
         resolve();
       }, clamped(ms));
       this.#pauses.add(fail);
-      signal?.addEventListener("abort", onAbort, { once: true });
+      addAbortCallback(signal, onAbort);
     });
   }
 
@@ -130,13 +141,14 @@ export class Caller {
     plan: CallPlan,
   ): Promise<Response> {
     const { endsAt, idempotent, signal } = plan;
+    const prepared = serializedOnce(method, request);
     const backoff = new BackoffSeries(this.settings);
     let trouble: CronoqError | undefined;
     let left = endsAt - monotonicMs();
     while (left > 0) {
       try {
         const bounds = { timeoutMs: left, signal };
-        return await this.connection.channel().unary(method, request, bounds);
+        return await this.connection.unary(prepared, request, bounds);
       } catch (thrown) {
         const error = cronoqErrorOf(thrown);
         if (error instanceof DeadlineError && trouble !== undefined) {
@@ -153,6 +165,19 @@ export class Caller {
       left = endsAt - monotonicMs();
     }
     throw outOfTime(method, trouble);
+  }
+}
+
+/** Every try sends what the caller passed, even if it changes its buffers meanwhile. */
+function serializedOnce<Request, Response>(
+  method: Method<Request, Response>,
+  request: Request,
+): Method<Request, Response> {
+  try {
+    const bytes = method.requestSerialize(request);
+    return { ...method, requestSerialize: () => bytes };
+  } catch (error) {
+    throw new InvalidFieldError(`cannot encode the request: ${textOf(error)}`, { cause: error });
   }
 }
 

@@ -5,7 +5,21 @@
  * none unless given.
  */
 
-import { AdminCalls, type CallOptions } from "./admin.js";
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
+import { AdminCalls } from "./admin.js";
+import {
+  BULK_OPTIONS,
+  type BulkOptions,
+  CALL_OPTIONS,
+  type CallOptions,
+  LIST_OPTIONS,
+  type ListOptions,
+  type ResultOptions,
+  WAIT_OPTIONS,
+  type WaitOptions,
+  WATCH_OPTIONS,
+  type WatchOptions,
+} from "./call-options.js";
 import { Caller } from "./calls.js";
 import { clamped } from "./clock.js";
 import { type Admitted, type Member, SubmitCoalescer } from "./coalesce.js";
@@ -14,6 +28,7 @@ import {
   numberOf,
   readDetail,
   readInfo,
+  taskIdOf,
   writeFilter,
   writeRef,
   writeSpec,
@@ -21,10 +36,12 @@ import {
 import {
   ClosedError,
   CronoqError,
+  InvalidFieldError,
   OutputUnavailableError,
   TaskFailedError,
   WaitTimeoutError,
 } from "./errors.js";
+import { checkFields } from "./fields.js";
 import { BulkAction as WireAction, TasksService } from "./gen/cronoq/v1/tasks.js";
 import { type ClientOptions, clientSettings, type Submission } from "./options.js";
 import { TaskPages } from "./pages.js";
@@ -32,6 +49,7 @@ import { decodeWith, type Parser } from "./payload.js";
 import {
   type BulkAction,
   type HasId,
+  type Target,
   type TaskFilter,
   type TaskOptions,
   type TaskSpec,
@@ -47,57 +65,6 @@ const FOREVER_MS = 365 * 86_400_000;
 // How many requests submitMany fills ahead of the two that are in flight.
 const FILL_AHEAD = 2;
 const NOTHING = new Uint8Array(0);
-
-/** What bounds a wait. */
-export interface WaitOptions {
-  /** Longest wait, ms; for ever if not given. */
-  readonly timeoutMs?: number | undefined;
-  /** Ends the wait; its reason is thrown then. */
-  readonly signal?: AbortSignal | undefined;
-}
-
-/** What a caller wants of an output. */
-export interface ResultOptions<T> extends WaitOptions {
-  /** Makes sure that it is what is wanted: a zod schema, or anything that has `parse`. */
-  readonly as?: Parser<T> | undefined;
-}
-
-/** How a bulk call goes about. */
-export interface BulkOptions extends CallOptions {
-  /** Most tasks to change; the server's limit if not given. */
-  readonly limit?: number | undefined;
-  /** Only tasks with a higher id. */
-  readonly after?: bigint | undefined;
-  /** Count, but change nothing. */
-  readonly dryRun?: boolean | undefined;
-}
-
-/** How a listing is read. */
-export interface ListOptions {
-  /** Only tasks beyond this id. */
-  readonly after?: bigint | undefined;
-  /** Tasks per request; the server's choice if not given. */
-  readonly pageSize?: number | undefined;
-  /** Highest ids first. */
-  readonly newestFirst?: boolean | undefined;
-  readonly signal?: AbortSignal | undefined;
-}
-
-/** What a watch is told of. */
-export interface WatchOptions {
-  /** Tasks of these pools; with neither pools, ids nor keys: all. */
-  readonly pools?: readonly string[] | undefined;
-  /** These tasks. */
-  readonly ids?: readonly bigint[] | undefined;
-  /** Tasks with these keys. */
-  readonly keys?: readonly string[] | undefined;
-  /** Every change; else only ends. */
-  readonly allTransitions?: boolean | undefined;
-  /** Resume after an event seen before. */
-  readonly afterCursor?: Uint8Array | undefined;
-  /** Ends the watch; its reason is thrown then. */
-  readonly signal?: AbortSignal | undefined;
-}
 
 /** A submitted task. */
 export class TaskHandle implements HasId {
@@ -128,6 +95,11 @@ export class TaskHandle implements HasId {
   /** Cancels the task; true if it is cancelled now. */
   cancel(options: CallOptions = {}): Promise<boolean> {
     return this.#client.cancel(this.id, options);
+  }
+
+  /** For `JSON.stringify`, with the id in decimal. A client takes this form in place of a handle. */
+  toJSON(): { id: string; key: string; duplicate: boolean } {
+    return { id: String(this.id), key: this.key, duplicate: this.duplicate };
   }
 }
 
@@ -188,8 +160,10 @@ export class Client extends AdminCalls implements AsyncDisposable {
     third: TaskOptions & CallOptions = {},
   ): Promise<TaskHandle> {
     const isKind = typeof task === "string";
-    const options = isKind ? third : ((second ?? {}) as CallOptions);
-    const spec = isKind ? { ...third, kind: task, payload: second } : task;
+    const { callDeadlineMs, signal, ...taskOptions } = third;
+    const options = isKind ? { callDeadlineMs, signal } : ((second ?? {}) as CallOptions);
+    const spec = isKind ? { ...taskOptions, kind: task, payload: second } : task;
+    checkFields(options, CALL_OPTIONS);
     if (this.caller.settings.onSubmit === undefined) {
       return await this.#submit(this.#traced(spec), options);
     }
@@ -234,15 +208,18 @@ export class Client extends AdminCalls implements AsyncDisposable {
     const onAbort = (): void => {
       this.#submits.forget(member, signal.reason);
     };
-    signal.addEventListener("abort", onAbort, { once: true });
+    addAbortCallback(signal, onAbort);
     try {
       return await member.promise;
     } finally {
-      signal.removeEventListener("abort", onAbort);
+      removeAbortCallback(signal, onAbort);
     }
   }
 
-  #traced(spec: TaskSpec, submission?: Submission): TaskSpec {
+  #traced(spec: TaskSpec | null, submission?: Submission): TaskSpec {
+    if (typeof spec !== "object" || spec === null) {
+      throw new InvalidFieldError("task: must be an object");
+    }
     if (spec.traceContext !== undefined) {
       return spec;
     }
@@ -259,6 +236,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
     tasks: Iterable<TaskSpec>,
     options: CallOptions = {},
   ): Promise<(TaskHandle | CronoqError)[]> {
+    checkFields(options, CALL_OPTIONS);
     const taken: TaskSpec[] = [];
     return await this.#watched("submit_many", taken, async (submission) => {
       const told = await this.#submitEach(tasks, taken, submission, options);
@@ -284,28 +262,28 @@ export class Client extends AdminCalls implements AsyncDisposable {
         }
       }
     };
-    signal?.addEventListener("abort", onAbort, { once: true });
+    addAbortCallback(signal, onAbort);
     try {
       for (const task of tasks) {
         signal?.throwIfAborted();
         if (isWatched) {
           taken.push(task);
         }
-        const traced = this.#traced(task, submission);
-        places.push({ key: task.key ?? "", place: this.#enqueued(traced, endsAt) });
+        const place = this.#enqueued(task, submission, endsAt);
+        places.push({ key: place instanceof CronoqError ? "" : (task.key ?? ""), place });
         while (this.#submits.queued > FILL_AHEAD) {
           await this.#submits.room();
         }
       }
       return await Promise.all(places.map(({ key, place }) => this.#handle(key, place)));
     } finally {
-      signal?.removeEventListener("abort", onAbort);
+      removeAbortCallback(signal, onAbort);
     }
   }
 
-  #enqueued(task: TaskSpec, endsAt: number): Member | CronoqError {
+  #enqueued(task: TaskSpec, submission: Submission, endsAt: number): Member | CronoqError {
     try {
-      return this.#submits.enqueue(task, endsAt);
+      return this.#submits.enqueue(this.#traced(task, submission), endsAt);
     } catch (error) {
       if (error instanceof CronoqError) {
         return error;
@@ -351,8 +329,10 @@ export class Client extends AdminCalls implements AsyncDisposable {
       tasks: tasks.map((task) => writeSpec(this.#traced(task, submission), codec)),
     };
     // With a key on each, a repetition finds the tasks of the first try.
-    const isKeyed = tasks.every((task) => task.key !== undefined && task.key !== "");
-    const response = await this.call(TasksService.submitBatch, request, options, isKeyed);
+    const isKeyed = request.tasks.every((task) => task.key !== "");
+    const response = await this.call(TasksService.submitBatch, request, options, {
+      idempotent: isKeyed,
+    });
     return response.tasks.map(
       ({ duplicate, id }, index) => new TaskHandle(this, id, tasks[index]?.key ?? "", duplicate),
     );
@@ -361,7 +341,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
   // --- looking ----------------------------------------------------------------------------------
 
   /** Returns where a task stands, by id or key. */
-  async get(target: bigint | string, options: CallOptions = {}): Promise<TaskInfo> {
+  async get(target: Target, options: CallOptions = {}): Promise<TaskInfo> {
     return readInfo(await this.call(TasksService.get, { task: writeRef(target) }, options));
   }
 
@@ -370,13 +350,14 @@ export class Client extends AdminCalls implements AsyncDisposable {
    *
    * @throws {UnsupportedError} The server is too old for it.
    */
-  async detail(target: bigint | string, options: CallOptions = {}): Promise<TaskDetail> {
+  async detail(target: Target, options: CallOptions = {}): Promise<TaskDetail> {
     const request = { task: writeRef(target) };
     return readDetail(await this.call(TasksService.describe, request, options));
   }
 
   /** Lists tasks in id order; iterate over it with `for await`. */
   list(wanted: TaskFilter = {}, options: ListOptions = {}): TaskPages {
+    checkFields(options, LIST_OPTIONS);
     this.endsAt(undefined); // Throws when the client is closed.
     const request = {
       ...writeFilter(wanted),
@@ -397,10 +378,11 @@ export class Client extends AdminCalls implements AsyncDisposable {
    * @throws {CursorUnknownError} The server cannot resume from that cursor.
    */
   watch(options: WatchOptions = {}): AsyncGenerator<StatusEvent, void, undefined> {
+    checkFields(options, WATCH_OPTIONS);
     this.endsAt(undefined); // Throws when the client is closed.
     const request = {
       pools: [...(options.pools ?? [])],
-      ids: (options.ids ?? []).map((id) => checkedId(id, "ids")),
+      ids: (options.ids ?? []).map((id) => taskIdOf(id, "ids")),
       keys: [...(options.keys ?? [])],
       allTransitions: options.allTransitions ?? false,
       afterCursor: options.afterCursor ?? NOTHING,
@@ -417,14 +399,15 @@ export class Client extends AdminCalls implements AsyncDisposable {
    * @throws {WaitTimeoutError} The task had not ended by then.
    * @throws {TaskUnknownError} There is no such task.
    */
-  async wait(target: bigint | string, options: WaitOptions = {}): Promise<TaskResult> {
+  async wait(target: Target, options: WaitOptions = {}): Promise<TaskResult> {
     this.endsAt(undefined); // Throws when the client is closed.
-    return await bounded(`task ${target} has not ended`, options, async (signal) => {
+    const task = typeof target === "string" ? target : taskIdOf(target, "task");
+    return await bounded(`task ${task} has not ended`, options, async (signal) => {
       // Shared streams answer by id.
       const id =
-        typeof target === "string"
-          ? (await this.get(target, { callDeadlineMs: FOREVER_MS, signal })).id
-          : checkedId(target, "task");
+        typeof task === "string"
+          ? (await this.get(task, { callDeadlineMs: FOREVER_MS, signal })).id
+          : task;
       return await this.#waitForId(id, signal);
     });
   }
@@ -436,11 +419,11 @@ export class Client extends AdminCalls implements AsyncDisposable {
       this.#waits.forget(id, waiter);
       waiter.reject(signal?.reason);
     };
-    signal?.addEventListener("abort", onAbort, { once: true });
+    addAbortCallback(signal, onAbort);
     try {
       return await waiter.promise;
     } finally {
-      signal?.removeEventListener("abort", onAbort);
+      removeAbortCallback(signal, onAbort);
     }
   }
 
@@ -451,11 +434,11 @@ export class Client extends AdminCalls implements AsyncDisposable {
    * @throws {TaskUnknownError} One of them does not exist.
    */
   async waitMany(
-    targets: Iterable<bigint | HasId>,
+    targets: Iterable<Exclude<Target, string>>,
     options: WaitOptions = {},
   ): Promise<TaskResult[]> {
     this.endsAt(undefined); // Throws when the client is closed.
-    const ids = [...targets].map((t) => checkedId(typeof t === "bigint" ? t : t.id, "tasks"));
+    const ids = [...targets].map((target) => taskIdOf(target, "tasks"));
     return await bounded("some tasks have not ended", options, async (signal) => {
       const waiters = ids.map((id) => [id, this.#waits.begin(id)] as const);
       const forgetAll = (): void => {
@@ -464,11 +447,11 @@ export class Client extends AdminCalls implements AsyncDisposable {
           waiter.reject(signal?.reason ?? new ClosedError("another wait failed"));
         }
       };
-      signal?.addEventListener("abort", forgetAll, { once: true });
+      addAbortCallback(signal, forgetAll);
       try {
         return await Promise.all(waiters.map(([, waiter]) => waiter.promise));
       } finally {
-        signal?.removeEventListener("abort", forgetAll);
+        removeAbortCallback(signal, forgetAll);
         forgetAll();
       }
     });
@@ -482,7 +465,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
    * @throws {PayloadError} The output is not what is wanted.
    * @throws {WaitTimeoutError} The task had not ended by then.
    */
-  async result<T = unknown>(target: bigint | string, options: ResultOptions<T> = {}): Promise<T> {
+  async result<T = unknown>(target: Target, options: ResultOptions<T> = {}): Promise<T> {
     return this.decode(await this.wait(target, options), options.as);
   }
 
@@ -501,7 +484,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
   // --- changing ---------------------------------------------------------------------------------
 
   /** Cancels a task; true if it is cancelled, by whichever call. */
-  async cancel(target: bigint | string, options: CallOptions = {}): Promise<boolean> {
+  async cancel(target: Target, options: CallOptions = {}): Promise<boolean> {
     const request = { task: writeRef(target) };
     return (await this.call(TasksService.cancel, request, options)).cancelled;
   }
@@ -513,9 +496,9 @@ export class Client extends AdminCalls implements AsyncDisposable {
    * @throws {DependencyImpossibleError} A dependency cannot be met any more.
    * @throws {NotTerminalError} The task has not ended.
    */
-  async retry(target: bigint | string, options: CallOptions = {}): Promise<boolean> {
+  async retry(target: Target, options: CallOptions = {}): Promise<boolean> {
     const request = { task: writeRef(target) };
-    return (await this.call(TasksService.retry, request, options, false)).retried;
+    return (await this.call(TasksService.retry, request, options, { idempotent: false })).retried;
   }
 
   /**
@@ -523,12 +506,12 @@ export class Client extends AdminCalls implements AsyncDisposable {
    *
    * @throws {NotTerminalError} The task has not finished.
    */
-  async delete(target: bigint | string, options: CallOptions = {}): Promise<boolean> {
+  async delete(target: Target, options: CallOptions = {}): Promise<boolean> {
     const request = { task: writeRef(target) };
     return (await this.call(TasksService.delete, request, options)).deleted;
   }
 
-  /** Cancels or retries all tasks that a filter finds, a bounded number per call. */
+  /** Cancels or retries all tasks that a filter finds; the deadline applies to each request. */
   async bulk(
     action: BulkAction,
     wanted: TaskFilter,
@@ -542,13 +525,18 @@ export class Client extends AdminCalls implements AsyncDisposable {
       after: checkedId(options.after ?? 0n, "after"),
       dryRun,
     };
-    const answer = await this.call(TasksService.bulk, request, options, dryRun);
-    return {
-      matched: Number(answer.matched),
-      changed: Number(answer.changed),
-      nextAfter: answer.nextAfter,
-      unavailableShards: answer.unavailableShards,
-    };
+    const how = { idempotent: dryRun, shape: BULK_OPTIONS };
+    const unavailable = new Set<string>();
+    let matched = 0;
+    let changed = 0;
+    do {
+      const answer = await this.call(TasksService.bulk, request, options, how);
+      matched += Number(answer.matched);
+      changed += Number(answer.changed);
+      answer.unavailableShards.forEach((shard) => unavailable.add(shard));
+      request.after = answer.nextAfter;
+    } while (request.limit === 0 && request.after !== 0n);
+    return { matched, changed, nextAfter: request.after, unavailableShards: [...unavailable] };
   }
 }
 
@@ -558,6 +546,7 @@ async function bounded<T>(
   options: WaitOptions,
   work: (signal: AbortSignal | undefined) => Promise<T>,
 ): Promise<T> {
+  checkFields(options, WAIT_OPTIONS);
   const { signal, timeoutMs } = options;
   signal?.throwIfAborted();
   if (timeoutMs === undefined) {
@@ -570,11 +559,11 @@ async function bounded<T>(
   const timer = setTimeout(() => {
     ending.abort(new WaitTimeoutError(what));
   }, clamped(timeoutMs));
-  signal?.addEventListener("abort", onAbort, { once: true });
+  addAbortCallback(signal, onAbort);
   try {
     return await work(ending.signal);
   } finally {
     clearTimeout(timer);
-    signal?.removeEventListener("abort", onAbort);
+    removeAbortCallback(signal, onAbort);
   }
 }

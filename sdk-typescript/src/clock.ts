@@ -1,5 +1,7 @@
 /** Decides what time is inside: milliseconds of a monotonic clock; and how one waits. */
 
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
+
 // Longer times than this overflow a timer.
 const TIMER_MAX_MS = 2 ** 31 - 1;
 
@@ -17,10 +19,10 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
       reject(signal?.reason as Error);
     };
     const timer = setTimeout(() => {
-      signal?.removeEventListener("abort", onAbort);
+      removeAbortCallback(signal, onAbort);
       resolve();
     }, clamped(ms));
-    signal?.addEventListener("abort", onAbort, { once: true });
+    addAbortCallback(signal, onAbort);
   });
 }
 

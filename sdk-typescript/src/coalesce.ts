@@ -16,6 +16,7 @@ import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js
 import { clamped, monotonicMs } from "./clock.js";
 import { writeSpec } from "./convert.js";
 import {
+  BatchTooLargeError,
   type CronoqError,
   DeadlineError,
   QueueFullError,
@@ -37,6 +38,8 @@ import type { Method } from "./transport.js";
 export const IN_FLIGHT_MAX = 2;
 // Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX = 64;
+// With less time left the answer may come too late, and a known refusal would become unknown.
+const PARK_MIN_MS = 150;
 // Pools beyond which those are forgotten for which nothing is under way.
 const LANES_KEPT = 64;
 // What a field of a message takes beside its bytes.
@@ -53,6 +56,8 @@ export interface Admitted {
 export class Member {
   readonly promise: Promise<Admitted>;
   isDone = false;
+  /** Why the server did not take the task, until it is sent again. */
+  refusal: CronoqError | undefined;
   // Made for calls of their own only: most tasks share one.
   #ending: AbortController | undefined;
   #resolve!: (admitted: Admitted) => void;
@@ -177,7 +182,10 @@ class Lane {
     if (bytes.length > this.#taskSizeMax) {
       throw new TooLargeError(`task too large (${bytes.length} > ${this.#taskSizeMax} bytes)`);
     }
-    const member = new Member(this, bytes, spec.key !== undefined && spec.key !== "", endsAt);
+    const member = new Member(this, bytes, (spec.key ?? "") !== "", endsAt);
+    if (this.#waiting.size === 0) {
+      this.#trouble = undefined; // It belongs to submits that have ended.
+    }
     const batch = this.#batchFor(bytes.length);
     batch.members.push(member);
     batch.size += bytes.length + FIELD_ROOM;
@@ -230,7 +238,7 @@ class Lane {
         this.#waiting.delete(member);
       } else if (member.endsAt <= now) {
         this.#waiting.delete(member);
-        member.fail(this.#expired());
+        member.fail(member.refusal ?? this.#expired());
       } else {
         next = Math.min(next, member.endsAt);
       }
@@ -328,8 +336,7 @@ class Lane {
     const bounds = { timeoutMs: last - now };
     let response: SubmitManyResponse;
     try {
-      const channel = this.#caller.connection.channel();
-      response = await channel.unary(SUBMIT_MANY, batch.members, bounds);
+      response = await this.#caller.connection.unary(SUBMIT_MANY, batch.members, bounds);
     } catch (thrown) {
       const error = cronoqErrorOf(thrown);
       if (error instanceof UnsupportedError) {
@@ -343,7 +350,15 @@ class Lane {
         }
         return true;
       }
-      this.#trouble = error;
+      const isTooLarge = error instanceof TooLargeError || error instanceof BatchTooLargeError;
+      if (isTooLarge && batch.members.length > 1) {
+        // The server's limits are lower than this client's; each task may still fit alone.
+        for (const member of batch.members.splice(0)) {
+          this.#park(member);
+        }
+        return false;
+      }
+      this.#trouble = error instanceof UnavailableError ? error : undefined;
       batch.members = batch.members.filter((member) => this.#keeps(member, error));
       return true;
     }
@@ -372,6 +387,7 @@ class Lane {
       }
       const error = statusError(outcome?.value, `tasks[${index}].`);
       if (error instanceof QueueFullError) {
+        member.refusal = error;
         this.#park(member);
       } else if (this.#keeps(member, error)) {
         again.push(member);
@@ -403,6 +419,11 @@ class Lane {
   }
 
   async #submitOne(member: Member): Promise<void> {
+    if (member.refusal !== undefined && member.endsAt - monotonicMs() < PARK_MIN_MS) {
+      this.forget(member, member.refusal);
+      return;
+    }
+    member.refusal = undefined;
     try {
       const response = await this.#caller.call(SUBMIT, member, {
         idempotent: member.isKeyed,

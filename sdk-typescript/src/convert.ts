@@ -1,10 +1,13 @@
 /**
  * Decides how the SDK's values stand on the wire, in both directions.
  *
- * Nothing is checked here that the server checks; only what the wire cannot hold is refused.
+ * Ranges are the server's to check; refused here is what would be lost or changed on the wire.
  */
 
+import { types } from "node:util";
+
 import { InternalError, InvalidFieldError } from "./errors.js";
+import { checkFields, type Shape } from "./fields.js";
 import * as wire from "./gen/cronoq/v1/task.js";
 import type { TaskFilter as WireFilter } from "./gen/cronoq/v1/tasks.js";
 import { type Codec, encodeWith } from "./payload.js";
@@ -16,10 +19,12 @@ import {
   MissPolicy,
   Priority,
   type RetryPolicy,
+  type Target,
   type TaskFilter,
   type TaskSpec,
   TaskStatus,
 } from "./spec.js";
+import { textOf } from "./thrown.js";
 import type {
   AttemptRecord,
   ParentRecord,
@@ -36,6 +41,50 @@ const INT64_MAX = (1n << 63n) - 1n;
 const UINT32_MAX = 2 ** 32 - 1;
 const NOTHING = new Uint8Array(0);
 
+const RETRY: Shape<RetryPolicy> = {
+  maxAttempts: "count",
+  initialBackoffMs: "number",
+  multiplier: "number",
+  maxBackoffMs: "number",
+  jitter: "boolean",
+};
+const DEP: Shape<Dep> = { target: "any", cond: "string" };
+const TASK_SPEC: Shape<TaskSpec> = {
+  kind: "string",
+  payload: "any",
+  contentType: "string",
+  pool: "string",
+  priority: "string",
+  key: "string",
+  deadlineInMs: "number",
+  deadlineAt: "any",
+  startInMs: "number",
+  startAt: "any",
+  toleranceMs: "number",
+  onMiss: "string",
+  durationHintMs: "number",
+  timeoutMs: "number",
+  retry: RETRY,
+  deps: "array",
+  resources: "object",
+  tags: "pairs",
+  labels: "pairs",
+  tenant: "string",
+  traceContext: "pairs",
+  delayMs: "number",
+  notBefore: "any",
+  expiresInMs: "number",
+};
+const FILTER: Shape<TaskFilter> = {
+  pools: "strings",
+  statuses: "strings",
+  kinds: "strings",
+  keys: "strings",
+  tags: "pairs",
+  tenants: "strings",
+  schedule: "string",
+};
+
 /** A generated enum: names to numbers and back. */
 export type WireEnum<Value extends number> = Readonly<Record<string, Value | string>>;
 
@@ -45,7 +94,7 @@ export function numberOf<Value extends number>(
   word: string | undefined,
   field: string,
 ): Value {
-  const number = names[word === undefined ? "UNSPECIFIED" : word.toUpperCase()];
+  const number = names[typeof word === "string" ? word.toUpperCase() : "UNSPECIFIED"];
   if (typeof number !== "number" || (word !== undefined && number === 0)) {
     throw new InvalidFieldError(`${field}: '${word ?? ""}' is not one of its values`);
   }
@@ -83,6 +132,9 @@ export function readStatus(number: number): TaskStatus {
 
 /** Returns an instant as Unix nanoseconds. */
 export function unixNs(instant: Instant, field: string): bigint {
+  if (typeof instant !== "bigint" && !types.isDate(instant)) {
+    throw new InvalidFieldError(`${field}: must be a Date, or a bigint of nanoseconds`);
+  }
   const ns =
     typeof instant === "bigint"
       ? instant
@@ -141,11 +193,25 @@ export function checkedCount(count: number | undefined, field: string): number {
   return count;
 }
 
+/** Returns the id of a task that is given by id or handle. */
+export function taskIdOf(target: unknown, field: string): bigint {
+  let id = target;
+  if (typeof target === "object" && target !== null && "id" in target) {
+    id = typeof target.id === "string" && /^\d+$/.test(target.id) ? BigInt(target.id) : target.id;
+  }
+  if (typeof id !== "bigint" || id < 1n || id > UINT64_MAX) {
+    throw new InvalidFieldError(
+      `${field}: ${textOf(id)} is not a task id (a positive bigint of 64 bits)`,
+    );
+  }
+  return id;
+}
+
 /** Says which task, by id or key. */
-export function writeRef(target: bigint | string): wire.TaskRef {
+export function writeRef(target: Target | null, field = "task"): wire.TaskRef {
   return typeof target === "string"
     ? { ref: { $case: "key", value: target } }
-    : { ref: { $case: "id", value: checkedId(target, "task") } };
+    : { ref: { $case: "id", value: taskIdOf(target, field) } };
 }
 
 /** Returns a map of the wire. */
@@ -174,6 +240,10 @@ export function readMap<V>(map: ReadonlyMap<string, V>): Readonly<Record<string,
  * @throws {PayloadError} The payload cannot be encoded.
  */
 export function writeSpec(spec: TaskSpec, codec: Codec): wire.TaskSpec {
+  checkFields(spec, TASK_SPEC);
+  if (spec.timeoutMs === 0) {
+    throw new InvalidFieldError("timeoutMs: must be above 0; leave it out for the pool's default");
+  }
   const encoded = spec.payload === undefined ? undefined : encodeWith(codec, spec.payload);
   const contentType = spec.contentType ?? "";
   return {
@@ -191,8 +261,8 @@ export function writeSpec(spec: TaskSpec, codec: Codec): wire.TaskSpec {
     onMiss: numberOf(wire.MissPolicy, spec.onMiss, "onMiss"),
     durationHintS: secondsOf(spec.durationHintMs, "durationHintMs"),
     timeoutS: secondsOf(spec.timeoutMs, "timeoutMs"),
-    retry: spec.retry === undefined ? undefined : writeRetry(spec.retry),
-    deps: (spec.deps ?? []).map(writeDep),
+    retry: spec.retry ? writeRetry(spec.retry) : undefined,
+    deps: [...(spec.deps ?? [])].map(writeDep),
     resources: writeAmounts(spec.resources),
     tags: writeMap(spec.tags, "tags"),
     labels: writeMap(spec.labels, "labels"),
@@ -219,12 +289,14 @@ function writeRetry(retry: RetryPolicy): wire.RetryPolicy {
   };
 }
 
-function writeDep(dep: Dep | HasId | bigint | string): wire.Dep {
-  if (typeof dep === "object" && "target" in dep) {
-    return { target: writeRef(dep.target), cond: numberOf(wire.EdgeCond, dep.cond, "deps.cond") };
+function writeDep(dep: Dep | HasId | bigint | string | null): wire.Dep {
+  if (typeof dep === "object" && dep !== null && ("target" in dep || "cond" in dep)) {
+    const { cond, target } = dep as Dep;
+    // `detail().parents` are dependencies with a status.
+    checkFields({ ...dep, status: undefined }, DEP);
+    return { target: writeRef(target, "deps"), cond: numberOf(wire.EdgeCond, cond, "deps.cond") };
   }
-  const target = typeof dep === "object" ? dep.id : dep;
-  return { target: writeRef(target), cond: wire.EdgeCond.UNSPECIFIED };
+  return { target: writeRef(dep, "deps"), cond: wire.EdgeCond.UNSPECIFIED };
 }
 
 function writeAmounts(amounts: Readonly<Record<string, number>> | undefined): Map<string, number> {
@@ -236,6 +308,7 @@ function writeAmounts(amounts: Readonly<Record<string, number>> | undefined): Ma
 
 /** Returns a filter as a message. */
 export function writeFilter(wanted: TaskFilter): WireFilter {
+  checkFields(wanted, FILTER);
   return {
     pools: [...(wanted.pools ?? [])],
     statuses: (wanted.statuses ?? []).map((s) => numberOf(wire.TaskStatus, s, "statuses")),

@@ -5,6 +5,7 @@
  * cannot be killed, so its slot is taken until it has really ended.
  */
 
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
 import { Attempt, type Host } from "./attempt.js";
 import { clamped, monotonicMs } from "./clock.js";
 import type { Endpoint } from "./endpoint.js";
@@ -14,10 +15,10 @@ import type { Handlers } from "./handlers.js";
 import { Link, type Listener } from "./link.js";
 import type { WorkerSettings } from "./options.js";
 import { failed, failedForGood, nacked, type Outcome } from "./outcome.js";
-import { textOf } from "./payload.js";
 import { ReconnectPolicy } from "./reconnect.js";
 import { type Run, Stop } from "./run.js";
 import { type Ended, PROTOCOL_VERSION, Session } from "./session.js";
+import { textOf } from "./thrown.js";
 import { Dialer } from "./transport.js";
 import { VERSION } from "./version.js";
 
@@ -37,6 +38,7 @@ export class Engagement implements Listener, Host {
   readonly #link: Link;
   readonly session: Session;
   readonly codec: WorkerSettings["codec"];
+  readonly logger: WorkerSettings["logger"];
   readonly #backlog: Run[] = [];
   readonly #running = new Set<Run>();
   #ended: Ended[] = [];
@@ -53,6 +55,7 @@ export class Engagement implements Listener, Host {
     this.#settings = settings;
     this.#handlers = handlers;
     this.codec = settings.codec;
+    this.logger = settings.logger;
     const register = {
       pool: settings.pool,
       slots: settings.slots,
@@ -96,39 +99,35 @@ export class Engagement implements Listener, Host {
       } else if (!this.#running.has(run)) {
         continue; // It has just ended.
       }
-      this.#settings.logger.info(`task ${run.taskId}: handler told to stop: ${run.stopText}`);
-      const { onAbort } = this.#settings.hooks;
-      if (onAbort !== undefined) {
-        this.#hook("onAbort", () => {
-          onAbort(new Attempt(run, this), run.stopText);
-        });
-      }
+      this.logger.info(`task ${run.taskId}: handler told to stop: ${run.stopText}`);
+      this.#hook("onAbort", () =>
+        this.#settings.hooks.onAbort?.(new Attempt(run, this), run.stopText),
+      );
     }
   }
 
   connected(endpoint: string): void {
-    this.#settings.logger.info(`connected to ${endpoint}`);
     this.#hook("onConnect", () => this.#settings.hooks.onConnect?.(endpoint));
     this.changed();
   }
 
   disconnected(endpoint: string, reason: string): void {
-    this.#settings.logger.info(`disconnected from ${endpoint}: ${reason}`);
+    this.logger.info(`disconnected from ${endpoint}: ${reason}`);
     this.#hook("onDisconnect", () => this.#settings.hooks.onDisconnect?.(endpoint, reason));
     this.changed();
   }
 
   redirected(endpoint: string, refused: string): void {
     if (refused === "") {
-      this.#settings.logger.info(`redirected to ${endpoint}`);
+      this.logger.info(`redirected to ${endpoint}`);
     } else {
-      this.#settings.logger.warn(`redirect not followed: ${refused}`);
+      this.logger.warn(`redirect not followed: ${refused}`);
     }
     this.#hook("onRedirect", () => this.#settings.hooks.onRedirect?.(endpoint, refused));
   }
 
   gaveUp(code: string, message: string): void {
-    this.#settings.logger.error(`giving up: ${code}: ${message}`);
+    this.logger.error(`giving up: ${code}: ${message}`);
     this.failure = new GaveUpError(`${code}: ${message}`, { details: { code } });
     this.changed();
   }
@@ -142,12 +141,13 @@ export class Engagement implements Listener, Host {
   }
 
   /** A hook is the user's; its fault must not end the worker. */
-  #hook(name: string, call: () => void): void {
-    try {
-      call();
-    } catch (error) {
-      this.#settings.logger.error(`hook ${name} failed: ${textOf(error)}`);
-    }
+  #hook(name: string, call: () => unknown): void {
+    // One promise for both: a hook that throws, and an async one that rejects.
+    new Promise((resolve) => {
+      resolve(call());
+    }).catch((error: unknown) => {
+      this.logger.error(`hook ${name} failed: ${textOf(error)}`);
+    });
   }
 
   // --- what attempts want -----------------------------------------------------------------------
@@ -280,6 +280,8 @@ export class Engagement implements Listener, Host {
     }
     this.#drainEndsAt = Math.max(this.#drainEndsAt, monotonicMs() + STOP_GRACE_MS);
     this.#link.close();
+    // Leases may be on their way already; they go back unused only after SetSlots(0).
+    await this.#briefly(() => !this.#link.isRegistering);
     await this.#untilDrained(() => this.session.isSettled || this.#link.isOver); // WP-43
     await this.#closeLink();
     this.isStopped = true;
@@ -302,7 +304,7 @@ export class Engagement implements Listener, Host {
     return new Promise((resolve) => {
       const wake = (): void => {
         clearTimeout(timer);
-        signal?.removeEventListener("abort", wake);
+        removeAbortCallback(signal, wake);
         this.#waiters.delete(wake);
         resolve();
       };
@@ -310,7 +312,7 @@ export class Engagement implements Listener, Host {
         until === undefined
           ? undefined
           : setTimeout(wake, clamped(Math.ceil(until - monotonicMs())));
-      signal?.addEventListener("abort", wake, { once: true });
+      addAbortCallback(signal, wake);
       this.#waiters.add(wake);
     });
   }
@@ -323,7 +325,7 @@ export class Engagement implements Listener, Host {
     const rest = this.session.openRuns();
     if (rest.length > 0) {
       const tasks = rest.map((run) => run.taskId).join(", ");
-      this.#settings.logger.warn(`handlers of tasks ${tasks} do not end`);
+      this.logger.warn(`handlers of tasks ${tasks} do not end`);
       const outcome = failed(Stop.STOPPED);
       this.session.report(
         rest.map((run) => [run, outcome]),
@@ -337,19 +339,20 @@ export class Engagement implements Listener, Host {
     const unconfirmed = this.session.unconfirmedTasks();
     if (unconfirmed.length > 0) {
       const tasks = unconfirmed.join(", ");
-      this.#settings.logger.warn(`stopped before the server confirmed tasks ${tasks}`);
+      this.logger.warn(`stopped before the server confirmed tasks ${tasks}`);
     }
     this.#link.halfClose();
-    await this.#untilLinkEnded();
+    await this.#briefly(() => this.#link.isEnded);
     if (!this.#link.isEnded) {
       this.#link.abandon();
-      await this.#untilLinkEnded();
+      await this.#briefly(() => this.#link.isEnded);
     }
   }
 
-  async #untilLinkEnded(): Promise<void> {
+  /** Waits for something that takes the server one round trip. */
+  async #briefly(isTrue: () => boolean): Promise<void> {
     const endsAt = monotonicMs() + END_MS;
-    while (!this.#link.isEnded && monotonicMs() < endsAt) {
+    while (!isTrue() && monotonicMs() < endsAt) {
       await this.#change(endsAt);
     }
   }

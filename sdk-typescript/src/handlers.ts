@@ -8,8 +8,9 @@
 import { type Attempt, endOf, type Interceptor, kindOfEnd, type Retryable } from "./attempt.js";
 import type { Logger } from "./logger.js";
 import { type Completed, failed, failedForGood, nacked, type Outcome } from "./outcome.js";
-import { type Codec, decodeWith, encodeWith, type Parser, textOf } from "./payload.js";
+import { type Codec, decodeWith, encodeWith, type Parser } from "./payload.js";
 import { type Run, Stop, StopError } from "./run.js";
+import { describe, describeCauses, textOf, traceOf } from "./thrown.js";
 
 const ASCII = /^[\x00-\x7f]*$/;
 
@@ -57,7 +58,11 @@ export class Handler {
     try {
       value = await this.#call(0, value, attempt);
     } catch (thrown) {
-      return this.#outcomeOf(thrown, run);
+      try {
+        return this.#outcomeOf(thrown, run);
+      } catch {
+        return failed(describe(thrown)); // One of its getters threw.
+      }
     }
     return value instanceof Decided ? value.outcome : this.#completed(value);
   }
@@ -79,11 +84,17 @@ export class Handler {
   #completed(value: unknown): Outcome {
     try {
       const { contentType, payload } = encodeWith(this.#codec, value);
-      if (!(payload instanceof Uint8Array) || !ASCII.test(contentType)) {
+      if (!ASCII.test(contentType)) {
         // One bad report would take the whole message with it.
-        return failedForGood("output not encodable: the codec gave no bytes");
+        return failedForGood("output not encodable: its content type is not ASCII");
       }
-      return { type: "completed", output: payload, contentType };
+      // The report is sent later, maybe twice; by then the handler may have reused its buffer.
+      const isBorrowed = payload === value || payload.buffer === value;
+      return {
+        type: "completed",
+        output: isBorrowed ? Buffer.from(payload) : payload,
+        contentType,
+      };
     } catch (error) {
       return failedForGood(`output not encodable: ${textOf(error)}`);
     }
@@ -96,10 +107,12 @@ export class Handler {
     }
     const end = endOf(thrown);
     if (end !== undefined) {
-      const text = end.message;
+      const text = textOf(end) + describeCauses(end);
       switch (kindOfEnd(end)) {
-        case "retryable":
-          return failed(text, (end as Retryable).retryAfterMs);
+        case "retryable": {
+          const { retryAfterMs } = end as Retryable;
+          return failed(text, Number.isFinite(retryAfterMs) ? retryAfterMs : undefined);
+        }
         case "permanent":
           return failedForGood(text);
         case "reject":
@@ -122,25 +135,6 @@ function isAbort(thrown: unknown): boolean {
   return thrown instanceof StopError || (thrown instanceof Error && thrown.name === "AbortError");
 }
 
-/** Returns what was thrown, for people. */
-export function describe(thrown: unknown): string {
-  // The text of what is thrown is made by its own code, which may throw in turn.
-  try {
-    if (!(thrown instanceof Error)) {
-      return String(thrown);
-    }
-    return thrown.message === "" ? thrown.name : `${thrown.name}: ${thrown.message}`;
-  } catch {
-    return "something without a text was thrown";
-  }
-}
-
-function traceOf(thrown: unknown): string {
-  return thrown instanceof Error && typeof thrown.stack === "string"
-    ? thrown.stack
-    : describe(thrown);
-}
-
 /** The handlers of a worker, by kind. */
 export class Handlers {
   readonly #byKind = new Map<string, Handler>();
@@ -152,6 +146,9 @@ export class Handlers {
 
   /** Takes the handler of a kind; throws if there is one. */
   add(kind: string, handler: Handler): void {
+    if (typeof kind !== "string" || !kind.isWellFormed()) {
+      throw new TypeError("kind: must be a well-formed string");
+    }
     if (this.#byKind.has(kind)) {
       throw new RangeError(`kind '${kind}' has a handler already`);
     }

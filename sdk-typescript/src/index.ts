@@ -9,34 +9,32 @@
  *     cronoq/opentelemetry                traces
  */
 
-export {
-  AdminCalls,
-  type BackfillOptions,
-  type CallOptions,
-  type PreviewOptions,
-  type ResourceSize,
-  type ScheduleCallOptions,
-} from "./admin.js";
+export { AdminCalls } from "./admin.js";
 export {
   Attempt,
   Cancel,
   type End,
   type Interceptor,
   type OutputOptions,
+  type ParentResult,
   Permanent,
   Reject,
   Retryable,
   type RetryableOptions,
 } from "./attempt.js";
-export {
-  type BulkOptions,
-  Client,
-  type ListOptions,
-  type ResultOptions,
-  TaskHandle,
-  type WaitOptions,
-  type WatchOptions,
-} from "./client.js";
+export type {
+  BackfillOptions,
+  BulkOptions,
+  CallOptions,
+  ListOptions,
+  PreviewOptions,
+  ResourceSize,
+  ResultOptions,
+  ScheduleCallOptions,
+  WaitOptions,
+  WatchOptions,
+} from "./call-options.js";
+export { Client, TaskHandle } from "./client.js";
 export { EndpointError } from "./endpoint.js";
 export * from "./errors.js";
 export type { HandlerFunction } from "./handlers.js";
@@ -92,6 +90,7 @@ export {
   Priority,
   type RetryPolicy,
   type ScheduleSpec,
+  type Target,
   type TaskFilter,
   type TaskOptions,
   type TaskSpec,

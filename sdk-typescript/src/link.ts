@@ -18,10 +18,11 @@ import {
   WorkersService,
 } from "./gen/cronoq/v1/workers.js";
 import type { Logger } from "./logger.js";
+import { NO_ANSWER_MS, OutageLog } from "./outage.js";
 import type { Decision, ReconnectEvent, ReconnectPolicy } from "./reconnect.js";
 import type { Run } from "./run.js";
 import type { Session } from "./session.js";
-import { callError, codeName, SHARD_ENDPOINT_KEY } from "./status.js";
+import { callError, codeOf, isConnectFailure, SHARD_ENDPOINT_KEY } from "./status.js";
 import type { Channel, Dialer } from "./transport.js";
 
 const OUTPUT_TIMEOUT_MS = 30_000;
@@ -57,6 +58,7 @@ export class Link {
   readonly #connectTimeoutMs: number;
   readonly #listener: Listener;
   readonly #logger: Logger;
+  readonly #outage: OutageLog;
   #isClosing = false;
   #stream: WorkStream | undefined;
   #channel: Channel | undefined;
@@ -86,6 +88,12 @@ export class Link {
     this.#connectTimeoutMs = connectTimeoutMs;
     this.#listener = listener;
     this.#logger = logger;
+    this.#outage = new OutageLog(logger);
+  }
+
+  /** True while a stream is open whose Register has no answer yet. */
+  get isRegistering(): boolean {
+    return this.#stream !== undefined && !this.#session.isRegistered;
   }
 
   // --- connecting -------------------------------------------------------------------------------
@@ -156,7 +164,7 @@ export class Link {
       channel = this.#dialer.dial(endpoint, maySendToken ? this.#token : undefined);
     } catch (error) {
       const message = `cannot connect to ${endpoint.toString()}: ${(error as Error).message}`;
-      this.#logger.warn(message);
+      this.#outage.unreachable(endpoint.toString(), (error as Error).message);
       return { type: "ended", code: "UNAVAILABLE", notLeader: false, message };
     }
     const stream: WorkStream = channel.exchange(WorkersService.work);
@@ -183,6 +191,11 @@ export class Link {
           stream.cancel();
         }
       }, clamped(this.#connectTimeoutMs));
+      const unanswered = setTimeout(() => {
+        if (!isRegistered && !this.#isClosing) {
+          this.#outage.unreachable(endpoint, "no answer");
+        }
+      }, NO_ANSWER_MS);
       stream.on("metadata", (received: Metadata) => {
         initial = received;
       });
@@ -199,9 +212,18 @@ export class Link {
       stream.on("error", () => undefined); // The status tells it.
       stream.on("status", (status: StatusObject) => {
         clearTimeout(connecting);
+        clearTimeout(unanswered);
         const event = isLate
           ? this.#noConnection(endpoint)
           : this.#eventOf(status, initial ?? undefined);
+        if (!isRegistered && event.type === "ended" && !this.#mayEnd()) {
+          const cause = event.message === "" ? "the server ended the stream" : event.message;
+          if (isLate || isConnectFailure(status)) {
+            this.#outage.unreachable(endpoint, cause);
+          } else {
+            this.#outage.failed(endpoint, cause);
+          }
+        }
         this.#closed(event, isRegistered, endpoint);
         resolve(event);
       });
@@ -228,7 +250,15 @@ export class Link {
   #accepted(stream: WorkStream, answer: Registered, endpoint: string): void {
     const now = monotonicMs();
     this.#policy.decide({ type: "registered" }, now);
-    const lost = this.#session.registered(answer, (message) => stream.write(message), now);
+    const write = (message: WorkerMessage): void => {
+      if (!stream.writableEnded) {
+        stream.write(message);
+      }
+    };
+    const lost = this.#session.registered(answer, write, now);
+    if (!this.#outage.reached(endpoint)) {
+      this.#logger.info(`connected to ${endpoint}`);
+    }
     this.#arm();
     this.#listener.connected(endpoint);
     if (lost.length > 0) {
@@ -259,7 +289,7 @@ export class Link {
   }
 
   #eventOf(status: StatusObject, initial: Metadata | undefined): ReconnectEvent {
-    const code = codeName(status.code);
+    const code = codeOf(status);
     const notLeader = this.#session.sawNotLeader;
     if (code === "OK") {
       return { type: "ended", code, notLeader, message: "" };
@@ -331,6 +361,10 @@ export class Link {
   halfClose(): void {
     this.isOver = true;
     this.#wake();
+    if (this.isRegistering) {
+      // A slow server reads the Register later, and must not take this end for a crash.
+      this.#stream?.write({ message: { $case: "setSlots", value: { slots: 0 } } });
+    }
     this.#stream?.end();
   }
 

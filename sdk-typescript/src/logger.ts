@@ -23,3 +23,20 @@ export const CONSOLE: Logger = {
     console.error(`cronoq: ${message}`);
   },
 };
+
+/** Returns a logger that cannot throw: the SDK logs from callbacks, where that ends the process. */
+export function guardedLogger(logger: Logger): Logger {
+  const guarded = (level: keyof Logger) => (message: string) => {
+    try {
+      logger[level](message);
+    } catch {
+      CONSOLE[level](message);
+    }
+  };
+  return {
+    debug: guarded("debug"),
+    info: guarded("info"),
+    warn: guarded("warn"),
+    error: guarded("error"),
+  };
+}

@@ -9,7 +9,8 @@ import { hostname } from "node:os";
 
 import type { Attempt, Interceptor } from "./attempt.js";
 import { type Endpoint, parseConfigured } from "./endpoint.js";
-import { CONSOLE, type Logger } from "./logger.js";
+import { checkFields, type Shape } from "./fields.js";
+import { CONSOLE, guardedLogger, type Logger } from "./logger.js";
 import { type Codec, JsonCodec } from "./payload.js";
 import type { TaskSpec } from "./spec.js";
 
@@ -82,6 +83,8 @@ export interface ConnectOptions {
   readonly codec?: Codec | undefined;
   /** Largest message that is built; the server's limit must not be smaller. 4 MiB. */
   readonly maxMessageBytes?: number | undefined;
+  /** Hears what the SDK does; warnings and errors go to the console if not given. */
+  readonly logger?: Logger | undefined;
 }
 
 /** Options of a `Client`. */
@@ -143,9 +146,40 @@ export interface WorkerOptions extends ConnectOptions {
   readonly onRedirect?: ((endpoint: string, refused: string) => void) | undefined;
   /** Called with attempt and reason when a handler is told to stop. */
   readonly onAbort?: ((attempt: Attempt, reason: string) => void) | undefined;
-  /** Hears what the worker does; warnings and errors go to the console if not given. */
-  readonly logger?: Logger | undefined;
 }
+
+const TLS: Shape<TlsOptions> = { ca: "any", cert: "any", key: "any" };
+const BACKOFF: Shape<Backoff> = { initialMs: "number", maximumMs: "number" };
+const KEEPALIVE: Shape<Keepalive> = { intervalMs: "number", timeoutMs: "number" };
+// One shape for both, so that a program can pass the same object to its client and its worker.
+const OPTIONS: Shape<ClientOptions & WorkerOptions> = {
+  endpoint: "string",
+  token: "string",
+  tls: TLS,
+  backoff: BACKOFF,
+  connectTimeoutMs: "number",
+  keepalive: KEEPALIVE,
+  codec: "any",
+  maxMessageBytes: "number",
+  logger: "any",
+  deadlineMs: "number",
+  maxWaitMs: "number",
+  maxTasksPerBatch: "number",
+  traceContext: "function",
+  onSubmit: "function",
+  pool: "string",
+  slots: "count",
+  name: "string",
+  labels: "pairs",
+  insecureRedirectHttp: "boolean",
+  drainTimeoutMs: "number",
+  sessionResetMs: "number",
+  interceptors: "array",
+  onConnect: "function",
+  onDisconnect: "function",
+  onRedirect: "function",
+  onAbort: "function",
+};
 
 /** What every connection needs, with defaults filled in and checked. */
 export interface ConnectSettings {
@@ -157,6 +191,7 @@ export interface ConnectSettings {
   readonly keepalive: { readonly intervalMs: number; readonly timeoutMs: number };
   readonly codec: Codec;
   readonly maxMessageBytes: number;
+  readonly logger: Logger;
 }
 
 /** A client's options, with defaults filled in and checked. */
@@ -178,7 +213,6 @@ export interface WorkerSettings extends ConnectSettings {
   readonly drainTimeoutMs: number;
   readonly sessionResetMs: number;
   readonly interceptors: readonly Interceptor[];
-  readonly logger: Logger;
   readonly hooks: Pick<WorkerOptions, "onAbort" | "onConnect" | "onDisconnect" | "onRedirect">;
 }
 
@@ -224,7 +258,6 @@ export function workerSettings(options: WorkerOptions): WorkerSettings {
     drainTimeoutMs: notNegative("drainTimeoutMs", drainTimeoutMs ?? WORKER_DEFAULTS.drainTimeoutMs),
     sessionResetMs: positive("sessionResetMs", sessionResetMs ?? WORKER_DEFAULTS.sessionResetMs),
     interceptors: [...(options.interceptors ?? [])],
-    logger: options.logger ?? CONSOLE,
     hooks: {
       onAbort: options.onAbort,
       onConnect: options.onConnect,
@@ -235,9 +268,14 @@ export function workerSettings(options: WorkerOptions): WorkerSettings {
 }
 
 function connectSettings(options: ConnectOptions): ConnectSettings {
+  checkFields(options, OPTIONS, RangeError);
   const { tls, token } = options;
   if (tls !== undefined && (tls.cert === undefined) !== (tls.key === undefined)) {
     throw new RangeError("tls: cert and key go together");
+  }
+  if ([tls?.ca, tls?.cert, tls?.key].some((path) => String(path).includes("-----BEGIN"))) {
+    // Else the key would be logged as the name of a missing file.
+    throw new RangeError("tls: ca, cert and key are paths of files, not their contents");
   }
   // Metadata holds no more than this; a line break would be a header of its own.
   if (token !== undefined && !/^[\x21-\x7e]+$/.test(token)) {
@@ -257,6 +295,7 @@ function connectSettings(options: ConnectOptions): ConnectSettings {
     keepalive: keepaliveSettings(options.keepalive ?? {}),
     codec: options.codec ?? new JsonCodec(),
     maxMessageBytes: size,
+    logger: guardedLogger(options.logger ?? CONSOLE),
   };
 }
 

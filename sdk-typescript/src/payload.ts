@@ -9,12 +9,13 @@
  */
 
 import { isUtf8 } from "node:buffer";
+import { types } from "node:util";
 import { deflateSync, inflateSync } from "node:zlib";
-
-import { decode as unpack, encode as pack } from "@msgpack/msgpack";
 
 import { PayloadError } from "./errors.js";
 import { isTextUtf8 } from "./text.js";
+import { textOf } from "./thrown.js";
+import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
 
 export const BYTES_TYPE = "application/octet-stream";
 export const JSON_TYPE = "application/json";
@@ -72,12 +73,7 @@ export class JsonCodec implements Codec {
     if (raw !== undefined) {
       return raw;
     }
-    // What JSON has no form for (functions, symbols) yields undefined, whatever the type says.
-    const text = JSON.stringify(value ?? null) as string | undefined;
-    if (text === undefined) {
-      throw new PayloadError(`cannot encode a ${typeof value}`);
-    }
-    return { payload: Buffer.from(text), contentType: JSON_TYPE };
+    return { payload: Buffer.from(writeJson(value ?? null)), contentType: JSON_TYPE };
   }
 
   decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
@@ -85,17 +81,14 @@ export class JsonCodec implements Codec {
   }
 }
 
-/**
- * MessagePack for values, bytes as they are. `bigint` is written as a 64-bit number; numbers of 64
- * bits are read as `number`, as JSON's are.
- */
+/** MessagePack for values, bytes as they are. */
 export class MsgpackCodec implements Codec {
   encode(value: unknown): Encoded {
     const raw = bytesOf(value);
     if (raw !== undefined) {
       return raw;
     }
-    return { payload: pack(value ?? null, { useBigInt64: true }), contentType: MSGPACK_TYPE };
+    return { payload: writeMsgpack(value ?? null), contentType: MSGPACK_TYPE };
   }
 
   decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
@@ -182,7 +175,11 @@ export class ZlibTransform implements Transform {
 /** Encodes with a codec of the user's: whatever it throws is a PayloadError. */
 export function encodeWith(codec: Codec, value: unknown): Encoded {
   try {
-    return codec.encode(value);
+    const encoded = codec.encode(value);
+    if (!types.isUint8Array(encoded.payload) || typeof encoded.contentType !== "string") {
+      throw new PayloadError("the codec gave no bytes, or no content type");
+    }
+    return encoded;
   } catch (error) {
     if (error instanceof PayloadError) {
       throw error;
@@ -283,7 +280,7 @@ function read(
 }
 
 function parseMsgpack(payload: Uint8Array): unknown {
-  const value = unpack(payload);
+  const value = readMsgpack(payload);
   if (!isTextUtf8(payload)) {
     throw new TypeError("its text is not UTF-8");
   }
@@ -294,12 +291,7 @@ function parseJson(payload: Uint8Array): unknown {
   if (!isUtf8(payload)) {
     throw new TypeError("it is not UTF-8");
   }
-  return JSON.parse(
+  return readJson(
     Buffer.from(payload.buffer, payload.byteOffset, payload.byteLength).toString("utf8"),
   );
-}
-
-/** The text of whatever was thrown. */
-export function textOf(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
 }

@@ -10,7 +10,8 @@ import {
   wordOf,
   writeSpec,
 } from "./convert.js";
-import { InternalError } from "./errors.js";
+import { InternalError, InvalidFieldError } from "./errors.js";
+import { checkFields, type Shape } from "./fields.js";
 import * as wire from "./gen/cronoq/v1/admin.js";
 import type {
   PoolSnapshot,
@@ -24,8 +25,26 @@ import type {
 import type { Codec } from "./payload.js";
 import { CatchUp, Fold, Gap, Overlap, type ScheduleSpec } from "./spec.js";
 
+const SCHEDULE: Shape<ScheduleSpec> = {
+  name: "string",
+  cron: "string",
+  template: "object",
+  tz: "string",
+  overlap: "string",
+  gap: "string",
+  fold: "string",
+  catchUp: "string",
+  paused: "boolean",
+};
+
 /** Returns a schedule as it is put. */
 export function writeSchedule(spec: ScheduleSpec, codec: Codec): wire.RecurringRequest {
+  checkFields(spec, SCHEDULE);
+  for (const name of ["name", "cron", "template"] as const) {
+    if ((spec as Partial<ScheduleSpec>)[name] === undefined) {
+      throw new InvalidFieldError(`${name}: is required`);
+    }
+  }
   return {
     name: spec.name,
     cron: spec.cron,

@@ -115,6 +115,9 @@ export interface HasId {
   readonly id: bigint;
 }
 
+/** A task by id, by key, or by whatever has its id, such as a handle or its parsed JSON. */
+export type Target = bigint | string | HasId | { readonly id: string };
+
 /** A task that must end first, by id or key. */
 export interface Dep {
   readonly target: bigint | string;

@@ -5,7 +5,7 @@
 import { BinaryReader, WireType } from "@bufbuild/protobuf/wire";
 import { type Metadata, status as Code } from "@grpc/grpc-js";
 
-import { type CronoqError, errorFor, type ErrorReason, reasonOf } from "./errors.js";
+import { type CronoqError, errorFor, ErrorReason, reasonOf } from "./errors.js";
 import { Status } from "./gen/google/rpc/status.js";
 
 export const SHARD_ENDPOINT_KEY = "cronoq-shard-endpoint";
@@ -19,8 +19,14 @@ const NEVER_SENT = [
   "name resolution failed",
   "channel closed before call started",
   "econnrefused",
+  "failed to start http/2 stream",
   "stream refused by server", // By HTTP/2, a stream that is refused was not looked at.
 ];
+
+// What grpc-js says, as INTERNAL or RESOURCE_EXHAUSTED, when a connection ends under a call: the
+// server closed it as idle, or because a ping had no answer.
+const CONNECTION_ENDED =
+  /^(Received RST_STREAM|Bandwidth exhausted|Write error|Failed to start HTTP\/2 stream)/;
 
 /** What a status is made of, whoever tells it. */
 export interface StatusLike {
@@ -34,9 +40,23 @@ export function codeName(code: number): string {
   return (Code as Record<number, string | undefined>)[code] ?? "UNKNOWN";
 }
 
+/** Returns the name of a call's status code; UNAVAILABLE if its connection ended. */
+export function codeOf(status: StatusLike): string {
+  const code = codeName(status.code);
+  const isAmbiguous = code === "INTERNAL" || code === "RESOURCE_EXHAUSTED";
+  return isAmbiguous && CONNECTION_ENDED.test(status.details) ? "UNAVAILABLE" : code;
+}
+
+/** True if a call failed because no connection could be made. */
+export function isConnectFailure(status: StatusLike): boolean {
+  return /^(No connection established|Name resolution failed|Channel closed before)/i.test(
+    status.details,
+  );
+}
+
 /** Returns the error for a call that failed. */
 export function callError(status: StatusLike, initial: Metadata | undefined): CronoqError {
-  const code = codeName(status.code);
+  const code = codeOf(status);
   let reason: ErrorReason | undefined;
   const details: Record<string, string> = {};
   for (const metadata of [initial, status.metadata]) {
@@ -51,6 +71,9 @@ export function callError(status: StatusLike, initial: Metadata | undefined): Cr
     }
   }
   const message = status.details === "" ? code.toLowerCase() : status.details;
+  if (code === "RESOURCE_EXHAUSTED" && message.includes("larger than max")) {
+    reason ??= ErrorReason.TOO_LARGE; // The server's gRPC library refused it, without a reason.
+  }
   // What has a reason came from a server, whatever its text quotes.
   const executed = reason === undefined && wasNeverSent(code, message) ? false : undefined;
   return errorFor(code, message, { reason, details, executed });

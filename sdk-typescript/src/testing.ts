@@ -6,10 +6,13 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { createInterface } from "node:readline";
 
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
 import { Attempt, type Host, type Interceptor } from "./attempt.js";
+import { clamped } from "./clock.js";
 import { checkedId, numberOf, unixNs, writeMap } from "./convert.js";
 import { parseConfigured } from "./endpoint.js";
-import { Priority as WirePriority, TaskStatus } from "./gen/cronoq/v1/task.js";
+import { checkFields, type Shape } from "./fields.js";
+import { Priority as WirePriority, TaskStatus as WireStatus } from "./gen/cronoq/v1/task.js";
 import { TestingService } from "./gen/cronoq/v1/testing.js";
 import { Lease, type Output } from "./gen/cronoq/v1/workers.js";
 import { Handler, type HandlerFunction } from "./handlers.js";
@@ -18,11 +21,13 @@ import { clientSettings } from "./options.js";
 import type { Outcome } from "./outcome.js";
 import { type Codec, decodeWith, encodeWith, JsonCodec, type Parser } from "./payload.js";
 import { Run, Stop } from "./run.js";
-import type { Instant, Priority } from "./spec.js";
+import type { Instant, Priority, TaskStatus } from "./spec.js";
+import { TEST_CLOCKS, TestClock } from "./test-clock.js";
 import { type Channel, Dialer } from "./transport.js";
 import type { Progress } from "./views.js";
 
 const ADVANCE_TIMEOUT_MS = 60_000;
+const STALL_MS = 5_000;
 const SILENT: Logger = { ...CONSOLE, warn: () => undefined };
 
 /** What `runHandler` tells a handler about its attempt, and what the worker's options would be. */
@@ -46,6 +51,8 @@ export interface FakeAttempt<T = unknown> {
   readonly lastProgress?: Progress | undefined;
   /** Values of parents by task id. */
   readonly outputs?: ReadonlyMap<bigint, unknown> | undefined;
+  /** Statuses of parents by task id; those in `outputs` have succeeded. */
+  readonly parentStatuses?: ReadonlyMap<bigint, TaskStatus> | undefined;
   /** Called with each progress that the handler tells. */
   readonly onProgress?: ((progress: Progress) => void) | undefined;
   /** Tells the handler to stop when aborted. */
@@ -110,7 +117,7 @@ export async function runHandler<T = unknown>(
   const onAbort = (): void => {
     run.tell(Stop.ABORTED);
   };
-  fake.signal?.addEventListener("abort", onAbort, { once: true });
+  addAbortCallback(fake.signal, onAbort);
   const called = new Handler(fake.as, handler, codec, fake.interceptors ?? [], SILENT);
   try {
     return new HandlerOutcome(
@@ -118,7 +125,7 @@ export async function runHandler<T = unknown>(
       codec,
     );
   } finally {
-    fake.signal?.removeEventListener("abort", onAbort);
+    removeAbortCallback(fake.signal, onAbort);
   }
 }
 
@@ -140,12 +147,14 @@ function leaseOf<T>(payload: unknown, fake: FakeAttempt<T>, codec: Codec): Lease
     priority: numberOf(WirePriority, fake.priority, "priority"),
     traceContext: writeMap(fake.traceContext, "traceContext"),
     lastProgress: fake.lastProgress,
-    parents: [...(fake.outputs?.keys() ?? [])],
+    parents: [...new Map([...(fake.outputs ?? []), ...(fake.parentStatuses ?? [])]).keys()],
   };
 }
 
 /** Stands for the worker: knows outputs of parents, hears progress. */
 class FakeHost<T> implements Host {
+  readonly logger = SILENT;
+
   constructor(
     readonly codec: Codec,
     readonly fake: FakeAttempt<T>,
@@ -159,7 +168,13 @@ class FakeHost<T> implements Host {
 
   fetchOutput(_lease: bigint, taskId: bigint): Promise<Output> {
     const { contentType, payload } = encodeWith(this.codec, this.fake.outputs?.get(taskId));
-    return Promise.resolve({ output: payload, contentType, status: TaskStatus.SUCCEEDED });
+    const ended = this.fake.parentStatuses?.get(taskId) ?? "succeeded";
+    const status = numberOf(WireStatus, ended, "parentStatuses");
+    return Promise.resolve(
+      ended === "succeeded"
+        ? { output: payload, contentType, status }
+        : { output: undefined, contentType: "", status },
+    );
   }
 }
 
@@ -171,6 +186,8 @@ export interface TestServerOptions {
   readonly command?: string | undefined;
   /** More arguments, such as `--config` and a path. */
   readonly args?: readonly string[] | undefined;
+  /** Real time after which a wait fails whose task's retry needs an `advance`, ms; 5000. */
+  readonly stallMs?: number | undefined;
   /** Ends the wait for its start. */
   readonly signal?: AbortSignal | undefined;
 }
@@ -183,6 +200,14 @@ export interface Advance {
   readonly seconds?: number;
   readonly ms?: number;
 }
+
+const ADVANCE: Shape<Advance> = {
+  days: "number",
+  hours: "number",
+  minutes: "number",
+  seconds: "number",
+  ms: "number",
+};
 
 /** A server in memory whose time stands still until it is moved. */
 export interface TestServer extends AsyncDisposable {
@@ -216,19 +241,24 @@ export async function startTestServer(options: TestServerOptions = {}): Promise<
     parseConfigured(endpoint, false),
     undefined,
   );
-  return new RunningServer(child, endpoint, channel);
+  const clock = new TestClock(clamped(options.stallMs ?? STALL_MS));
+  return new RunningServer(child, endpoint, channel, clock);
 }
 
 class RunningServer implements TestServer {
   readonly #child: ChildProcess;
   readonly #channel: Channel;
+  readonly #clock: TestClock;
   readonly #killer: () => void;
 
   constructor(
     child: ChildProcess,
     readonly endpoint: string,
     channel: Channel,
+    clock: TestClock,
   ) {
+    this.#clock = clock;
+    TEST_CLOCKS.set(endpoint, clock);
     this.#child = child;
     this.#channel = channel;
     // A test that fails before its stop leaves nothing behind.
@@ -237,6 +267,7 @@ class RunningServer implements TestServer {
   }
 
   async advance(by: number | Advance): Promise<void> {
+    this.#clock.advances += 1;
     const bounds = { timeoutMs: ADVANCE_TIMEOUT_MS };
     await this.#channel.unary(TestingService.advance, { seconds: secondsIn(by) }, bounds);
   }
@@ -247,6 +278,7 @@ class RunningServer implements TestServer {
 
   async stop(): Promise<void> {
     process.off("exit", this.#killer);
+    TEST_CLOCKS.delete(this.endpoint);
     this.#channel.close();
     if (this.#child.exitCode === null && this.#child.signalCode === null) {
       const ended = new Promise((resolve) => this.#child.once("exit", resolve));
@@ -264,6 +296,7 @@ function secondsIn(by: number | Advance): number {
   if (typeof by === "number") {
     return by / 1000;
   }
+  checkFields(by, ADVANCE);
   const { days = 0, hours = 0, minutes = 0, ms = 0, seconds = 0 } = by;
   return ((days * 24 + hours) * 60 + minutes) * 60 + seconds + ms / 1000;
 }

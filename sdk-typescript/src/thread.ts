@@ -12,14 +12,16 @@ import { availableParallelism } from "node:os";
 import { parentPort, Worker as Thread } from "node:worker_threads";
 
 import { Attempt, Cancel, type Host, insideOf, Permanent, Reject, Retryable } from "./attempt.js";
-import { monotonicMs } from "./clock.js";
+import { clamped, monotonicMs } from "./clock.js";
 import { CronoqError, errorFor, type ErrorReason, UnavailableError } from "./errors.js";
+import { checkFields, type Shape } from "./fields.js";
 import type { Lease, Output } from "./gen/cronoq/v1/workers.js";
 import { Decided, Handler, type HandlerFunction, RUNS_ELSEWHERE } from "./handlers.js";
-import { CONSOLE } from "./logger.js";
+import { CONSOLE, type Logger } from "./logger.js";
 import type { Outcome } from "./outcome.js";
-import { type Codec, JsonCodec, type Parser, textOf } from "./payload.js";
+import { type Codec, JsonCodec, type Parser } from "./payload.js";
 import { Run, Stop } from "./run.js";
+import { describeCauses, textOf, traceOf } from "./thrown.js";
 import type { Progress } from "./views.js";
 
 const STOPPED = 1;
@@ -60,12 +62,19 @@ export interface ThreadOptions {
   readonly workerData?: unknown;
 }
 
+const THREAD_OPTIONS: Shape<ThreadOptions> = {
+  threads: "number",
+  terminateAfterMs: "number",
+  workerData: "any",
+};
+
 /**
  * Returns a handler that runs in threads of a file, which calls `serveThread`.
  *
  * @param file Such as `new URL("./crunch.js", import.meta.url)`.
  */
 export function threadHandler(file: string | URL, options: ThreadOptions = {}): HandlerFunction {
+  checkFields(options, THREAD_OPTIONS, RangeError);
   const threads = options.threads ?? availableParallelism();
   if (!Number.isInteger(threads) || threads < 1) {
     throw new RangeError(`threads: a whole number of at least 1, not ${threads}`);
@@ -88,7 +97,9 @@ class ThreadPool {
   readonly #size: number;
   readonly #options: ThreadOptions;
   #count = 0;
+  #logger: Logger = CONSOLE;
   readonly #idle: Thread[] = [];
+  readonly #ended = new WeakSet<Thread>();
   readonly #waiting: Waiting[] = [];
 
   constructor(file: string | URL, size: number, options: ThreadOptions) {
@@ -98,6 +109,7 @@ class ThreadPool {
   }
 
   async run(attempt: Attempt): Promise<Decided> {
+    this.#logger = insideOf(attempt).host.logger;
     const thread = await this.#take();
     thread.ref();
     let isAlive = true;
@@ -128,20 +140,24 @@ class ThreadPool {
   #make(): Thread {
     const thread = new Thread(this.#file, { workerData: this.#options.workerData });
     this.#count += 1;
-    // Whoever runs something there hears of it; an idle thread that ends is only forgotten.
-    thread.on("error", () => undefined);
-    thread.on("exit", () => {
+    const forget = (): void => {
+      this.#ended.add(thread);
       const place = this.#idle.indexOf(thread);
       if (place >= 0) {
         this.#idle.splice(place, 1);
         this.#count -= 1;
       }
+    };
+    thread.on("error", (error) => {
+      this.#logger.error(`a thread of ${String(this.#file)} failed: ${traceOf(error)}`);
+      forget();
     });
+    thread.on("exit", forget);
     return thread;
   }
 
   #giveBack(thread: Thread, isAlive: boolean): void {
-    if (!isAlive) {
+    if (!isAlive || this.#ended.has(thread)) {
       this.#count -= 1;
       this.#makeForNext();
       return;
@@ -222,8 +238,11 @@ function runIn(
         stop: run.stop ?? Stop.STOPPED,
         reason: run.stopText,
       });
+      if (run.stop === Stop.STOPPED) {
+        thread.unref(); // A handler that ignores the stop must not keep the process alive.
+      }
       if (terminateAfterMs !== undefined) {
-        termination = setTimeout(() => void thread.terminate(), terminateAfterMs);
+        termination = setTimeout(() => void thread.terminate(), clamped(terminateAfterMs));
       }
     };
     const onWord = (word: Word): void => {
@@ -244,7 +263,7 @@ function runIn(
     };
     const onError = (error: unknown): void => {
       end();
-      reject(new ThreadEndedError(textOf(error)));
+      reject(new ThreadEndedError(textOf(error) + describeCauses(error)));
     };
     const onExit = (): void => {
       end();
@@ -298,6 +317,7 @@ export function serveThread<T = unknown>(
   handler: HandlerFunction<T>,
   options: ServeOptions<T> = {},
 ): void {
+  checkFields(options, { codec: "any", payload: "any" }, RangeError);
   const port = parentPort;
   if (port === null) {
     throw new Error("serveThread: this is not a worker thread");
@@ -352,6 +372,7 @@ class ThreadRun extends Run {
 
 class ThreadHost implements Host {
   readonly codec: Codec;
+  readonly logger = CONSOLE;
   readonly #say: (word: Word) => void;
   #requests = 0;
   readonly #asked = new Map<number, (answer: Answer) => void>();

@@ -7,6 +7,7 @@
  */
 
 import { readFileSync, statSync } from "node:fs";
+import { setImmediate as nextTurn } from "node:timers/promises";
 
 import {
   type ChannelCredentials,
@@ -20,6 +21,7 @@ import {
   type StatusObject,
 } from "@grpc/grpc-js";
 
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
 import { clamped, monotonicMs } from "./clock.js";
 import type { Endpoint } from "./endpoint.js";
 import {
@@ -30,7 +32,9 @@ import {
   UnavailableError,
 } from "./errors.js";
 import type { ConnectSettings, TlsOptions } from "./options.js";
-import { callError, type StatusLike } from "./status.js";
+import { NO_ANSWER_MS, OutageLog } from "./outage.js";
+import { defaultRoots } from "./roots.js";
+import { callError, codeOf, isConnectFailure, type StatusLike } from "./status.js";
 
 const UNLIMITED = -1;
 // Room for answers on their way; the default of 64 KiB would make every large one wait.
@@ -38,6 +42,10 @@ const FLOW_CONTROL_WINDOW = 1024 * 1024;
 // A connection is this old before a client leaves it because nobody leads there: so it makes at
 // most ten in a second while nobody leads anywhere.
 const LEAVE_AFTER_MS = 100;
+// Below the server's default of 120 s: a call cannot cross a close that this side makes.
+const IDLE_TIMEOUT_MS = 60_000;
+// After this long without a call, the server's close may be lying unread in the socket.
+const QUIET_MS = 500;
 // Longer times than this overflow a timer.
 const TIMER_MAX_MS = 2 ** 31 - 1;
 
@@ -64,6 +72,7 @@ export interface ServerStream<Response> extends AsyncIterable<Response> {
 /** Makes channels to any endpoint with one set of options. */
 export class Dialer {
   readonly #settings: ConnectSettings;
+  #tls: { readonly version: string; readonly secrets: ChannelCredentials } | undefined;
 
   constructor(settings: ConnectSettings) {
     this.#settings = settings;
@@ -75,9 +84,12 @@ export class Dialer {
    * @throws {Error} A certificate file cannot be read.
    */
   dial(endpoint: Endpoint, token: string | undefined): Channel {
-    const { backoff, keepalive, tls } = this.#settings;
-    const secrets = endpoint.isEncrypted ? readTls(tls ?? {}) : credentials.createInsecure();
+    const { backoff, keepalive } = this.#settings;
+    const secrets = endpoint.isEncrypted ? this.#credentials() : credentials.createInsecure();
     const client = new Client(endpoint.target, secrets, {
+      "grpc.client_idle_timeout_ms": IDLE_TIMEOUT_MS,
+      // A proxy would reach its own loopback, not ours.
+      "grpc.enable_http_proxy": endpoint.isLoopback ? 0 : 1,
       "grpc.enable_retries": 0,
       "grpc.initial_reconnect_backoff_ms": Math.max(1, Math.round(backoff.initialMs)),
       "grpc.keepalive_permit_without_calls": 1,
@@ -92,6 +104,16 @@ export class Dialer {
       "grpc-node.flow_control_window": FLOW_CONTROL_WINDOW,
     });
     return new Channel(client, token);
+  }
+
+  #credentials(): ChannelCredentials {
+    const { tls = {} } = this.#settings;
+    const version = this.certificatesVersion();
+    // The system's roots are hundreds: too slow to parse at each reconnect.
+    if (tls.ca !== undefined || this.#tls?.version !== version) {
+      this.#tls = { version, secrets: readTls(tls) };
+    }
+    return this.#tls.secrets;
   }
 
   /** Changes when a certificate file does. */
@@ -111,7 +133,7 @@ function readTls(tls: TlsOptions): ChannelCredentials {
   const [ca, key, cert] = [tls.ca, tls.key, tls.cert].map((path) =>
     path === undefined ? null : readFileSync(path),
   );
-  return credentials.createSsl(ca, key, cert);
+  return credentials.createSsl(ca ?? defaultRoots(), key, cert);
 }
 
 /** Calls over one connection. */
@@ -123,6 +145,10 @@ export class Channel {
   readonly madeAt = monotonicMs();
   /** Called when a server answers that it does not lead, or will not for long. */
   onNotLeader: (channel: Channel) => void = () => undefined;
+  /** Called with each message that arrives. */
+  onAnswer: () => void = () => undefined;
+  /** Called when a call fails. */
+  onFailure: (error: CronoqError, status: StatusLike) => void = () => undefined;
 
   constructor(client: Client, token: string | undefined) {
     this.#client = client;
@@ -144,6 +170,7 @@ export class Channel {
       return this.#closedBy;
     }
     const error = callError(status, initial);
+    this.onFailure(error, status);
     if (error instanceof NotLeaderError || error instanceof StoppingError) {
       this.onNotLeader(this);
     }
@@ -173,10 +200,11 @@ export class Channel {
         callOptions(bounds),
         (error, answer) => {
           this.#open.delete(call);
-          signal?.removeEventListener("abort", onAbort);
+          removeAbortCallback(signal, onAbort);
           if (error !== null || answer === undefined) {
             reject(this.#failed(error ?? { code: Code.INTERNAL, details: "no answer" }, initial));
           } else {
+            this.onAnswer();
             resolve(answer);
           }
         },
@@ -189,7 +217,7 @@ export class Channel {
         reject(signal?.reason as Error);
         call.cancel();
       };
-      signal?.addEventListener("abort", onAbort, { once: true });
+      addAbortCallback(signal, onAbort);
     });
   }
 
@@ -226,11 +254,12 @@ export class Channel {
     const onAbort = (): void => {
       call.cancel();
     };
-    signal?.addEventListener("abort", onAbort, { once: true });
+    addAbortCallback(signal, onAbort);
     this.#open.add(call);
     try {
       signal?.throwIfAborted();
       for await (const message of call as AsyncIterable<Response>) {
+        this.onAnswer();
         yield message;
       }
     } catch (error) {
@@ -238,7 +267,7 @@ export class Channel {
       throw isStatus(error) ? this.#failed(error, initial) : error;
     } finally {
       this.#open.delete(call);
-      signal?.removeEventListener("abort", onAbort);
+      removeAbortCallback(signal, onAbort);
       call.cancel();
     }
   }
@@ -305,10 +334,31 @@ export class Connection {
   #bounded: Channel | undefined;
   readonly #retired: Channel[] = [];
   #isClosed = false;
+  readonly #endpoint: string;
+  readonly #outage: OutageLog;
+  #probe: NodeJS.Timeout | undefined;
+  #calledAt = 0;
 
   constructor(settings: ConnectSettings) {
     this.#settings = settings;
     this.#dialer = new Dialer(settings);
+    this.#endpoint = settings.endpoint.toString();
+    this.#outage = new OutageLog(settings.logger);
+  }
+
+  /** Makes one call, but not on a connection that the server closed while the loop was blocked. */
+  async unary<Request, Response>(
+    method: Method<Request, Response>,
+    request: Request,
+    bounds: CallBounds,
+  ): Promise<Response> {
+    if (this.#channel !== undefined && monotonicMs() - this.#calledAt > QUIET_MS) {
+      // Sockets are read between two turns.
+      await nextTurn();
+      await nextTurn();
+    }
+    this.#calledAt = monotonicMs();
+    return await this.channel().unary(method, request, bounds);
   }
 
   /**
@@ -331,10 +381,45 @@ export class Connection {
       this.#channel.onNotLeader = (channel) => {
         this.#leave(channel);
       };
+      this.#channel.onAnswer = () => this.#outage.reached(this.#endpoint);
+      this.#channel.onFailure = (error, status) => {
+        this.#noteFailure(error, status);
+      };
       this.#certificates = version;
     }
     this.#boundConnecting(this.#channel);
+    this.#armProbe(this.#channel);
     return this.#channel;
+  }
+
+  #noteFailure(error: CronoqError, status: StatusLike): void {
+    const isFromLeader = error.reason !== undefined && error.executed !== false;
+    if (isFromLeader) {
+      this.#outage.reached(this.#endpoint);
+    } else if (isUnavailable(error) && codeOf(status) !== "CANCELLED") {
+      clearTimeout(this.#probe);
+      this.#probe = undefined;
+      if (isConnectFailure(status)) {
+        this.#outage.unreachable(this.#endpoint, error.message);
+      } else {
+        this.#outage.failed(this.#endpoint, error.message);
+      }
+    }
+  }
+
+  /** A call that neither fails nor is answered is a long wait, or a connection that hangs. */
+  #armProbe(channel: Channel): void {
+    if (this.#probe !== undefined || (channel.isConnected && !this.#outage.isFailing)) {
+      return;
+    }
+    this.#probe = setTimeout(() => {
+      this.#probe = undefined;
+      if (channel.isConnected) {
+        this.#outage.reached(this.#endpoint);
+      } else if (!channel.isIdle) {
+        this.#outage.unreachable(this.#endpoint, "no answer");
+      }
+    }, NO_ANSWER_MS).unref();
   }
 
   #dial(): Channel {
@@ -342,6 +427,7 @@ export class Connection {
     try {
       return this.#dialer.dial(endpoint, token);
     } catch (error) {
+      this.#outage.unreachable(this.#endpoint, (error as Error).message);
       const text = `cannot connect to ${endpoint.toString()}: ${(error as Error).message}`;
       throw new UnavailableError(text, { executed: false, cause: error });
     }
@@ -389,6 +475,7 @@ export class Connection {
   /** Ends all connections and all calls, which throw the reason then. */
   close(reason: CronoqError): void {
     this.#isClosed = true;
+    clearTimeout(this.#probe);
     clearTimeout(this.#connecting);
     for (const channel of this.#retired.splice(0)) {
       channel.close(reason);

@@ -14,6 +14,7 @@ import { readResult } from "./convert.js";
 import { type CronoqError, DeadlineError, UnsupportedError } from "./errors.js";
 import { type TaskResults, TasksService } from "./gen/cronoq/v1/tasks.js";
 import { statusError } from "./status.js";
+import { TEST_CLOCKS } from "./test-clock.js";
 import { isUnavailable, type ServerStream } from "./transport.js";
 import type { TaskResult } from "./views.js";
 
@@ -60,6 +61,7 @@ export class SharedWaits {
   readonly #singles: bigint[] = [];
   #singlesBegun = 0;
   #singleCount = 0;
+  #looksForStalls = false;
 
   constructor(caller: Caller) {
     this.#caller = caller;
@@ -77,7 +79,22 @@ export class SharedWaits {
     this.#waiting.set(target, new Set([waiter]));
     this.#fresh.add(target);
     this.#schedule();
+    if (TEST_CLOCKS.size > 0 && !this.#looksForStalls) {
+      void this.#failStalled();
+    }
     return waiter;
+  }
+
+  /** On a test server, ends the waits that its clock would hold for ever. */
+  async #failStalled(): Promise<void> {
+    const clock = TEST_CLOCKS.get(this.#caller.settings.endpoint.target);
+    this.#looksForStalls = true;
+    while (clock !== undefined && this.#waiting.size > 0) {
+      for (const [id, error] of await clock.stalled(this.#caller)) {
+        this.#fail([id], error);
+      }
+    }
+    this.#looksForStalls = false;
   }
 
   /** Ends one wait that nobody waits for any more. */

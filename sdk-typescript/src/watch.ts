@@ -62,7 +62,9 @@ const readBatches: Reader = async function* (caller, request, place, signal) {
   const channel = caller.connection.channel();
   for await (const message of channel.stream(TasksService.watchBatches, asked, { signal })) {
     for (const item of message.events) {
-      const event = readEvent(item);
+      // Older servers give one cursor per message. An earlier one repeats events but misses none.
+      const fallback = item === message.events.at(-1) ? message.cursor : place.cursor;
+      const event = readEvent(item.cursor.length > 0 ? item : { ...item, cursor: fallback });
       yield event;
       // Moved only after the reader took the event: a break resumes before it.
       moveTo(place, event.cursor);

@@ -2,6 +2,7 @@
 
 import { Engagement } from "./engagement.js";
 import { ClosedError } from "./errors.js";
+import { checkFields } from "./fields.js";
 import { Handler, type HandlerFunction, Handlers } from "./handlers.js";
 import { type WorkerOptions, workerSettings, type WorkerSettings } from "./options.js";
 import type { Parser } from "./payload.js";
@@ -56,6 +57,7 @@ export class Worker implements AsyncDisposable {
     handler?: HandlerFunction<T>,
   ): this {
     this.#handlers.add(kind, this.#handlerOf(payloadOrHandler, handler));
+    this.#warnIfStarted(`the handler of '${kind}'`);
     return this;
   }
 
@@ -70,8 +72,18 @@ export class Worker implements AsyncDisposable {
     payloadOrHandler: Parser<T> | HandlerFunction,
     handler?: HandlerFunction<T>,
   ): this {
+    this.#warnIfStarted("the default handler");
     this.#handlers.addDefault(this.#handlerOf(payloadOrHandler, handler));
     return this;
+  }
+
+  /** The server sends only the kinds that the worker declared at its start (WP-01). */
+  #warnIfStarted(handler: string): void {
+    if (this.#engagement !== undefined && this.#handlers.declaredKinds().length > 0) {
+      this.#settings.logger.warn(
+        `${handler} was added after start() and gets no tasks until the next start`,
+      );
+    }
   }
 
   #handlerOf<T>(
@@ -81,6 +93,9 @@ export class Worker implements AsyncDisposable {
     const { codec, interceptors, logger } = this.#settings;
     if (handler !== undefined) {
       const wanted = payloadOrHandler as Parser<T>;
+      if (typeof handler !== "function") {
+        throw new TypeError("a handler is a function, and the last argument");
+      }
       return new Handler(wanted, handler, codec, interceptors, logger);
     }
     if (typeof payloadOrHandler !== "function") {
@@ -120,12 +135,17 @@ export class Worker implements AsyncDisposable {
    * @throws {ClosedError} It was stopped before.
    */
   async waitReady(options: SignalOptions = {}): Promise<void> {
+    checkFields(options, { signal: "signal" }, RangeError);
     const engagement = this.#current();
     await engagement.until(() => engagement.session.isServing, options.signal);
   }
 
   /** Takes no more work, lets handlers finish, reports, disconnects. May be called again. */
   async stop(options: StopOptions = {}): Promise<void> {
+    // `process.on("SIGTERM", worker.stop.bind(worker))` passes the signal's name.
+    if (typeof options !== "string") {
+      checkFields(options, { drainTimeoutMs: "number" }, RangeError);
+    }
     const engagement = this.#engagement;
     if (engagement === undefined) {
       return;
@@ -142,6 +162,7 @@ export class Worker implements AsyncDisposable {
    * @throws {GaveUpError} A server's answer makes retries useless.
    */
   async run(options: SignalOptions = {}): Promise<void> {
+    checkFields(options, { signal: "signal" }, RangeError);
     this.start();
     const engagement = this.#current();
     const { signal } = options;

@@ -142,7 +142,7 @@ describe("submits", () => {
   it("are refused before they are sent when too large or not encodable", async () => {
     admit();
     await assert.rejects(client.submit("a", Buffer.alloc(4 * 1024 * 1024)), TooLargeError);
-    await assert.rejects(client.submit("a", 1n), PayloadError);
+    await assert.rejects(client.submit("a", NaN), PayloadError);
     await client.submit("a", Buffer.alloc(4_000_000));
     assert.deepEqual(sizes(), [1]);
   });
@@ -299,7 +299,7 @@ describe("submits", () => {
       kind: n % 10 === 0 ? "bad" : "ok",
       payload: n,
     }));
-    const ends = await soon(many.submitMany([...specs, { kind: "ok", payload: 1n }]));
+    const ends = await soon(many.submitMany([...specs, { kind: "ok", payload: NaN }]));
     many.close();
     assert.equal(ends.length, 1_001);
     const refused = ends
@@ -404,6 +404,7 @@ describe("what is said about a task", () => {
           multiplier: 3,
           maxBackoffS: 1,
           jitter: false,
+          inheritJitter: false,
         },
         deps: [
           { target: { ref: { $case: "id", value: 1n } }, cond: 0 },

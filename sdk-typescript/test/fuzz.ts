@@ -29,10 +29,10 @@ export function holds<T>(name: string, property: fc.IProperty<T>, parts = 1): vo
 }
 
 /** The vectors of a file in `conformance/vectors`, for the caller to say of what form they are. */
-export function vectorsOf(file: string): readonly unknown[] {
+export function vectorsOf(file: string, atLeast = 100): readonly unknown[] {
   const place = new URL(`../../../conformance/vectors/${file}`, import.meta.url);
   const told = JSON.parse(readFileSync(place, "utf8")) as { vectors: readonly unknown[] };
-  assert.ok(told.vectors.length >= 100);
+  assert.ok(told.vectors.length >= atLeast);
   return told.vectors;
 }
 

@@ -210,7 +210,10 @@ describe("a handler without a server", () => {
       decode: () => undefined,
     };
     const outcome = await runHandler(() => 1, undefined, { codec: broken });
-    assert.equal(outcome.failure, "output not encodable: the codec gave no bytes");
+    assert.equal(
+      outcome.failure,
+      "output not encodable: the codec gave no bytes, or no content type",
+    );
   });
 });
 
@@ -328,8 +331,10 @@ describe("threads", () => {
     let made = 0;
     const once = {
       threads: 1,
-      get workerData(): unknown {
-        return made++ === 0 ? "fine" : () => "not to be copied";
+      workerData: {
+        get value(): unknown {
+          return made++ === 0 ? "fine" : () => "not to be copied";
+        },
       },
     };
     const crunch = threadHandler(file, once);

@@ -60,6 +60,7 @@ describe("the package", () => {
       "--no-fund",
       `./${tarball}`,
       "@opentelemetry/api",
+      "typescript@7.1.2",
     ];
     const installed = await runProgram("npm", args, { cwd: project, patience: PATIENCE_MS });
     assert.equal(installed.code, 0, installed.stderr);
@@ -96,7 +97,7 @@ describe("the package", () => {
     );
   });
 
-  it("has types for both", async () => {
+  it("has types for both, in TypeScript 6 and 7", async () => {
     mkdirSync(join(project, "node_modules/@types"), { recursive: true });
     for (const name of ["node", "../undici-types"]) {
       const place = join("node_modules/@types", name);
@@ -112,10 +113,18 @@ describe("the package", () => {
       "node",
       "--exactOptionalPropertyTypes",
     ];
-    const tsc = join(ROOT, "node_modules/typescript/bin/tsc");
-    const args = [tsc, ...options, ...lib, "--skipLibCheck", "typed.mts", "typed.cts"];
-    const ended = await runProgram(process.execPath, args, { cwd: project, patience: PATIENCE_MS });
-    assert.deepEqual([ended.stdout, ended.code], ["", 0]);
+    for (const [home, more] of [
+      [ROOT, ["--skipLibCheck"]],
+      [project, []],
+    ] as const) {
+      const tsc = join(home, "node_modules/typescript/bin/tsc");
+      const args = [tsc, ...options, ...lib, ...more, "typed.mts", "typed.cts"];
+      const ended = await runProgram(process.execPath, args, {
+        cwd: project,
+        patience: PATIENCE_MS,
+      });
+      assert.deepEqual([ended.stdout, ended.code], ["", 0]);
+    }
   });
 
   it("carries no more than it needs, and says its version", () => {

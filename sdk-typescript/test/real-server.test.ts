@@ -55,6 +55,17 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     }
   }
 
+  it("fails a wait that a handler's bug and the still clock would hold for ever", async () => {
+    await using own = await soon(startTestServer({ stallMs: 50 }));
+    await using caller = new Client({ endpoint: own.endpoint });
+    const worker = new Worker({ endpoint: own.endpoint });
+    worker.handler("bug", () => Promise.reject(new TypeError("a typo")));
+    await withWorker(worker, async () => {
+      const task = await caller.submit("bug", 1, { retry: { maxAttempts: 2, jitter: false } });
+      await soon(assert.rejects(task.result(), /a typo; its retry waits .* advance/));
+    });
+  });
+
   it("runs the program that the README shows", async () => {
     const [, program = ""] =
       /```ts\n([\s\S]*?)```/.exec(readFileSync(`${ROOT}README.md`, "utf8")) ?? [];

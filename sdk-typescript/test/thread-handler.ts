@@ -25,6 +25,11 @@ serveThread(
         throw new Reject("elsewhere");
       case "cancel":
         throw new Cancel("unwanted");
+      case "throw-later":
+        setImmediate(() => {
+          throw new Error("left behind");
+        });
+        return null;
       case "spin":
         while (!attempt.isCancelled);
         return "seen";

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { copyFileSync, mkdtempSync, rmSync, utimesSync } from "node:fs";
+import http2 from "node:http2";
 import { type AddressInfo, connect, createServer, type Server, type Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -331,4 +332,46 @@ describe("statuses", () => {
     );
     assert.equal(callError(status as StatusObject, undefined).executed, undefined);
   });
+});
+
+describe("the environment", () => {
+  function setVariables(test: TestContext, variables: Record<string, string>): void {
+    const before = process.env;
+    process.env = { ...before, ...variables };
+    test.after(() => {
+      process.env = before;
+    });
+  }
+
+  it("gives the roots when there is no ca", async (test) => {
+    setVariables(test, {
+      GRPC_DEFAULT_SSL_ROOTS_FILE_PATH: "",
+      NODE_OPTIONS: "",
+      SSL_CERT_FILE: `${CERTS}ca.pem`,
+    });
+    await getOnce({ endpoint: (await secure(test)).url });
+  });
+
+  it("does not send loopback through its proxy", async (test) => {
+    const proxy = await secure(test); // It speaks no HTTP/1, so a call through it fails.
+    setVariables(test, { grpc_proxy: `http://${proxy.endpoint}`, no_grpc_proxy: "", no_proxy: "" });
+    await getOnce({ endpoint: (await secure(test)).url, tls: TLS });
+  });
+});
+
+it("a call is repeated when the server ends the connection under it", async (test) => {
+  const codes = [http2.constants.NGHTTP2_INTERNAL_ERROR, http2.constants.NGHTTP2_ENHANCE_YOUR_CALM];
+  const server = http2.createServer().on("stream", (stream) => {
+    stream.on("error", ignore);
+    const code = codes.shift();
+    if (code === undefined) {
+      stream.respond({ "grpc-status": Code.NOT_FOUND }, { endStream: true });
+    } else {
+      stream.session?.goaway(code);
+    }
+  });
+  await new Promise<void>((resolve) => server.listen(0, "127.0.0.1", resolve));
+  test.after(() => server.close());
+  const endpoint = `127.0.0.1:${(server.address() as AddressInfo).port}`;
+  await assert.rejects(getOnce({ endpoint }), { name: "NotFoundError" });
 });

@@ -189,7 +189,7 @@ describe("work", () => {
     ["what is no error", () => 7, { message: "7" }],
     [
       "what has no text",
-      () => Object.create(null) as unknown,
+      () => ({ toString: () => assert.fail("no text") }),
       { message: "something without a text was thrown" },
     ],
     [
@@ -212,7 +212,13 @@ describe("work", () => {
         await running(workerOf().handler("echo", handler), async (stream) => {
           stream.lease(makeLease(1));
           const failure = failureOf((await stream.reports(1))[0]);
-          const whole = { lease: 1n, permanent: false, retryAfterS: undefined, ...expected };
+          const whole = {
+            lease: 1n,
+            permanent: false,
+            interrupted: false,
+            retryAfterS: undefined,
+            ...expected,
+          };
           assert.deepEqual(failure, whole);
         });
       });
@@ -286,7 +292,7 @@ describe("work", () => {
 
   for (const [what, value] of [
     ["a function", () => 1],
-    ["a bigint", { id: 1n }],
+    ["NaN", { ratio: NaN }],
     ["a ring", ring()],
   ] as const) {
     it(`fails an output for good that is ${what}`, async () => {

@@ -92,6 +92,10 @@ export class Behaviours {
                 }
                 return outputs;
             }
+            case "parent_statuses": {
+                const results = attempt.parents.map((parent) => attempt.parentResult(parent));
+                return (await Promise.all(results)).map((result) => result.status);
+            }
             default:
                 return end(behaviour, payload);
         }
@@ -175,7 +179,7 @@ function end(behaviour, payload) {
         case "throw":
             throw new TypeError(message);
         case "unencodable":
-            return { id: 1n };
+            return { ratio: NaN };
         default:
             throw new RangeError(`no such behaviour: ${behaviour.act}`);
     }

@@ -1,0 +1,125 @@
+/** The options of a client's calls, and the shapes that they are checked against. */
+
+import type { Shape } from "./fields.js";
+import type { Parser } from "./payload.js";
+
+/** What bounds one call. */
+export interface CallOptions {
+  /** Time for this call with all its retries, ms; the client's deadline if not given. */
+  readonly callDeadlineMs?: number | undefined;
+  /** Ends the call; its reason is thrown then. */
+  readonly signal?: AbortSignal | undefined;
+}
+
+/** Tells apart schedules of one name in several shards. */
+export interface ScheduleCallOptions extends CallOptions {
+  readonly pool?: string | undefined;
+}
+
+/** How a backfill is done. */
+export interface BackfillOptions extends ScheduleCallOptions {
+  /** Count, but make nothing. */
+  readonly dryRun?: boolean | undefined;
+}
+
+/** How far a preview looks. */
+export interface PreviewOptions extends ScheduleCallOptions {
+  /** How many instants, at most 100; 10. */
+  readonly count?: number | undefined;
+}
+
+/** Another size of a resource; what is absent stays as it is. */
+export interface ResourceSize {
+  /** Of a semaphore. */
+  readonly permits?: number | undefined;
+  /** Of a token bucket, per second. */
+  readonly rate?: number | undefined;
+  /** Of a token bucket. */
+  readonly burst?: number | undefined;
+}
+
+/** What bounds a wait. */
+export interface WaitOptions {
+  /** Longest wait, ms; for ever if not given. */
+  readonly timeoutMs?: number | undefined;
+  /** Ends the wait; its reason is thrown then. */
+  readonly signal?: AbortSignal | undefined;
+}
+
+/** What a caller wants of an output. */
+export interface ResultOptions<T> extends WaitOptions {
+  /** Makes sure that it is what is wanted: a zod schema, or anything that has `parse`. */
+  readonly as?: Parser<T> | undefined;
+}
+
+/** How a bulk call goes about. */
+export interface BulkOptions extends CallOptions {
+  /** Makes one request for at most so many tasks; go on with `after`. All tasks if not given. */
+  readonly limit?: number | undefined;
+  /** Only tasks with a higher id. */
+  readonly after?: bigint | undefined;
+  /** Count, but change nothing. */
+  readonly dryRun?: boolean | undefined;
+}
+
+/** How a listing is read. */
+export interface ListOptions {
+  /** Only tasks beyond this id. */
+  readonly after?: bigint | undefined;
+  /** Tasks per request; the server's choice if not given. */
+  readonly pageSize?: number | undefined;
+  /** Highest ids first. */
+  readonly newestFirst?: boolean | undefined;
+  readonly signal?: AbortSignal | undefined;
+}
+
+/** What a watch is told of. */
+export interface WatchOptions {
+  /** Tasks of these pools; with neither pools, ids nor keys: all. */
+  readonly pools?: readonly string[] | undefined;
+  /** These tasks. */
+  readonly ids?: readonly bigint[] | undefined;
+  /** Tasks with these keys. */
+  readonly keys?: readonly string[] | undefined;
+  /** Every change; else only ends. */
+  readonly allTransitions?: boolean | undefined;
+  /** Resume after an event seen before. */
+  readonly afterCursor?: Uint8Array | undefined;
+  /** Ends the watch; its reason is thrown then. */
+  readonly signal?: AbortSignal | undefined;
+}
+
+export const CALL_OPTIONS: Shape<CallOptions> = { callDeadlineMs: "number", signal: "signal" };
+export const SCHEDULE_OPTIONS: Shape<ScheduleCallOptions> = { ...CALL_OPTIONS, pool: "string" };
+export const BACKFILL_OPTIONS: Shape<BackfillOptions> = { ...SCHEDULE_OPTIONS, dryRun: "boolean" };
+export const PREVIEW_OPTIONS: Shape<PreviewOptions> = { ...SCHEDULE_OPTIONS, count: "count" };
+export const RESOURCE_SIZE: Shape<ResourceSize> = {
+  permits: "count",
+  rate: "number",
+  burst: "number",
+};
+export const WAIT_OPTIONS: Shape<ResultOptions<unknown>> = {
+  timeoutMs: "number",
+  signal: "signal",
+  as: "any",
+};
+export const BULK_OPTIONS: Shape<BulkOptions> = {
+  ...CALL_OPTIONS,
+  limit: "count",
+  after: "any",
+  dryRun: "boolean",
+};
+export const LIST_OPTIONS: Shape<ListOptions> = {
+  after: "any",
+  pageSize: "count",
+  newestFirst: "boolean",
+  signal: "signal",
+};
+export const WATCH_OPTIONS: Shape<WatchOptions> = {
+  pools: "strings",
+  ids: "array",
+  keys: "strings",
+  allTransitions: "boolean",
+  afterCursor: "bytes",
+  signal: "signal",
+};

@@ -1,0 +1,78 @@
+/** Turns whatever user code throws into text. Nothing here throws, whatever it is given. */
+
+import { inspect, types } from "node:util";
+
+const CAUSES_MAX = 8;
+
+/** Returns the message of an error, or any other value as text. */
+export function textOf(thrown: unknown): string {
+  return guarded(() => {
+    const message: unknown = isError(thrown) ? thrown.message : thrown;
+    if (typeof message !== "object" || message === null) {
+      return String(message);
+    }
+    const { toString } = message as { toString?: () => unknown };
+    return toString === undefined || toString === Object.prototype.toString
+      ? inspect(message, { breakLength: Infinity })
+      : String(toString.call(message));
+  });
+}
+
+/** Returns name and message of an error and of its causes, on one line. */
+export function describe(thrown: unknown): string {
+  return headline(thrown) + describeCauses(thrown);
+}
+
+/** Returns what follows an error's own text in `describe`; empty if it has no cause. */
+export function describeCauses(thrown: unknown): string {
+  return guarded(() =>
+    causesOf(thrown)
+      .map((cause) => `; caused by ${headline(cause)}`)
+      .join(""),
+  );
+}
+
+/** Returns the stacks of an error and of its causes. Other fields may hold credentials. */
+export function traceOf(thrown: unknown): string {
+  return guarded(() =>
+    [thrown, ...causesOf(thrown)]
+      .map((each) =>
+        isError(each) && typeof each.stack === "string" ? each.stack : headline(each),
+      )
+      .join("\ncaused by "),
+  );
+}
+
+function headline(thrown: unknown): string {
+  return guarded(() => {
+    const parts = isError(thrown) ? [thrown.name, textOf(thrown)] : [textOf(thrown)];
+    return parts.filter((part) => part !== "").join(": ");
+  });
+}
+
+function causesOf(thrown: unknown): unknown[] {
+  const found = new Set([thrown]);
+  // A Set also visits what is added during the loop, each value once.
+  for (const each of found) {
+    if (isError(each) && found.size <= CAUSES_MAX) {
+      const members: unknown[] = each instanceof AggregateError ? each.errors : [];
+      for (const cause of [each.cause, ...members]) {
+        found.add(cause ?? thrown);
+      }
+    }
+  }
+  return [...found].slice(1, 1 + CAUSES_MAX);
+}
+
+function isError(value: unknown): value is Error {
+  return value instanceof Error || types.isNativeError(value);
+}
+
+/** Getters and `toString` are user code too. */
+function guarded(text: () => string): string {
+  try {
+    return text();
+  } catch {
+    return "something without a text was thrown";
+  }
+}

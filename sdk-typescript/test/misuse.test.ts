@@ -1,0 +1,191 @@
+/** A caller's or handler's mistake is refused by name, or works; it harms nobody else. */
+
+import assert from "node:assert/strict";
+import { getEventListeners } from "node:events";
+import { afterEach, beforeEach, describe, it } from "node:test";
+import { inspect } from "node:util";
+
+import { status as Code } from "@grpc/grpc-js";
+
+import { StatusEvent, TaskInfo } from "../src/gen/cronoq/v1/task.js";
+import type { GetRequest, SubmitManyRequest } from "../src/gen/cronoq/v1/tasks.js";
+import { Client, InvalidFieldError, Permanent, type Progress, Worker } from "../src/index.js";
+import { runHandler } from "../src/testing.js";
+import { threadHandler } from "../src/thread.js";
+import { admitAll, makeLease, Queue, Refusal, ScriptedServer, soon } from "./scripted-server.js";
+
+/** As plain JavaScript would pass it. */
+const untyped = (value: unknown): never => value as never;
+
+let server: ScriptedServer;
+let client: Client;
+
+beforeEach(async () => {
+  server = await new ScriptedServer().start();
+  server.on<SubmitManyRequest>("submitMany", (request) => admitAll(request));
+  server.on("get", () => ({ ...TaskInfo.create(), id: 1n, status: 3 }));
+  client = new Client({ endpoint: server.endpoint, token: "s3cret" });
+});
+
+afterEach(() => {
+  client.close();
+  server.stop();
+});
+
+describe("a client", () => {
+  it("refuses wrong options by name, and sends nothing", async () => {
+    const submit = (options: object): Promise<unknown> => client.submit("k", 1, options);
+    const calls: [RegExp, () => Promise<unknown>][] = [
+      [/^timeout: unknown option; did you mean timeoutMs/, () => submit({ timeout: 5 })],
+      [/^retry: /, () => submit({ retry: 3 })],
+      [/^retry\.attempts: unknown/, () => submit({ retry: { attempts: 3 } })],
+      [/^deps: /, () => submit({ deps: "build" })],
+      [/^deps: /, () => submit({ deps: [null] })],
+      [/^tags: /, () => submit({ tags: new Map([["a", "b"]]) })],
+      [/^key: /, () => submit({ key: {} })],
+      [/^notBefore: /, () => submit({ notBefore: Date.now() })],
+      [/^callDeadlineMs: /, () => submit({ callDeadlineMs: NaN })],
+      [/^key: unknown/, () => client.submit({ kind: "k" }, untyped({ key: "a" }))],
+      [/^callDeadlineMs: /, () => client.get(1n, { callDeadlineMs: NaN })],
+      [/^timeoutMs: /, () => client.wait(1n, { timeoutMs: NaN })],
+      [/^kind: unknown/, () => client.bulk("cancel", untyped({ kind: "a" }))],
+      [/^kinds: /, () => client.bulk("cancel", untyped({ kinds: "a" }))],
+      [/^dry_run: .* dryRun/, () => client.bulk("cancel", {}, untyped({ dry_run: true }))],
+      [/^timezone: unknown/, () => client.putSchedule(untyped({ timezone: "UTC" }))],
+    ];
+    for (const [message, call] of calls) {
+      await soon(assert.rejects(call, { name: "InvalidFieldError", message }));
+    }
+    assert.deepEqual(server.calls, []);
+    assert.throws(() => new Client(untyped({ url: "a:1" })), /url: unknown/);
+    assert.throws(() => new Client(untyped("a:1")), /expected an object/);
+    assert.throws(() => new Worker({ slots: 2 ** 32 }), /slots: /);
+    assert.throws(() => new Worker({ labels: untyped({ n: 5 }) }), /labels: /);
+  });
+
+  it("refuses a wrong task of many alone", async () => {
+    const ends = await soon(client.submitMany([{}, untyped(null), untyped({ deps: "a" }), {}]));
+    assert.deepEqual(
+      ends.map((end) => end instanceof InvalidFieldError),
+      [false, true, true, false],
+    );
+  });
+
+  it("sends tasks singly when their shared request is too large for the server", async () => {
+    server.on("submitMany", () => {
+      throw new Refusal(Code.RESOURCE_EXHAUSTED, "Received message larger than max (9 vs. 5)");
+    });
+    server.on("submit", () => ({ id: 1n, duplicate: false }));
+    await soon(Promise.all([client.submit("a"), client.submit("b")]));
+    assert.equal(server.requests("submit").length, 2);
+  });
+
+  it("takes a handle for a task, also after JSON", async () => {
+    const handle = await soon(client.submit("k"));
+    await soon(client.get(handle));
+    await soon(client.get(JSON.parse(JSON.stringify(handle)) as { id: string }));
+    assert.deepEqual(
+      server.requests<GetRequest>("get").map(({ task }) => task?.ref?.value),
+      [1n, 1n],
+    );
+  });
+
+  it("does not show its token", () => {
+    assert.doesNotMatch(inspect(client, { depth: null }), /s3cret/);
+  });
+
+  it("puts one listener on a shared signal", async () => {
+    const stop = new AbortController();
+    const { signal } = stop;
+    const calls = Array.from({ length: 20 }, () => client.submit("k", 1, { signal }));
+    assert.equal(getEventListeners(signal, "abort").length, 1);
+    stop.abort(new Error("enough"));
+    await Promise.all(calls.map((call) => assert.rejects(call, /enough/)));
+  });
+
+  it("gives events a cursor where the server has one per message", async () => {
+    const event = { ...StatusEvent.create(), id: 1n, status: 6 };
+    server.on("watchBatches", () => [
+      { events: [], cursor: Buffer.from("before") },
+      { events: [event, event], cursor: Buffer.from("after") },
+    ]);
+    const watch = client.watch();
+    for (const cursor of ["before", "after"]) {
+      const { value } = await soon(watch.next());
+      assert.equal(Buffer.from(value?.cursor ?? []).toString(), cursor);
+    }
+    await watch.return();
+  });
+});
+
+describe("a handler", () => {
+  const failureOf = async (error: Error): Promise<string | undefined> =>
+    (await runHandler(() => Promise.reject(error))).failure;
+
+  it("may fail with an object as message", async () => {
+    const message = { code: 7 };
+    assert.equal(await failureOf(new Permanent(untyped(message))), "{ code: 7 }");
+    assert.equal(await failureOf(Object.assign(new Permanent(), { message })), "{ code: 7 }");
+  });
+
+  it("fails with the causes of its error, circular or not", async () => {
+    const refused = new Error("refused");
+    const error = new TypeError("fetch failed", { cause: new AggregateError([refused]) });
+    refused.cause = error;
+    assert.equal(
+      await failureOf(error),
+      "TypeError: fetch failed; caused by AggregateError; caused by Error: refused",
+    );
+  });
+
+  it("may give a fraction alone as progress, and reuse its buffers", async () => {
+    const told: Progress[] = [];
+    const buffer = Buffer.from("a");
+    const outcome = await runHandler(
+      (_, attempt) => {
+        attempt.progress(0.5);
+        attempt.progress(buffer);
+        assert.throws(() => {
+          attempt.progress(untyped({ step: 1 }));
+        }, /progress: data/);
+        return buffer;
+      },
+      null,
+      { onProgress: (progress) => told.push(progress) },
+    );
+    buffer.fill(0);
+    assert.deepEqual([told[0]?.fraction, told[1]?.data[0], outcome.output?.[0]], [0.5, 97, 97]);
+  });
+
+  it("is tested with a parent that failed", async () => {
+    const outcome = await runHandler(
+      (_, attempt) => Promise.all(attempt.parents.map((id) => attempt.parentResult(id))),
+      null,
+      { outputs: new Map([[1n, "a"]]), parentStatuses: new Map([[2n, "failed"]]) },
+    );
+    assert.deepEqual(outcome.value(), [
+      { id: 1, status: "succeeded", output: "a" },
+      { id: 2, status: "failed" },
+    ]);
+  });
+});
+
+it("a worker logs a late handler, an async hook's failure and an idle thread's", async (test) => {
+  const logged = new Queue<string>();
+  const put = logged.put.bind(logged);
+  const worker = new Worker({
+    endpoint: server.endpoint,
+    logger: { debug: () => undefined, info: () => undefined, warn: put, error: put },
+    onConnect: untyped(() => Promise.reject(new Error("hook"))),
+  });
+  test.after(() => worker.stop());
+  worker.handler("echo", threadHandler(new URL("./thread-handler.js", import.meta.url))).start();
+  worker.handler("late", () => null);
+  assert.match(await logged.take(), /'late' was added after start/);
+  const stream = await server.stream();
+  stream.accept();
+  assert.equal(await logged.take(), "hook onConnect failed: hook");
+  stream.lease(makeLease(1, { payload: Buffer.from('{"act":"throw-later"}') }));
+  await stream.reports(1);
+  assert.match(await logged.take(), /a thread of .* failed: Error: left behind/);
+});

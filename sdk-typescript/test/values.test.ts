@@ -1,0 +1,111 @@
+/** Checks both codecs against the table of values that all SDKs share. */
+
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+
+import { type Codec, JsonCodec, MsgpackCodec, PayloadError } from "../src/index.js";
+import { vectorsOf } from "./fuzz.js";
+
+interface Value {
+  readonly type: string;
+  readonly text?: string;
+  readonly keys?: readonly Value[];
+  readonly items?: readonly Value[];
+}
+
+interface Cell {
+  readonly wire: string | null;
+  readonly arrives?: Value;
+  readonly write?: string;
+  readonly typescript?: Partial<Cell>;
+}
+
+interface Row {
+  readonly name: string;
+  readonly value: Value;
+  readonly json: Cell;
+  readonly msgpack: Cell;
+}
+
+function native({ items = [], keys = [], text = "", type }: Value): unknown {
+  const values = items.map(native);
+  switch (type) {
+    case "null":
+      return null;
+    case "bool":
+      return text === "true";
+    case "int":
+      return BigInt(Number(text)) === BigInt(text) ? Number(text) : BigInt(text);
+    case "float":
+      return Number(text);
+    case "string":
+      return text;
+    case "bytes":
+      return Buffer.from(text, "hex");
+    case "time":
+      return new Date(text);
+    case "list":
+      return values;
+    case "set":
+      return new Set(values);
+    default: {
+      const map = new Map(keys.map((key, index) => [native(key) as string, values[index]]));
+      return keys.every((key) => key.type === "string") ? Object.fromEntries(map) : map;
+    }
+  }
+}
+
+function roundTrip(codec: Codec, value: unknown): unknown {
+  const { contentType, payload } = codec.encode(value);
+  return codec.decode(payload, contentType);
+}
+
+for (const [name, codec, encoding] of [
+  ["json", new JsonCodec(), "utf8"],
+  ["msgpack", new MsgpackCodec(), "hex"],
+] as const) {
+  describe(`values in ${name}`, () => {
+    for (const row of vectorsOf("values.json", 20) as readonly Row[]) {
+      it(row.name, () => {
+        const common = row[name];
+        const { arrives = row.value, wire, write } = { ...common, ...common.typescript };
+        const encode = (): string =>
+          Buffer.from(codec.encode(native(row.value)).payload).toString(encoding);
+        if (wire === null || write === "refused") {
+          assert.throws(encode, PayloadError);
+        } else {
+          assert.equal(encode(), wire);
+        }
+        if (common.wire !== null) {
+          assert.deepEqual(codec.decode(Buffer.from(common.wire, encoding), ""), native(arrives));
+        }
+      });
+    }
+
+    it("keep the data of built-in objects", () => {
+      const sent = [new Map([["a", new Set([1])]]), new RangeError("no"), new URL("file:///a")];
+      assert.deepEqual(roundTrip(codec, sent), [
+        { a: [1] },
+        { name: "RangeError", message: "no" },
+        "file:///a",
+      ]);
+    });
+
+    it("keep large numbers, and digits in strings", () => {
+      const sent = ['"9007199254740993\\', 2n ** 53n + 1n, 2 ** 62, 2 ** 69, 1e300, 0.1 + 0.2];
+      assert.deepEqual(roundTrip(codec, sent), sent);
+    });
+
+    it("are refused by name where data would be lost", () => {
+      for (const total of [Promise.resolve(1), /a/, new Date(NaN), new Map([[{}, 1]])]) {
+        assert.throws(() => codec.encode({ total }), /PayloadError: cannot encode .* at 'total'/);
+      }
+    });
+  });
+}
+
+it("MessagePack refuses what could not be read back", () => {
+  for (const value of [2n ** 64n, -(2n ** 63n) - 1n, "\ud800", JSON.parse('{"__proto__":1}')]) {
+    assert.throws(() => new MsgpackCodec().encode(value), PayloadError);
+  }
+});
