@@ -216,6 +216,60 @@
     - leads: r1
     - ready: true
 
+- name: attempt-outlives-the-leader
+  title: A worker takes its running attempt to the new leader, and it is the task's only one
+  rules: [WP-30, WP-31]
+  cluster: {replicas: 2, store: sqlite}
+  proxies: {way: {to: [r0, r1]}}
+  seconds: 60
+  steps:
+    - client: {endpoint: "{way}", deadline: 50}
+    - worker: {endpoint: "{way}", slots: 2}
+      handlers: {work: {act: block}, quick: {act: echo}}
+    - fact: connected
+    - ask: submit
+      with: {task: {kind: work, key: long, retry: {max_attempts: 1}}}
+    - fact: attempt_started
+      like: {key: long, attempt: 1}
+    # A confirmed report, of which the new leader knows nothing.
+    - ask: submit
+      with: {task: {kind: quick, key: short}}
+    - ask: wait
+      with: {target: {key: short}}
+    - kill: r0
+    - leads: r1
+    - fact: connected
+    - ask: get
+      with: {target: {key: long}}
+      expect: {task: {status: running, attempt: 1}}
+      as: found
+    - ask: finish_attempt
+      with: {task_id: "{found.task.task_id}", behaviour: {act: complete, output: 3}}
+    - ask: result
+      with: {target: {key: long}}
+      expect: {output: 3}
+    - no_fact: told_to_stop
+    - no_fact: attempt_started
+      like: {key: long}
+
+- name: stop-uses-no-attempt
+  title: A task with one attempt outlasts the stop of its worker
+  rules: [WP-42]
+  cluster: {}
+  steps:
+    - client: {}
+    - worker: {drain_timeout: 0.05}
+      handlers: {work: {act: block}}
+    - ask: submit
+      with: {task: {kind: work, key: long, payload: 4, retry: {max_attempts: 1}}}
+    - fact: attempt_started
+    - ask: stop_worker
+    - worker: {}
+      by: other
+    - ask: result
+      with: {target: {key: long}, timeout: 15}
+      expect: {output: 4}
+
 - name: full-pool
   title: A pool that refuses when it is full says so with its own error
   cluster: {}
