@@ -232,7 +232,7 @@ class Accounts:
                 self._broken(
                     "first in, first out within equal demand",
                     f"{found[1].id} started with {found[0]}, {task.id} waits with "
-                    f"{(-score(task, mono), task.since, task.id)}, at {task.p_at}, {task.p_window}, "
+                    f"{(-score(task, mono), task.since, task.id)} at {task.p_at}, {task.p_window}, "
                     f"{task.spec}",
                 )
 

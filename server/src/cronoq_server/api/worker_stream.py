@@ -41,7 +41,7 @@ from cronoq_server.engine import (
     Report,
 )
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.sessions import Outbound, Session, ShutdownNotice
+from cronoq_server.runtime.sessions import Outbound, Session, ShutdownNotice, leases_of
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
@@ -270,13 +270,6 @@ class WorkerStream:
         if self._registration.batches:
             return frames.lease_batches(leases, self._session_ttl, self._bytes_max)
         return frames.single_leases(leases, self._session_ttl)
-
-
-def leases_of(effect: Outbound) -> list[int]:
-    """The leases that an effect hands over."""
-    if isinstance(effect, Dispatch):
-        return [lease.lease for lease in effect.leases]
-    return []
 
 
 def _leases_in(message: Message) -> int:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Result
 from cronoq_server.engine.lifecycle import Cause
-from cronoq_server.engine.model import EdgeCondition, ErrorReason, Overlap, Status
+from cronoq_server.engine.model import EdgeCondition, ErrorReason, Overlap, Status, no_task_with
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.records import Finished, Task
 from cronoq_server.engine.state import State
@@ -197,5 +197,4 @@ def impossible(parent: int, condition: int, status: int) -> str:
 
 def refuse_unknown(draft: Draft, call: int, target: int | str) -> None:
     """Refuses a call about a task that there is not, or that the caller may not know of."""
-    named = f"key {target!r}" if isinstance(target, str) else f"id {target}"
-    draft.refuse(call, ErrorReason.TASK_UNKNOWN, f"no task with {named}")
+    draft.refuse(call, ErrorReason.TASK_UNKNOWN, no_task_with(target))

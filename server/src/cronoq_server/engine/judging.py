@@ -10,7 +10,7 @@ import msgspec
 
 from cronoq_server.engine.ending import edge_holds, impossible
 from cronoq_server.engine.events import Found, Submit
-from cronoq_server.engine.model import ErrorReason, Refusal, Status, TaskRef, TaskSpec
+from cronoq_server.engine.model import ErrorReason, Refusal, Status, TaskRef, TaskSpec, no_task_with
 from cronoq_server.engine.records import Finished
 from cronoq_server.engine.state import State
 
@@ -257,8 +257,7 @@ def _unknown_parent(
 
 
 def _no_parent(target: TaskRef) -> Refusal:
-    named = f"key {target!r}" if isinstance(target, str) else f"id {target}"
-    return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, f"dependencies: there is no task with {named}")
+    return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, f"dependencies: there is {no_task_with(target)}")
 
 
 def _resolve_batch(

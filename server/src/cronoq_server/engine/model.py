@@ -190,6 +190,12 @@ class Refusal(msgspec.Struct, frozen=True):
     details: Pairs = ()
 
 
+def no_task_with(target: TaskRef) -> str:
+    """The text for an unknown task. It is the same for one that the caller may not see."""
+    named = f"key {target!r}" if isinstance(target, str) else f"id {target}"
+    return f"no task with {named}"
+
+
 class RetryPolicy(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether and when a failed attempt is tried again. Zero means: the pool's, then the default.
 

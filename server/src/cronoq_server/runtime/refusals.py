@@ -5,7 +5,7 @@ The engine refuses with values; a caller of the runtime gets the same value as a
 
 from __future__ import annotations
 
-from cronoq_server.engine.model import ErrorReason, Refusal, TaskRef
+from cronoq_server.engine.model import ErrorReason, Refusal, TaskRef, no_task_with
 
 
 class Refused(Exception):
@@ -42,5 +42,4 @@ def unreachable(error: Exception) -> Refused:
 def task_unknown(target: TaskRef) -> Refusal:
     """What a caller is told of a task that is not there, or not for it to see."""
     # Word for word what the engine says: nobody can tell where a task was not found.
-    named = f"key {target!r}" if isinstance(target, str) else f"id {target}"
-    return Refusal(ErrorReason.TASK_UNKNOWN, f"no task with {named}")
+    return Refusal(ErrorReason.TASK_UNKNOWN, no_task_with(target))
