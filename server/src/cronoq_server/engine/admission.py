@@ -1,9 +1,9 @@
 """Who gets in: submits of one, of a batch, of many, and the callers that wait for room.
 
 What is admitted is never refused later: retries, redrives, schedule occurrences and recovered
-tasks don't pass here. Ids are taken only after everything about a call was judged.
+tasks don't pass here. Ids are taken only after everything about a call was validated.
 
-Parked callers wait in order of arrival per pool; each is judged anew when there is room.
+Parked callers wait in order of arrival per pool; each is validated anew when there is room.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Admitted
 from cronoq_server.engine.ending import edge_holds, finish, impossible
 from cronoq_server.engine.events import Submit, SubmitMode
-from cronoq_server.engine.judging import Newcomer, judge
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -37,6 +36,7 @@ from cronoq_server.engine.starts import (
     tolerance_of,
 )
 from cronoq_server.engine.state import State
+from cronoq_server.engine.validation import Newcomer, validate_batch
 
 PARKED_GONE_MIN: Final = 64
 """So many callers may give up without a pool's line of callers being swept."""
@@ -116,11 +116,11 @@ def _admit_together(
 def _enter(
     draft: Draft, specs: list[TaskSpec], event: Submit, was_parked: bool = False
 ) -> Admitted | Refusal | Pool:
-    """Judges specs, books their starts, makes room, and only then creates their tasks."""
-    judged = judge(draft.state, specs, event)
-    if isinstance(judged, Refusal):
-        return judged
-    known, newcomers = judged
+    """Validates specs, books their starts, makes room, and only then creates their tasks."""
+    validated = validate_batch(draft.state, specs, event)
+    if isinstance(validated, Refusal):
+        return validated
+    known, newcomers = validated
     booked = book_all(draft, newcomers)
     if isinstance(booked, Refusal):
         return booked
@@ -131,9 +131,9 @@ def _enter(
         return full
     if draft.state.pending < pending:
         # What was pushed out may be a parent of a newcomer.
-        judged = judge(draft.state, specs, event)
-        assert not isinstance(judged, Refusal)
-        known, newcomers = judged
+        validated = validate_batch(draft.state, specs, event)
+        assert not isinstance(validated, Refusal)
+        known, newcomers = validated
     duplicates = tuple(index for index, task_id in enumerate(known) if task_id)
     _create(draft, known, newcomers, booked)
     return Admitted(known, duplicates)
@@ -249,7 +249,7 @@ def arm_instants(state: State, task: Task) -> None:
 def _create(
     draft: Draft, known: list[int], newcomers: list[Newcomer], booked: dict[int, Stretch]
 ) -> None:
-    """Turns a judged batch into tasks; fills `known` with their ids."""
+    """Turns a validated batch into tasks; fills `known` with their ids."""
     state = draft.state
     created: dict[int, Task] = {}
     for newcomer in newcomers:

@@ -20,12 +20,12 @@ from cronoq_server.engine import (
     attempts,
     capacity,
     events,
-    judging,
     queries,
     readiness,
     recovery,
     redrive,
     schedules,
+    validation,
     views,
     workers,
 )
@@ -169,7 +169,7 @@ class Engine:
         if not state.settings.store_remembers:
             return [], []
         if type(event) is events.Submit:
-            return judging.wants(state, event)
+            return validation.wants(state, event)
         if type(event) is events.BackfillSchedule:
             return [], schedules.backfill_keys(state, event)
         return [], []

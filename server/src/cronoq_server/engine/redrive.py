@@ -18,7 +18,6 @@ from cronoq_server.engine.effects import Bulked, Done
 from cronoq_server.engine.ending import edge_holds, refuse_unknown
 from cronoq_server.engine.events import Bulk, Delete, Found, Redrive
 from cronoq_server.engine.filters import passes
-from cronoq_server.engine.judging import resources_refusal
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -35,6 +34,7 @@ from cronoq_server.engine.readiness import settle
 from cronoq_server.engine.records import Task
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
+from cronoq_server.engine.validation import resources_refusal
 from cronoq_server.engine.views import scan
 
 REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)

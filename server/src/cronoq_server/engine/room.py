@@ -10,7 +10,6 @@ from collections.abc import Iterator
 
 from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.ending import finish
-from cronoq_server.engine.judging import Newcomer
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     PENDING,
@@ -22,6 +21,7 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.readiness import line_up
 from cronoq_server.engine.records import Pool, Task
 from cronoq_server.engine.state import State
+from cronoq_server.engine.validation import Newcomer
 
 
 def queue_full(pool: Pool) -> Refusal:

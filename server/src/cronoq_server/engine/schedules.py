@@ -47,7 +47,6 @@ from cronoq_server.engine.events import (
     TriggerSchedule,
 )
 from cronoq_server.engine.filters import SCHEDULE_TAG
-from cronoq_server.engine.judging import resources_refusal
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     SECOND,
@@ -65,6 +64,7 @@ from cronoq_server.engine.readiness import settle
 from cronoq_server.engine.records import Schedule, Task, TimerKind
 from cronoq_server.engine.starts import miss_if_late, tolerance_of
 from cronoq_server.engine.state import State
+from cronoq_server.engine.validation import resources_refusal
 
 LEGACY_TAG = "cronoq.recurring"
 """The tag under which servers of version 0.2 named the schedule."""

@@ -12,7 +12,6 @@ from typing import TypeAlias
 
 from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.ending import finish
-from cronoq_server.engine.judging import Newcomer
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -26,6 +25,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.records import Pool, Task, TimerKind
 from cronoq_server.engine.state import State
+from cronoq_server.engine.validation import Newcomer
 
 DEFAULT_TOLERANCE = SECOND
 """How late a fixed start may be when its spec does not say."""

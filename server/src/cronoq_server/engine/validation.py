@@ -1,7 +1,8 @@
 """Whether tasks may be admitted at all: keys, parents, resources, sizes, cycles.
 
-A batch is judged whole before anything is changed: `judge` looks at every spec and returns either
-the plan for all of them or the first refusal, with its index. Nothing here changes the state.
+A batch is validated whole before anything is changed: `validate_batch` looks at every spec and
+returns either the plan for all of them or the first refusal, with its index. Nothing here changes
+the state.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def wants(state: State, event: Submit) -> tuple[list[int], list[str]]:
     return ids, keys
 
 
-def judge(
+def validate_batch(
     state: State, specs: list[TaskSpec], event: Submit
 ) -> tuple[list[int], list[Newcomer]] | Refusal:
     """Looks at a batch without changing anything.
