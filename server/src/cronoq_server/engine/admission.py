@@ -36,7 +36,7 @@ from cronoq_server.engine.starts import (
     tolerance_of,
 )
 from cronoq_server.engine.state import State
-from cronoq_server.engine.validation import Newcomer, validate_batch
+from cronoq_server.engine.validation import PlannedTask, validate_batch
 
 PARKED_GONE_MIN: Final = 64
 """So many callers may give up without a pool's line of callers being swept."""
@@ -120,22 +120,22 @@ def _enter(
     validated = validate_batch(draft.state, specs, event)
     if isinstance(validated, Refusal):
         return validated
-    known, newcomers = validated
-    booked = book_all(draft, newcomers)
+    known, plan = validated
+    booked = book_all(draft, plan)
     if isinstance(booked, Refusal):
         return booked
     pending = draft.state.pending
-    full = make_room(draft, newcomers, was_parked)
+    full = make_room(draft, plan, was_parked)
     if full is not None:
-        give_back_all(draft.state, newcomers, booked)
+        give_back_all(draft.state, plan, booked)
         return full
     if draft.state.pending < pending:
-        # What was pushed out may be a parent of a newcomer.
+        # What was pushed out may be a parent of a new task.
         validated = validate_batch(draft.state, specs, event)
         assert not isinstance(validated, Refusal)
-        known, newcomers = validated
+        known, plan = validated
     duplicates = tuple(index for index, task_id in enumerate(known) if task_id)
-    _create(draft, known, newcomers, booked)
+    _create(draft, known, plan, booked)
     return Admitted(known, duplicates)
 
 
@@ -247,48 +247,48 @@ def arm_instants(state: State, task: Task) -> None:
 
 
 def _create(
-    draft: Draft, known: list[int], newcomers: list[Newcomer], booked: dict[int, Stretch]
+    draft: Draft, known: list[int], plan: list[PlannedTask], booked: dict[int, Stretch]
 ) -> None:
     """Turns a validated batch into tasks; fills `known` with their ids."""
     state = draft.state
     created: dict[int, Task] = {}
-    for newcomer in newcomers:
-        task = new_task(draft, state.ids.take(), newcomer.spec)
-        known[newcomer.index] = task.id
-        task.booked = booked.get(newcomer.index)
-        created[newcomer.index] = task
-    for newcomer in newcomers:
-        if newcomer.spec.dependencies:
-            _tie(draft, created[newcomer.index], newcomer, created)
-    for newcomer in newcomers:
-        task = created[newcomer.index]
-        if task.unmet or newcomer.doom:
+    for planned in plan:
+        task = new_task(draft, state.ids.take(), planned.spec)
+        known[planned.index] = task.id
+        task.booked = booked.get(planned.index)
+        created[planned.index] = task
+    for planned in plan:
+        if planned.spec.dependencies:
+            _tie(draft, created[planned.index], planned, created)
+    for planned in plan:
+        task = created[planned.index]
+        if task.unmet or planned.doom:
             draft.transition(task, Cause.WAITS_FOR_PARENTS)
         else:
             settle(draft, task)
-    for newcomer in newcomers:
-        task = created[newcomer.index]
-        if newcomer.doom and task.status == Status.BLOCKED:
-            finish(draft, task, Cause.PARENT_IMPOSSIBLE, newcomer.doom)
-    for newcomer in newcomers:
-        if newcomer.spec.key:
-            arrived(draft, created[newcomer.index])
+    for planned in plan:
+        task = created[planned.index]
+        if planned.doom and task.status == Status.BLOCKED:
+            finish(draft, task, Cause.PARENT_IMPOSSIBLE, planned.doom)
+    for planned in plan:
+        if planned.spec.key:
+            arrived(draft, created[planned.index])
     for task in created.values():
         miss_if_late(draft, task)
 
 
-def _tie(draft: Draft, task: Task, newcomer: Newcomer, created: dict[int, Task]) -> None:
+def _tie(draft: Draft, task: Task, planned: PlannedTask, created: dict[int, Task]) -> None:
     """Registers a task with the parents it waits for."""
     state = draft.state
-    parents = dict.fromkeys(newcomer.parents)
-    for edge in newcomer.edges:
+    parents = dict.fromkeys(planned.parents)
+    for edge in planned.edges:
         if edge.parent == 0:
             state.await_key(edge.key, task, edge.condition)
         else:
             parent = edge.parent if edge.parent > 0 else created[-edge.parent - 1].id
             state.children.setdefault(parent, []).append((task, edge.condition))
             parents[parent] = None
-    task.unmet = len(newcomer.edges)
+    task.unmet = len(planned.edges)
     state.set_parents(task, tuple(parents))
     if task.awaiting:
         until = state.pools[task.spec.pool].settings.await_unknown_dependencies

@@ -118,7 +118,7 @@ class BulkAction(IntEnum):
 
 
 class Overflow(StrEnum):
-    """What a full queue does with a newcomer."""
+    """What a full queue does with a new task."""
 
     WAIT = "wait"
     REJECT = "reject"

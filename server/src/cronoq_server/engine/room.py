@@ -1,4 +1,4 @@
-"""What a full queue does with newcomers: makes room by its policy, or says that there is none.
+"""What a full queue does with new tasks: makes room by its policy, or says that there is none.
 
 Bounds count pending tasks, per pool and over all pools. Whether enough can go is known for a whole
 batch before the first one is pushed out, so that a batch that can't get in costs nobody his place.
@@ -21,11 +21,11 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.readiness import line_up
 from cronoq_server.engine.records import Pool, Task
 from cronoq_server.engine.state import State
-from cronoq_server.engine.validation import Newcomer
+from cronoq_server.engine.validation import PlannedTask
 
 
 def queue_full(pool: Pool) -> Refusal:
-    """Why a newcomer can't get in."""
+    """Why a new task can't get in."""
     settings = pool.settings
     shed = settings.overflow in (Overflow.SHED_LOWEST, Overflow.SHED_OLDEST)
     reason = ErrorReason.SHED_NONE if shed else ErrorReason.QUEUE_FULL
@@ -36,22 +36,22 @@ def queue_full(pool: Pool) -> Refusal:
     )
 
 
-def make_room(draft: Draft, newcomers: list[Newcomer], was_parked: bool = False) -> Pool | None:
+def make_room(draft: Draft, plan: list[PlannedTask], was_parked: bool = False) -> Pool | None:
     """Makes room as the pools' policies say, in all of them or in none.
 
     Args:
         draft: The step.
-        newcomers: Who wants to get in.
+        new tasks: Who wants to get in.
         was_parked: Whether they have stood in line for room already.
 
     Returns:
-        The first pool that stays full. While calls wait for a pool it is full for newcomers.
+        The first pool that stays full. While calls wait for a pool it is full for new tasks.
     """
     state = draft.state
     wanted: dict[str, list[int]] = {}
-    for newcomer in newcomers:
-        if not newcomer.doom:
-            wanted.setdefault(newcomer.spec.pool, []).append(newcomer.spec.priority)
+    for planned in plan:
+        if not planned.doom:
+            wanted.setdefault(planned.spec.pool, []).append(planned.spec.priority)
     total = sum(len(priorities) for priorities in wanted.values())
     over = state.pending + total - state.settings.max_pending_total
     excess: list[tuple[Pool, int, int]] = []
@@ -84,7 +84,7 @@ def _has_parked(state: State, pool: Pool) -> bool:
 
 
 def _sheddable(pool: Pool, lowest: int) -> int:
-    """How many tasks the pool's policy would push out for newcomers down to class `lowest`."""
+    """How many tasks the pool's policy would push out for new tasks down to class `lowest`."""
     if pool.settings.overflow == Overflow.SHED_LOWEST:
         return sum(pool.pending_by_class[lowest + 1 :])
     if pool.settings.overflow == Overflow.SHED_OLDEST:

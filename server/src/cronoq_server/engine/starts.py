@@ -25,7 +25,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.records import Pool, Task, TimerKind
 from cronoq_server.engine.state import State
-from cronoq_server.engine.validation import Newcomer
+from cronoq_server.engine.validation import PlannedTask
 
 DEFAULT_TOLERANCE = SECOND
 """How late a fixed start may be when its spec does not say."""
@@ -62,40 +62,40 @@ def start_of(spec: TaskSpec, created_at: Instant) -> Instant | None:
     return None if spec.start_in is None else created_at + spec.start_in
 
 
-def book_all(draft: Draft, newcomers: list[Newcomer]) -> dict[int, Stretch] | Refusal:
+def book_all(draft: Draft, plan: list[PlannedTask]) -> dict[int, Stretch] | Refusal:
     """Books the fixed starts of a batch, all or none.
 
     Returns:
-        The stretch booked for each newcomer that has a start, by its index; or the refusal.
+        The stretch booked for each new task that has a start, by its index; or the refusal.
     """
     booked: dict[int, Stretch] = {}
-    for newcomer in newcomers:
-        spec = newcomer.spec
+    for planned in plan:
+        spec = planned.spec
         pool = draft.state.pools[spec.pool]
         start = start_of(spec, draft.now.wall)
         limit = bookable(pool.settings)
-        if start is None or limit is None or newcomer.doom:
+        if start is None or limit is None or planned.doom:
             continue
         stretch = _stretch(pool, spec, start)
         if pool.bookings.most(*stretch) >= limit:
-            give_back_all(draft.state, newcomers, booked)
+            give_back_all(draft.state, plan, booked)
             return Refusal(
                 ErrorReason.RESERVATION_CONFLICT,
                 f"start: pool {spec.pool!r} has {limit} fixed starts booked around that time, "
                 "which is as many as it may",
-                (("index", str(newcomer.index)),),
+                (("index", str(planned.index)),),
             )
         pool.bookings.add(*stretch)
-        booked[newcomer.index] = stretch
+        booked[planned.index] = stretch
     return booked
 
 
-def give_back_all(state: State, newcomers: list[Newcomer], booked: dict[int, Stretch]) -> None:
+def give_back_all(state: State, plan: list[PlannedTask], booked: dict[int, Stretch]) -> None:
     """Takes back what was booked for a batch that does not get in."""
-    for newcomer in newcomers:
-        stretch = booked.get(newcomer.index)
+    for planned in plan:
+        stretch = booked.get(planned.index)
         if stretch is not None:
-            state.pools[newcomer.spec.pool].bookings.remove(*stretch)
+            state.pools[planned.spec.pool].bookings.remove(*stretch)
 
 
 def book_again(state: State, task: Task) -> None:

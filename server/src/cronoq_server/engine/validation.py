@@ -25,7 +25,7 @@ class OpenEdge(msgspec.Struct, frozen=True, gc=False):
     key: str = ""
 
 
-class Newcomer(msgspec.Struct, gc=False, eq=False):
+class PlannedTask(msgspec.Struct, gc=False, eq=False):
     """One spec that will become a task: its open edges, and why it is doomed, if it is."""
 
     index: int
@@ -54,7 +54,7 @@ def wants(state: State, event: Submit) -> tuple[list[int], list[str]]:
 
 def validate_batch(
     state: State, specs: list[TaskSpec], event: Submit
-) -> tuple[list[int], list[Newcomer]] | Refusal:
+) -> tuple[list[int], list[PlannedTask]] | Refusal:
     """Looks at a batch without changing anything.
 
     Args:
@@ -63,7 +63,7 @@ def validate_batch(
         event: How it is handed in, and by whom.
 
     Returns:
-        Per spec the id it already has (0 = new), and the newcomers; or the first refusal.
+        Per spec the id it already has (0 = new), and the new tasks; or the first refusal.
     """
     scope, found = event.scope, event.found
     in_batch: dict[str, int] = {}
@@ -76,7 +76,7 @@ def validate_batch(
                 f"key: {spec.key!r} is also the key of task {in_batch[spec.key]} of this batch",
             )
     known = [0] * len(specs)
-    newcomers: list[Newcomer] = []
+    plan: list[PlannedTask] = []
     per_pool: dict[str, int] = {}
     for index, spec in enumerate(specs):
         pool = state.pools.get(spec.pool)
@@ -95,17 +95,17 @@ def validate_batch(
                 return _at(len(specs), index, ErrorReason.KEY_IN_USE, message)
             known[index] = task_id
             continue
-        newcomer = _newcomer(state, index, spec, in_batch, event)
-        refusal = newcomer if isinstance(newcomer, Refusal) else resources_refusal(state, spec)
+        planned = _planned(state, index, spec, in_batch, event)
+        refusal = planned if isinstance(planned, Refusal) else resources_refusal(state, spec)
         if refusal is not None:
             return _at(len(specs), index, refusal.reason, refusal.message, refusal)
-        assert isinstance(newcomer, Newcomer)
-        newcomers.append(newcomer)
+        assert isinstance(planned, PlannedTask)
+        plan.append(planned)
         per_pool[spec.pool] = per_pool.get(spec.pool, 0) + 1
-    refusal = _too_large(state, per_pool, len(newcomers))
+    refusal = _too_large(state, per_pool, len(plan))
     if refusal is None:
-        refusal = _resolve_batch(state, specs, known, newcomers, found)
-    return refusal if refusal is not None else (known, newcomers)
+        refusal = _resolve_batch(state, specs, known, plan, found)
+    return refusal if refusal is not None else (known, plan)
 
 
 def _at(
@@ -173,9 +173,9 @@ def resources_refusal(state: State, spec: TaskSpec) -> Refusal | None:
     return None
 
 
-def _newcomer(
+def _planned(
     state: State, index: int, spec: TaskSpec, in_batch: dict[str, int], event: Submit
-) -> Newcomer | Refusal:
+) -> PlannedTask | Refusal:
     """Resolves a spec's dependencies as far as the engine's tables go.
 
     A parent in a pool that the caller may not use, or of a tenant that is not theirs, is refused
@@ -185,35 +185,35 @@ def _newcomer(
     """
     found = event.found
     is_limited = event.scope is not None or event.tenant is not None
-    newcomer = Newcomer(index, spec, [], [])
+    planned = PlannedTask(index, spec, [], [])
     for dependency in spec.dependencies:
         target, condition = dependency.target, dependency.condition
         if isinstance(target, str) and target in in_batch:
-            newcomer.edges.append(OpenEdge(-in_batch[target] - 1, condition, target))
+            planned.edges.append(OpenEdge(-in_batch[target] - 1, condition, target))
             continue
         task_id = state.keys.get(target) if isinstance(target, str) else target
         owner = _owner_of(state, target, task_id, found) if is_limited else None
         if owner is not None and not _is_open_to(event, owner):
             return _no_parent(target)
         if task_id is not None and task_id in state.tasks:
-            newcomer.edges.append(OpenEdge(task_id, condition))
-            newcomer.parents.append(task_id)
+            planned.edges.append(OpenEdge(task_id, condition))
+            planned.parents.append(task_id)
             continue
         status = _ended_status(state, target, task_id, found)
         if is_limited and not status:
             return _no_parent(target)
         if status is None:
-            refusal = _unknown_parent(state, spec, target, newcomer, condition)
+            refusal = _unknown_parent(state, spec, target, planned, condition)
             if refusal is not None:
                 return refusal
             continue
         if task_id is None:
             assert found is not None
             task_id = found[target].task_id
-        newcomer.parents.append(task_id)
+        planned.parents.append(task_id)
         if status and not edge_holds(condition, status):
-            newcomer.doom = newcomer.doom or impossible(task_id, condition, status)
-    return newcomer
+            planned.doom = planned.doom or impossible(task_id, condition, status)
+    return planned
 
 
 def _is_open_to(event: Submit, owner: Owner) -> bool:
@@ -248,11 +248,11 @@ def _ended_status(state: State, target: TaskRef, task_id: int | None, found: Fou
 
 
 def _unknown_parent(
-    state: State, spec: TaskSpec, target: TaskRef, newcomer: Newcomer, condition: int
+    state: State, spec: TaskSpec, target: TaskRef, planned: PlannedTask, condition: int
 ) -> Refusal | None:
     """A key that nobody has submitted may be awaited, if the pool says so."""
     if isinstance(target, str) and state.pools[spec.pool].settings.await_unknown_dependencies:
-        newcomer.edges.append(OpenEdge(0, condition, target))
+        planned.edges.append(OpenEdge(0, condition, target))
         return None
     return _no_parent(target)
 
@@ -265,13 +265,13 @@ def _resolve_batch(
     state: State,
     specs: list[TaskSpec],
     known: list[int],
-    newcomers: list[Newcomer],
+    plan: list[PlannedTask],
     found: Found,
 ) -> Refusal | None:
     """Turns edges to members that existed before into edges to those, and refuses cycles."""
     inner = False
-    for newcomer in newcomers:
-        for at, edge in enumerate(newcomer.edges):
+    for planned in plan:
+        for at, edge in enumerate(planned.edges):
             if edge.parent >= 0:
                 continue
             existing = known[-edge.parent - 1]
@@ -279,22 +279,22 @@ def _resolve_batch(
                 inner = True
                 continue
             if existing in state.tasks:
-                newcomer.edges[at] = OpenEdge(existing, edge.condition)
+                planned.edges[at] = OpenEdge(existing, edge.condition)
             else:
                 status = _ended_status(state, edge.key, existing, found)
-                newcomer.edges[at] = OpenEdge(-len(specs) - 1, edge.condition)
+                planned.edges[at] = OpenEdge(-len(specs) - 1, edge.condition)
                 if status and not edge_holds(edge.condition, status):
-                    newcomer.doom = newcomer.doom or impossible(existing, edge.condition, status)
-            newcomer.parents.append(existing)
-        newcomer.edges = [edge for edge in newcomer.edges if edge.parent >= -len(specs)]
-    if inner or any(newcomer.spec.key in state.awaited for newcomer in newcomers):
-        return _refuse_cycle(state, newcomers)
+                    planned.doom = planned.doom or impossible(existing, edge.condition, status)
+            planned.parents.append(existing)
+        planned.edges = [edge for edge in planned.edges if edge.parent >= -len(specs)]
+    if inner or any(planned.spec.key in state.awaited for planned in plan):
+        return _refuse_cycle(state, plan)
     return None
 
 
-def _refuse_cycle(state: State, newcomers: list[Newcomer]) -> Refusal | None:
-    """Searches for a way from a newcomer back to itself along "waits for" edges."""
-    graph = _WaitsFor(state, newcomers)
+def _refuse_cycle(state: State, plan: list[PlannedTask]) -> Refusal | None:
+    """Searches for a way from a new task back to itself along "waits for" edges."""
+    graph = _WaitsFor(state, plan)
     path = graph.cycle()
     if path is None:
         return None
@@ -306,23 +306,23 @@ def _refuse_cycle(state: State, newcomers: list[Newcomer]) -> Refusal | None:
 
 
 class _WaitsFor:
-    """The graph of open edges among newcomers and the live tasks that await their keys.
+    """The graph of open edges among new tasks and the live tasks that await their keys.
 
-    Nodes are indexes of newcomers (minus index minus 1) and ids of live blocked tasks. Only a
-    task that awaits a newcomer's key can lead back to it: where nobody does, no live task is
+    Nodes are indexes of new tasks (minus index minus 1) and ids of live blocked tasks. Only a
+    task that awaits a new task's key can lead back to it: where nobody does, no live task is
     looked at, however many there are upward.
     """
 
-    def __init__(self, state: State, newcomers: list[Newcomer]) -> None:
+    def __init__(self, state: State, plan: list[PlannedTask]) -> None:
         self._state = state
-        self._comes = any(n.spec.key in state.awaited for n in newcomers)
-        self._newcomers = {-n.index - 1: n for n in newcomers}
-        self._keys = {n.spec.key: -n.index - 1 for n in newcomers if n.spec.key}
+        self._comes = any(n.spec.key in state.awaited for n in plan)
+        self._plan = {-n.index - 1: n for n in plan}
+        self._keys = {n.spec.key: -n.index - 1 for n in plan if n.spec.key}
 
     def cycle(self) -> list[str] | None:
         """The names along a cycle, its first one repeated at the end; None = there is none."""
         done: set[int] = set()
-        for start in self._newcomers:
+        for start in self._plan:
             if start in done:
                 continue
             path: list[int] = [start]
@@ -345,11 +345,11 @@ class _WaitsFor:
         return None
 
     def _parents(self, node: int) -> list[int]:
-        newcomer = self._newcomers.get(node)
-        if newcomer is not None:
+        planned = self._plan.get(node)
+        if planned is not None:
             return [
                 edge.parent if edge.parent else self._keys.get(edge.key, 0)
-                for edge in newcomer.edges
+                for edge in planned.edges
                 if edge.parent or edge.key in self._keys
             ]
         task = self._state.tasks.get(node) if self._comes else None
@@ -368,6 +368,6 @@ class _WaitsFor:
         return parents
 
     def _name(self, node: int) -> str:
-        newcomer = self._newcomers.get(node)
-        # Only by its key can others wait for a newcomer, so one on a cycle has a key.
-        return str(node) if newcomer is None else repr(newcomer.spec.key)
+        planned = self._plan.get(node)
+        # Only by its key can others wait for a new task, so one on a cycle has a key.
+        return str(node) if planned is None else repr(planned.spec.key)
