@@ -262,14 +262,14 @@ def _create(
             _tie(draft, created[planned.index], planned, created)
     for planned in plan:
         task = created[planned.index]
-        if task.unmet or planned.doom:
+        if task.unmet or planned.unsatisfiable_reason:
             draft.transition(task, Cause.WAITS_FOR_PARENTS)
         else:
             settle(draft, task)
     for planned in plan:
         task = created[planned.index]
-        if planned.doom and task.status == Status.BLOCKED:
-            finish(draft, task, Cause.PARENT_IMPOSSIBLE, planned.doom)
+        if planned.unsatisfiable_reason and task.status == Status.BLOCKED:
+            finish(draft, task, Cause.PARENT_IMPOSSIBLE, planned.unsatisfiable_reason)
     for planned in plan:
         if planned.spec.key:
             arrived(draft, created[planned.index])

@@ -55,11 +55,11 @@ def finish(
     first = _end_one(draft, task, cause, message, output)
     if not first:
         return
-    doomed = deque(first)
-    while doomed:
-        child, reason = doomed.popleft()
+    skipped = deque(first)
+    while skipped:
+        child, reason = skipped.popleft()
         if child.status == _BLOCKED:
-            doomed += _end_one(draft, child, Cause.PARENT_IMPOSSIBLE, reason, None)
+            skipped += _end_one(draft, child, Cause.PARENT_IMPOSSIBLE, reason, None)
 
 
 def _end_one(
@@ -148,8 +148,8 @@ def _leave_parents(draft: Draft, task: Task) -> None:
 
 
 def _judge_children(draft: Draft, parent: Task) -> list[tuple[Task, str]]:
-    """Passes a parent's end on: satisfied edges count down, impossible ones doom the child."""
-    doomed: list[tuple[Task, str]] = []
+    """Passes a parent's end on: satisfied edges count down, impossible ones skip the child."""
+    skipped: list[tuple[Task, str]] = []
     status = parent.status
     draft.state.children_gone.pop(parent.id, None)
     for child, condition in draft.state.children.pop(parent.id):
@@ -164,8 +164,8 @@ def _judge_children(draft: Draft, parent: Task) -> list[tuple[Task, str]]:
             if not child.unmet:
                 draft.unblocked.append(child)
         else:
-            doomed.append((child, impossible(parent.id, condition, status)))
-    return doomed
+            skipped.append((child, impossible(parent.id, condition, status)))
+    return skipped
 
 
 def ahead_of(state: State, task: Task) -> int:

@@ -79,25 +79,25 @@ class Restoration:
         for stored in self._ended:
             _note_as_child(draft.state, stored)
         live, last = self._live, self._changes.get
-        dooms: dict[int, str] = {}
+        unsatisfiable: dict[int, str] = {}
         for task in live:
             if task.spec.dependencies:
-                doom = _tie(draft, task, last(task.id), self._put_back)
-                if doom is not None:
-                    dooms[task.id] = doom
+                unsatisfiable_reason = _tie(draft, task, last(task.id), self._put_back)
+                if unsatisfiable_reason is not None:
+                    unsatisfiable[task.id] = unsatisfiable_reason
         # Whoever waits for a parent stands there before the first parent ends.
         for task in live:
             change = last(task.id)
             if not _has_started(change):
-                _place(draft, task, change, task.id in dooms, self._put_back)
+                _place(draft, task, change, task.id in unsatisfiable, self._put_back)
         for task in live:
             change = last(task.id)
             if change is not None and _has_started(change):
                 _go_on(draft, task, change)
-        for task_id, doom in dooms.items():
-            doomed = draft.state.tasks.get(task_id)
-            if doomed is not None and doomed.status == Status.BLOCKED:
-                finish(draft, doomed, Cause.PARENT_IMPOSSIBLE, doom)
+        for task_id, unsatisfiable_reason in unsatisfiable.items():
+            skipped = draft.state.tasks.get(task_id)
+            if skipped is not None and skipped.status == Status.BLOCKED:
+                finish(draft, skipped, Cause.PARENT_IMPOSSIBLE, unsatisfiable_reason)
 
 
 def remember_more(draft: Draft, tasks: Iterable[StoredTask]) -> None:
@@ -203,7 +203,7 @@ def _slim(draft: Draft, stored: StoredTask) -> Finished | None:
 def _tie(
     draft: Draft, task: Task, change: StatusChanged | None, put_back: dict[int, int]
 ) -> str | None:
-    """Finds the parents again; returns why the task is doomed, if it is.
+    """Finds the parents again; returns why the task can never run, if so.
 
     Edges of a task that has started hold for good. Those of one that was put back were judged
     then: it waits for parents that live, and for nothing else. Whoever waited when a parent was
@@ -218,7 +218,7 @@ def _tie(
     state = draft.state
     came = task.put_back or task.id
     parents: dict[int, None] = {}
-    doom: str | None = None
+    unsatisfiable_reason: str | None = None
     for edge in task.spec.dependencies:
         target, condition = edge.target, edge.condition
         parent = state.keys.get(target) if isinstance(target, str) else target
@@ -237,14 +237,16 @@ def _tie(
             state.children.setdefault(parent, []).append((task, condition))
             task.unmet += 1
         elif change is None and ended is not None and not edge_holds(condition, ended.status):
-            doom = doom or impossible(parent, condition, ended.status)
+            unsatisfiable_reason = unsatisfiable_reason or impossible(
+                parent, condition, ended.status
+            )
     state.set_parents(task, tuple(parents))
-    if change is None and not task.unmet and doom is None:
+    if change is None and not task.unmet and unsatisfiable_reason is None:
         ahead = _ahead(state, task, put_back)
         if ahead:
             queue_behind(state, task, ahead)
             task.unmet = 1
-    return doom
+    return unsatisfiable_reason
 
 
 def _came_too_late(draft: Draft, other: int, task: Task) -> bool:
@@ -290,7 +292,7 @@ def _place(
     draft: Draft,
     task: Task,
     change: StatusChanged | None,
-    doomed: bool,
+    skipped: bool,
     put_back: dict[int, int],
 ) -> None:
     """Decides where a recovered task waits that has not started, or was put back."""
@@ -300,7 +302,7 @@ def _place(
     if task.expires_at is not None or task.miss_at is not None:
         arm_instants(state, task)
         book_again(state, task)
-    if task.unmet or doomed:
+    if task.unmet or skipped:
         draft.transition(task, Cause.WAITS_FOR_PARENTS)
     else:
         seen: list[int] = []

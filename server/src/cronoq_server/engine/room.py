@@ -50,7 +50,7 @@ def make_room(draft: Draft, plan: list[PlannedTask], was_parked: bool = False) -
     state = draft.state
     wanted: dict[str, list[int]] = {}
     for planned in plan:
-        if not planned.doom:
+        if not planned.unsatisfiable_reason:
             wanted.setdefault(planned.spec.pool, []).append(planned.spec.priority)
     total = sum(len(priorities) for priorities in wanted.values())
     over = state.pending + total - state.settings.max_pending_total

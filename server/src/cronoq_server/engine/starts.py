@@ -74,7 +74,7 @@ def book_all(draft: Draft, plan: list[PlannedTask]) -> dict[int, Stretch] | Refu
         pool = draft.state.pools[spec.pool]
         start = start_of(spec, draft.now.wall)
         limit = bookable(pool.settings)
-        if start is None or limit is None or planned.doom:
+        if start is None or limit is None or planned.unsatisfiable_reason:
             continue
         stretch = _stretch(pool, spec, start)
         if pool.bookings.most(*stretch) >= limit:

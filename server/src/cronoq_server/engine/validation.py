@@ -26,13 +26,13 @@ class OpenEdge(msgspec.Struct, frozen=True, gc=False):
 
 
 class PlannedTask(msgspec.Struct, gc=False, eq=False):
-    """One spec that will become a task: its open edges, and why it is doomed, if it is."""
+    """One spec that will become a task: its open edges, and why it can never run, if so."""
 
     index: int
     spec: TaskSpec
     edges: list[OpenEdge]
     parents: list[int]
-    doom: str = ""
+    unsatisfiable_reason: str = ""
 
 
 def wants(state: State, event: Submit) -> tuple[list[int], list[str]]:
@@ -212,7 +212,9 @@ def _planned(
             task_id = found[target].task_id
         planned.parents.append(task_id)
         if status and not edge_holds(condition, status):
-            planned.doom = planned.doom or impossible(task_id, condition, status)
+            planned.unsatisfiable_reason = planned.unsatisfiable_reason or impossible(
+                task_id, condition, status
+            )
     return planned
 
 
@@ -284,7 +286,9 @@ def _resolve_batch(
                 status = _ended_status(state, edge.key, existing, found)
                 planned.edges[at] = OpenEdge(-len(specs) - 1, edge.condition)
                 if status and not edge_holds(edge.condition, status):
-                    planned.doom = planned.doom or impossible(existing, edge.condition, status)
+                    planned.unsatisfiable_reason = planned.unsatisfiable_reason or impossible(
+                        existing, edge.condition, status
+                    )
             planned.parents.append(existing)
         planned.edges = [edge for edge in planned.edges if edge.parent >= -len(specs)]
     if inner or any(planned.spec.key in state.awaited for planned in plan):
