@@ -23,10 +23,10 @@ from cronoq_server.engine.model import (
     Status,
     TaskSpec,
 )
+from cronoq_server.engine.overflow import queue_full, shed_for
 from cronoq_server.engine.policies import effective_retry
 from cronoq_server.engine.readiness import settle
 from cronoq_server.engine.records import Pool, Task, TimerKind, Total
-from cronoq_server.engine.room import make_room, queue_full
 from cronoq_server.engine.starts import (
     Stretch,
     book_all,
@@ -125,7 +125,7 @@ def _enter(
     if isinstance(booked, Refusal):
         return booked
     pending = draft.state.pending
-    full = make_room(draft, plan, was_parked)
+    full = shed_for(draft, plan, was_parked)
     if full is not None:
         give_back_all(draft.state, plan, booked)
         return full

@@ -36,7 +36,7 @@ def queue_full(pool: Pool) -> Refusal:
     )
 
 
-def make_room(draft: Draft, plan: list[PlannedTask], was_parked: bool = False) -> Pool | None:
+def shed_for(draft: Draft, plan: list[PlannedTask], was_parked: bool = False) -> Pool | None:
     """Makes room as the pools' policies say, in all of them or in none.
 
     Args:
