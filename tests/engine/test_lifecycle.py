@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cronoq_server.engine import draft
+from cronoq_server.engine import unit_of_work
 from cronoq_server.engine.events import CancelledByWorker, WorkerJoined
 from cronoq_server.engine.lifecycle import TRANSITIONS, Cause, InvariantError, next_status
 from cronoq_server.engine.model import (
@@ -261,7 +261,7 @@ def test_row_is_taken_by_engine_events(row: Row, monkeypatch: pytest.MonkeyPatch
         seen[Status(status) if status else None, Cause(cause)] = following
         return following
 
-    monkeypatch.setattr(draft, "next_status", watched)
+    monkeypatch.setattr(unit_of_work, "next_status", watched)
     STORIES[row]()
     assert seen[row] == TRANSITIONS[row]
 

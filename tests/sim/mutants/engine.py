@@ -32,9 +32,9 @@ def attempt_not_counted(patch: Patch) -> None:
     """The attempt that ran when its leader was lost is not counted as used."""
     take_over = recovery.take_over
 
-    def forgive(draft: Any, task: Any, change: Any) -> None:
+    def forgive(unit: Any, task: Any, change: Any) -> None:
         task.attempt -= 1
-        take_over(draft, task, change)
+        take_over(unit, task, change)
 
     patch(recovery, "take_over", forgive)
 
@@ -65,10 +65,10 @@ def double_dispatch_on_resume(patch: Patch) -> None:
     """What a worker says that it runs is taken for lost, and offered again."""
     resume = workers._resume
 
-    def forget(draft: Any, session: Any, event: Any) -> Any:
+    def forget(unit: Any, session: Any, event: Any) -> Any:
         if event.resume is not None:
             event = replace(event, resume=replace(event.resume, leases=()))
-        return resume(draft, session, event)
+        return resume(unit, session, event)
 
     patch(workers, "_resume", forget)
 
@@ -77,8 +77,8 @@ def token_changed_by_resume(patch: Patch) -> None:
     """A worker that has not heard that it was resumed has a token that is worth nothing."""
     resume = workers._resume
 
-    def change(draft: Any, session: Any, event: Any) -> Any:
-        adopted = resume(draft, session, event)
+    def change(unit: Any, session: Any, event: Any) -> Any:
+        adopted = resume(unit, session, event)
         session.token = event.token
         return adopted
 
@@ -106,8 +106,8 @@ def dependency_edge_missed(patch: Patch) -> None:
     """Of several parents the last one is not waited for."""
     tie = admission._tie
 
-    def tie_fewer(draft: Any, task: Any, newcomer: Any, created: Any) -> None:
-        tie(draft, task, newcomer, created)
+    def tie_fewer(unit: Any, task: Any, newcomer: Any, created: Any) -> None:
+        tie(unit, task, newcomer, created)
         if task.unmet > 1:
             task.unmet -= 1
 
@@ -130,11 +130,11 @@ def retry_beyond_the_maximum(patch: Patch) -> None:
     """The budget is compared one off."""
     fail = attempts.fail_retryable
 
-    def fail_once_more(draft: Any, session: Any, attempt: Any, *rest: Any) -> None:
+    def fail_once_more(unit: Any, session: Any, attempt: Any, *rest: Any) -> None:
         task = attempt.task
         allowed = task.attempts_max
         task.attempts_max += 1
-        fail(draft, session, attempt, *rest)
+        fail(unit, session, attempt, *rest)
         task.attempts_max = allowed
 
     patch(attempts, "fail_retryable", fail_once_more)
@@ -146,7 +146,7 @@ def attempts_ended_by_failover(patch: Patch) -> None:
     patch(
         recovery,
         "take_over",
-        lambda draft, task, change: take_over(draft, task, replace(change, holder=b"")),
+        lambda unit, task, change: take_over(unit, task, replace(change, holder=b"")),
     )
 
 
@@ -154,8 +154,8 @@ def token_bound_to_its_leader(patch: Patch) -> None:
     """A new leader waits for the workers, but does not recognise them."""
     take_over = recovery.take_over
 
-    def garble(draft: Any, task: Any, change: Any) -> None:
-        take_over(draft, task, replace(change, holder=change.holder[::-1]))
+    def garble(unit: Any, task: Any, change: Any) -> None:
+        take_over(unit, task, replace(change, holder=change.holder[::-1]))
 
     patch(recovery, "take_over", garble)
 
@@ -173,7 +173,7 @@ def permits_lost_at_failover(patch: Patch) -> None:
 
 def permits_freed_at_abort(patch: Patch) -> None:
     """A handler that was told to stop loses its permits while it still runs."""
-    patch(attempts, "hold_permits", lambda _draft, _task: None)
+    patch(attempts, "hold_permits", lambda _unit, _task: None)
 
 
 def undelivered_lease_counted(patch: Patch) -> None:

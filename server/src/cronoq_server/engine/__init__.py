@@ -6,8 +6,8 @@ House rules, for every module in this package:
    only on a broken invariant, and then its leader stops.
 2. Events in, mutations and effects out. Time passes only through `now`; `mono` never goes back.
    Chance comes only from the injected `Chance`, in whole numbers.
-3. All state sits in `state`; every change of a status passes `Draft.transition` and with it the
-   table in `lifecycle`.
+3. All state sits in `state`; every change of a status passes `UnitOfWork.transition` and with it
+   the table in `lifecycle`.
 4. Order is total: ties break by instant, then id. No iteration over a set, no `hash()`, no `id()`,
    no float as an instant. The same seed, events and instants give the same step, byte for byte.
 5. Reads are events too: their answers are effects, so that no reader sees what a crash could undo.

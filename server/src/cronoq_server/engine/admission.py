@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Admitted
 from cronoq_server.engine.ending import edge_holds, finish, impossible
 from cronoq_server.engine.events import Submit, SubmitMode
@@ -36,34 +35,35 @@ from cronoq_server.engine.starts import (
     tolerance_of,
 )
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.validation import PlannedTask, validate_batch
 
 PARKED_GONE_MIN: Final = 64
 """So many callers may give up without a pool's line of callers being swept."""
 
 
-def submit(draft: Draft, event: Submit) -> None:
+def submit(unit: UnitOfWork, event: Submit) -> None:
     """Admits, parks or refuses a call's tasks."""
     if event.mode == SubmitMode.MANY:
-        _submit_many(draft, event)
+        _submit_many(unit, event)
         return
-    outcome = _admit_together(draft, event)
+    outcome = _admit_together(unit, event)
     if isinstance(outcome, Pool):
-        _park(draft, event, outcome)
+        _park(unit, event, outcome)
     else:
-        draft.reply(event.call, outcome)
+        unit.reply(event.call, outcome)
 
 
-def _submit_many(draft: Draft, event: Submit) -> None:
+def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     """Each task on its own: what can't get in comes back with its refusal."""
     ids: list[int] = []
     duplicates: list[int] = []
     refusals: list[tuple[int, Refusal]] = []
     for index, spec in enumerate(event.specs):
-        if _is_simple(draft.state, spec):
-            ids.append(_admit_simple(draft, spec))
+        if _is_simple(unit.state, spec):
+            ids.append(_admit_simple(unit, spec))
             continue
-        outcome = _enter(draft, [spec], event)
+        outcome = _enter(unit, [spec], event)
         if isinstance(outcome, Pool):
             outcome = queue_full(outcome)
         if isinstance(outcome, Refusal):
@@ -73,7 +73,7 @@ def _submit_many(draft: Draft, event: Submit) -> None:
         ids.append(outcome.ids[0])
         if outcome.duplicates:
             duplicates.append(index)
-    draft.reply(event.call, Admitted(ids, tuple(duplicates), tuple(refusals)))
+    unit.reply(event.call, Admitted(ids, tuple(duplicates), tuple(refusals)))
 
 
 def _is_simple(state: State, spec: TaskSpec) -> bool:
@@ -94,56 +94,56 @@ def _is_simple(state: State, spec: TaskSpec) -> bool:
     )
 
 
-def _admit_simple(draft: Draft, spec: TaskSpec) -> int:
-    task = new_task(draft, draft.state.ids.take(), spec)
-    settle(draft, task)
+def _admit_simple(unit: UnitOfWork, spec: TaskSpec) -> int:
+    task = new_task(unit, unit.state.ids.take(), spec)
+    settle(unit, task)
     return task.id
 
 
 def _admit_together(
-    draft: Draft, event: Submit, was_parked: bool = False
+    unit: UnitOfWork, event: Submit, was_parked: bool = False
 ) -> Admitted | Refusal | Pool:
     """All or none; a `Pool` means that it is full and that the call may wait for room."""
     specs = event.specs
-    if len(specs) == 1 and _is_simple(draft.state, specs[0]):
-        return Admitted([_admit_simple(draft, specs[0])])
-    outcome = _enter(draft, specs, event, was_parked)
+    if len(specs) == 1 and _is_simple(unit.state, specs[0]):
+        return Admitted([_admit_simple(unit, specs[0])])
+    outcome = _enter(unit, specs, event, was_parked)
     if isinstance(outcome, Pool) and outcome.settings.overflow != Overflow.WAIT:
         return queue_full(outcome)
     return outcome
 
 
 def _enter(
-    draft: Draft, specs: list[TaskSpec], event: Submit, was_parked: bool = False
+    unit: UnitOfWork, specs: list[TaskSpec], event: Submit, was_parked: bool = False
 ) -> Admitted | Refusal | Pool:
     """Validates specs, books their starts, makes room, and only then creates their tasks."""
-    validated = validate_batch(draft.state, specs, event)
+    validated = validate_batch(unit.state, specs, event)
     if isinstance(validated, Refusal):
         return validated
     known, plan = validated
-    booked = book_all(draft, plan)
+    booked = book_all(unit, plan)
     if isinstance(booked, Refusal):
         return booked
-    pending = draft.state.pending
-    full = shed_for(draft, plan, was_parked)
+    pending = unit.state.pending
+    full = shed_for(unit, plan, was_parked)
     if full is not None:
-        give_back_all(draft.state, plan, booked)
+        give_back_all(unit.state, plan, booked)
         return full
-    if draft.state.pending < pending:
+    if unit.state.pending < pending:
         # What was pushed out may be a parent of a new task.
-        validated = validate_batch(draft.state, specs, event)
+        validated = validate_batch(unit.state, specs, event)
         assert not isinstance(validated, Refusal)
         known, plan = validated
     duplicates = tuple(index for index, task_id in enumerate(known) if task_id)
-    _create(draft, known, plan, booked)
+    _create(unit, known, plan, booked)
     return Admitted(known, duplicates)
 
 
-def _park(draft: Draft, event: Submit, pool: Pool) -> None:
+def _park(unit: UnitOfWork, event: Submit, pool: Pool) -> None:
     """The caller waits, in order of arrival, until there is room or its time is over."""
-    state = draft.state
-    if event.until <= draft.now.mono:
-        draft.reply(event.call, queue_full(pool))
+    state = unit.state
+    if event.until <= unit.now.mono:
+        unit.reply(event.call, queue_full(pool))
         return
     pool.parked.append(event.call)
     state.park(event)
@@ -153,19 +153,19 @@ def _park(draft: Draft, event: Submit, pool: Pool) -> None:
     state.mono_timers.arm(event.until, TimerKind.PARK, event.call)
 
 
-def unpark(draft: Draft) -> None:
+def unpark(unit: UnitOfWork) -> None:
     """Admits parked calls, first come first served, now that there may be room."""
-    state = draft.state
-    for call in draft.overdue:
+    state = unit.state
+    for call in unit.overdue:
         event = state.unpark(call)
         if event is not None:
             pool = state.pools[event.specs[0].pool]
-            draft.reply(call, queue_full(pool))
-            draft.room_made = True  # those behind it may want less
-    draft.overdue.clear()
-    if not draft.room_made or not state.parked:
+            unit.reply(call, queue_full(pool))
+            unit.room_made = True  # those behind it may want less
+    unit.overdue.clear()
+    if not unit.room_made or not state.parked:
         return
-    draft.room_made = False
+    unit.room_made = False
     for pool in state.pools.values():
         parked = pool.parked
         while parked:
@@ -173,7 +173,7 @@ def unpark(draft: Draft) -> None:
             if event is None:
                 parked.popleft()
                 continue
-            outcome = _admit_together(draft, event, was_parked=True)
+            outcome = _admit_together(unit, event, was_parked=True)
             if outcome is pool:
                 break
             parked.popleft()
@@ -182,19 +182,19 @@ def unpark(draft: Draft) -> None:
                 continue
             state.unpark(event.call)
             state.mono_timers.disarmed()
-            draft.reply(event.call, outcome)
+            unit.reply(event.call, outcome)
 
 
-def new_task(draft: Draft, task_id: int, spec: TaskSpec) -> Task:
+def new_task(unit: UnitOfWork, task_id: int, spec: TaskSpec) -> Task:
     """Puts a task into the tables; its status is decided by the caller."""
-    state, wall = draft.state, draft.now.wall
+    state, wall = unit.state, unit.now.wall
     retry = state.pools[spec.pool].retry
     if spec.retry is not None:
         retry = effective_retry(spec.retry, retry)
     task = Task(
         id=task_id,
         priority=spec.priority,
-        since=draft.now.mono,
+        since=unit.now.mono,
         demand=state.demand(spec),
         spec=spec,
         created_at=wall,
@@ -203,7 +203,7 @@ def new_task(draft: Draft, task_id: int, spec: TaskSpec) -> Task:
     derive_instants(task)
     arm_instants(state, task)
     state.adopt(task)
-    draft.insert(task)
+    unit.insert(task)
     state.totals[Total.SUBMITTED] += 1
     return task
 
@@ -247,39 +247,39 @@ def arm_instants(state: State, task: Task) -> None:
 
 
 def _create(
-    draft: Draft, known: list[int], plan: list[PlannedTask], booked: dict[int, Stretch]
+    unit: UnitOfWork, known: list[int], plan: list[PlannedTask], booked: dict[int, Stretch]
 ) -> None:
     """Turns a validated batch into tasks; fills `known` with their ids."""
-    state = draft.state
+    state = unit.state
     created: dict[int, Task] = {}
     for planned in plan:
-        task = new_task(draft, state.ids.take(), planned.spec)
+        task = new_task(unit, state.ids.take(), planned.spec)
         known[planned.index] = task.id
         task.booked = booked.get(planned.index)
         created[planned.index] = task
     for planned in plan:
         if planned.spec.dependencies:
-            _tie(draft, created[planned.index], planned, created)
+            _tie(unit, created[planned.index], planned, created)
     for planned in plan:
         task = created[planned.index]
         if task.unmet or planned.unsatisfiable_reason:
-            draft.transition(task, Cause.WAITS_FOR_PARENTS)
+            unit.transition(task, Cause.WAITS_FOR_PARENTS)
         else:
-            settle(draft, task)
+            settle(unit, task)
     for planned in plan:
         task = created[planned.index]
         if planned.unsatisfiable_reason and task.status == Status.BLOCKED:
-            finish(draft, task, Cause.PARENT_IMPOSSIBLE, planned.unsatisfiable_reason)
+            finish(unit, task, Cause.PARENT_IMPOSSIBLE, planned.unsatisfiable_reason)
     for planned in plan:
         if planned.spec.key:
-            arrived(draft, created[planned.index])
+            arrived(unit, created[planned.index])
     for task in created.values():
-        miss_if_late(draft, task)
+        miss_if_late(unit, task)
 
 
-def _tie(draft: Draft, task: Task, planned: PlannedTask, created: dict[int, Task]) -> None:
+def _tie(unit: UnitOfWork, task: Task, planned: PlannedTask, created: dict[int, Task]) -> None:
     """Registers a task with the parents it waits for."""
-    state = draft.state
+    state = unit.state
     parents = dict.fromkeys(planned.parents)
     for edge in planned.edges:
         if edge.parent == 0:
@@ -292,12 +292,12 @@ def _tie(draft: Draft, task: Task, planned: PlannedTask, created: dict[int, Task
     state.set_parents(task, tuple(parents))
     if task.awaiting:
         until = state.pools[task.spec.pool].settings.await_unknown_dependencies
-        state.mono_timers.arm(draft.now.mono + until, TimerKind.AWAIT, task)
+        state.mono_timers.arm(unit.now.mono + until, TimerKind.AWAIT, task)
 
 
-def arrived(draft: Draft, parent: Task) -> None:
+def arrived(unit: UnitOfWork, parent: Task) -> None:
     """A key that others awaited is there: their edges lead to its task from now on."""
-    state = draft.state
+    state = unit.state
     waiting = state.awaited.pop(parent.spec.key, None)
     if waiting is None:
         return
@@ -313,7 +313,7 @@ def arrived(draft: Draft, parent: Task) -> None:
         elif edge_holds(condition, parent.status):
             child.unmet -= 1
             if not child.unmet:
-                draft.unblocked.append(child)
+                unit.unblocked.append(child)
         else:
             why = impossible(parent.id, condition, parent.status)
-            finish(draft, child, Cause.PARENT_IMPOSSIBLE, why)
+            finish(unit, child, Cause.PARENT_IMPOSSIBLE, why)

@@ -15,7 +15,6 @@ from __future__ import annotations
 from typing import cast
 
 from cronoq_server.engine.aborted import handler_ended, hold_permits, permits_expired, renew_permits
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Lease
 from cronoq_server.engine.ending import finish
 from cronoq_server.engine.events import (
@@ -49,6 +48,7 @@ from cronoq_server.engine.records import (
     TimerKind,
     Total,
 )
+from cronoq_server.engine.unit_of_work import UnitOfWork
 
 NACKS_MAX = 5
 """An attempt may be refused this often; the next refusal fails it."""
@@ -66,24 +66,24 @@ _GIVEN_BACK = Cause.GIVEN_BACK
 _COMPLETED = Cause.COMPLETED
 
 
-def dispatch(draft: Draft) -> None:
+def dispatch(unit: UnitOfWork) -> None:
     """Starts what may start now."""
-    state = draft.state
-    for session in draft.touched.values():
+    state = unit.state
+    for session in unit.touched.values():
         if session.connected:
             state.placement.slots(session.number, session.free)
         elif not session.leases and not any(session.stuck.values()):
             state.drop_session(session)
-    draft.touched.clear()
-    if not state.dispatching or state.resting or not draft.may_dispatch:
+    unit.touched.clear()
+    if not state.dispatching or state.resting or not unit.may_dispatch:
         return
-    started = cast("list[tuple[Task, int]]", state.placement.run(draft.now.mono))
+    started = cast("list[tuple[Task, int]]", state.placement.run(unit.now.mono))
     if not started:
         return
-    _judge_order(draft, started)
-    sessions, lease, wall, mono = state.sessions, state.lease, draft.now.wall, draft.now.mono
-    pools, transition, changed = state.pools, draft.transition, draft.changed
-    dispatches, attempts = draft.dispatches, draft.attempts
+    _judge_order(unit, started)
+    sessions, lease, wall, mono = state.sessions, state.lease, unit.now.wall, unit.now.mono
+    pools, transition, changed = state.pools, unit.transition, unit.changed
+    dispatches, attempts = unit.dispatches, unit.attempts
     for task, number in started:
         if task.same_attempt:
             task.same_attempt = False
@@ -132,11 +132,11 @@ def dispatch(draft: Draft) -> None:
     state.totals[Total.DISPATCHED] += len(started)
 
 
-def _judge_order(draft: Draft, started: list[tuple[Task, int]]) -> None:
+def _judge_order(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
     """Counts, per pool, dispatches before which a task of higher score was passed over."""
     counts: dict[str, list[int]] = {}
     last: dict[str, Task] = {}
-    mono = draft.now.mono
+    mono = unit.now.mono
     for task, _ in started:
         name = task.spec.pool
         before = last.get(name)
@@ -151,13 +151,13 @@ def _judge_order(draft: Draft, started: list[tuple[Task, int]]) -> None:
         ) >= score(task, mono):
             count[0] += 1
     for name, (hits, of) in counts.items():
-        draft.state.pools[name].quality.adherence.count(hits, of)
+        unit.state.pools[name].quality.adherence.count(hits, of)
 
 
-def released(draft: Draft, event: Released) -> None:
+def released(unit: UnitOfWork, event: Released) -> None:
     """The leases of these steps have gone out: their TTLs and timeouts start now."""
-    state, unreleased = draft.state, draft.state.unreleased
-    now = draft.lease_now
+    state, unreleased = unit.state, unit.state.unreleased
+    now = unit.lease_now
     pools = state.pools
     while unreleased and unreleased[0][0] <= event.step:
         for attempt in unreleased.popleft()[1]:
@@ -169,94 +169,92 @@ def released(draft: Draft, event: Released) -> None:
             length = task.spec.timeout
             if length is not None:
                 attempt.timeout = timeout = Timeout(attempt=attempt)
-                state.timeouts(length).renew(timeout, draft.now.mono)
+                state.timeouts(length).renew(timeout, unit.now.mono)
 
 
-def unsent(draft: Draft, event: Unsent) -> None:
+def unsent(unit: UnitOfWork, event: Unsent) -> None:
     """These leases never left: each is offered again within its attempt, or frees its slot."""
-    session = draft.state.sessions.get(event.session)
+    session = unit.state.sessions.get(event.session)
     if session is None:
         return
     for lease in event.leases:
         attempt = session.leases.get(lease)
         if attempt is not None:
-            give_back(draft, session, attempt)
+            give_back(unit, session, attempt)
         elif lease in session.stuck:
-            handler_ended(draft, session, lease)
+            handler_ended(unit, session, lease)
 
 
-def reported(draft: Draft, event: AttemptsReported) -> None:
+def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
     """Takes a message of reports; its receipt goes out when all of it is durable."""
-    session = draft.state.sessions.get(event.session)
+    session = unit.state.sessions.get(event.session)
     if session is None:
-        draft.state.totals[Total.STALE_REPORTS] += len(event.reports)
+        unit.state.totals[Total.STALE_REPORTS] += len(event.reports)
         return
     if event.number:
         if event.number <= session.reports_seen:
-            draft.receipts[session.number] = session
+            unit.receipts[session.number] = session
             return
         session.reports_seen = event.number
-        draft.receipts[session.number] = session
+        unit.receipts[session.number] = session
     session.unresponsive = False
     leases = session.leases
     for report in event.reports:
         attempt = leases.get(report.lease)
         if attempt is None:
-            _stale(draft, session, report)
+            _stale(unit, session, report)
         elif type(report) is Completed:
-            _completed(draft, session, attempt, report)
+            _completed(unit, session, attempt, report)
         elif type(report) is Failed:
-            _failed(draft, session, attempt, report)
+            _failed(unit, session, attempt, report)
         elif type(report) is Nacked:
-            _nacked(draft, session, attempt, report)
+            _nacked(unit, session, attempt, report)
         else:
             message = "cancelled by its worker"
-            _end(draft, session, attempt)
-            record_attempt(draft, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
-            finish(draft, attempt.task, Cause.CANCELLED, message)
-    draft.touched[session.number] = session
+            _end(unit, session, attempt)
+            record_attempt(unit, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
+            finish(unit, attempt.task, Cause.CANCELLED, message)
+    unit.touched[session.number] = session
 
 
-def _stale(draft: Draft, session: Session, report: object) -> None:
+def _stale(unit: UnitOfWork, session: Session, report: object) -> None:
     """A report for a lease that is not held: at most a slot becomes free."""
     lease = report.lease  # type: ignore[attr-defined]
     if lease in session.stuck:
-        handler_ended(draft, session, lease)
+        handler_ended(unit, session, lease)
         if type(report) is CancelledByWorker:
             return
-    draft.state.totals[Total.STALE_REPORTS] += 1
+    unit.state.totals[Total.STALE_REPORTS] += 1
 
 
-def _completed(draft: Draft, session: Session, attempt: Attempt, report: Completed) -> None:
+def _completed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Completed) -> None:
     task = attempt.task
-    _end(draft, session, attempt)
+    _end(unit, session, attempt)
     spec = task.spec
-    pool = draft.state.pools[spec.pool]
+    pool = unit.state.pools[spec.pool]
     kind = spec.kind
-    elapsed = draft.now.mono - attempt.began
+    elapsed = unit.now.mono - attempt.began
     pool.means[kind] = learned_mean(pool.means.get(kind), elapsed)
     pool.mean = learned_mean(pool.mean, elapsed)
     stored = OutputStored(task.id, report.output, report.content_type)
-    finish(draft, task, _COMPLETED, "", stored)
+    finish(unit, task, _COMPLETED, "", stored)
 
 
-def _failed(draft: Draft, session: Session, attempt: Attempt, report: Failed) -> None:
+def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
     if report.permanent:
-        _end(draft, session, attempt)
-        record_attempt(
-            draft, attempt.task, session.name, Outcome.FAILED_PERMANENTLY, report.message
-        )
-        finish(draft, attempt.task, Cause.FAILED_PERMANENTLY, report.message)
+        _end(unit, session, attempt)
+        record_attempt(unit, attempt.task, session.name, Outcome.FAILED_PERMANENTLY, report.message)
+        finish(unit, attempt.task, Cause.FAILED_PERMANENTLY, report.message)
     elif report.interrupted or (session.is_draining and report.message == WORKER_STOPPED):
         # Attempt numbers are fencing tokens and must rise, so the budget grows instead.
         attempt.task.attempts_max += 1
-        fail_retryable(draft, session, attempt, Outcome.INTERRUPTED, report.message, 0)
+        fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, report.message, 0)
     else:
-        fail_retryable(draft, session, attempt, Outcome.FAILED, report.message, report.retry_after)
+        fail_retryable(unit, session, attempt, Outcome.FAILED, report.message, report.retry_after)
 
 
 def fail_retryable(
-    draft: Draft,
+    unit: UnitOfWork,
     session: Session,
     attempt: Attempt,
     outcome: Outcome,
@@ -266,26 +264,26 @@ def fail_retryable(
     """Ends an attempt that may be tried again, if its budget allows.
 
     Args:
-        draft: The step.
+        unit: The step.
         session: Who held it.
         attempt: What ended.
         outcome: How, for the history.
         message: Why, for people.
         retry_after: Wait asked for by the worker; replaces the backoff, up to 24 h.
     """
-    _end(draft, session, attempt)
-    record_attempt(draft, attempt.task, session.name, outcome, message)
-    retry_or_dead_letter(draft, attempt.task, message, retry_after)
+    _end(unit, session, attempt)
+    record_attempt(unit, attempt.task, session.name, outcome, message)
+    retry_or_dead_letter(unit, attempt.task, message, retry_after)
 
 
 def retry_or_dead_letter(
-    draft: Draft, task: Task, message: str, retry_after: Duration | None = None
+    unit: UnitOfWork, task: Task, message: str, retry_after: Duration | None = None
 ) -> None:
     """Schedules the next attempt of a task whose attempt failed, if its budget has one."""
     if task.attempt >= task.attempts_max:
-        finish(draft, task, Cause.ATTEMPTS_USED_UP, message)
+        finish(unit, task, Cause.ATTEMPTS_USED_UP, message)
         return
-    state, now = draft.state, draft.now
+    state, now = unit.state, unit.now
     if retry_after is None:
         policy = effective_retry(task.spec.retry, state.pools[task.spec.pool].retry)
         number = task.attempt - task.attempts_max + policy.max_attempts
@@ -298,47 +296,47 @@ def retry_or_dead_letter(
     task.retry_at = now.wall + wait
     task.backoff_until = now.mono + wait
     state.totals[Total.RETRIES] += 1
-    draft.transition(task, Cause.WILL_RETRY)
-    draft.changed[task.id] = task
+    unit.transition(task, Cause.WILL_RETRY)
+    unit.changed[task.id] = task
     state.mono_timers.arm(task.backoff_until, TimerKind.BACKOFF, task)
 
 
-def _nacked(draft: Draft, session: Session, attempt: Attempt, report: Nacked) -> None:
+def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked) -> None:
     task = attempt.task
     if not session.is_draining:  # a stopping worker's nack says nothing about the task
         task.nacks += 1
     if task.nacks > NACKS_MAX:
         message = f"refused {task.nacks} times: {report.reason}"
-        fail_retryable(draft, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
+        fail_retryable(unit, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
         return
-    policy = effective_retry(task.spec.retry, draft.state.pools[task.spec.pool].retry)
-    forgive_at = draft.now.mono + policy.initial_backoff
+    policy = effective_retry(task.spec.retry, unit.state.pools[task.spec.pool].retry)
+    forgive_at = unit.now.mono + policy.initial_backoff
     task.refused(session.number, forgive_at)
-    give_back(draft, session, attempt)
-    draft.state.mono_timers.arm(forgive_at, TimerKind.FORGIVE, task)
+    give_back(unit, session, attempt)
+    unit.state.mono_timers.arm(forgive_at, TimerKind.FORGIVE, task)
 
 
-def give_back(draft: Draft, session: Session, attempt: Attempt) -> None:
+def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     """An attempt that never ran: its task takes its old place, with the same attempt number."""
     task = attempt.task
-    _end(draft, session, attempt)
+    _end(unit, session, attempt)
     task.same_attempt = True
-    draft.transition(task, _GIVEN_BACK)
-    draft.changed[task.id] = task  # or the next leader would take the attempt for running
+    unit.transition(task, _GIVEN_BACK)
+    unit.changed[task.id] = task  # or the next leader would take the attempt for running
     deadline = task.deadline_at
     latest = None
     if deadline is not None:
-        latest = deadline - task.expected + draft.now.mono - draft.now.wall
-    mono = draft.now.mono
-    draft.state.placement.push_back(task, mono, latest, task.expected, task.avoids(mono))
+        latest = deadline - task.expected + unit.now.mono - unit.now.wall
+    mono = unit.now.mono
+    unit.state.placement.push_back(task, mono, latest, task.expected, task.avoids(mono))
 
 
-def _end(draft: Draft, session: Session, attempt: Attempt) -> None:
+def _end(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     """The one way out of a lease: slot, resources and clocks go back."""
-    state = draft.state
+    state = unit.state
     task = attempt.task
     del session.leases[attempt.lease]
-    pool, used = state.pools[task.spec.pool], draft.now.mono - attempt.began
+    pool, used = state.pools[task.spec.pool], unit.now.mono - attempt.began
     pool.quality.count_run(used)
     if pool.settings.fair_share:
         state.placement.settle(task, used)
@@ -351,118 +349,120 @@ def _end(draft: Draft, session: Session, attempt: Attempt) -> None:
             attempt.timeout = None
             state.end_timeout(timeout, task.spec.timeout or 0)
     state.placement.finished(task)
-    draft.touched[session.number] = session
+    unit.touched[session.number] = session
 
 
-def record_attempt(draft: Draft, task: Task, worker: str, outcome: Outcome, message: str) -> None:
+def record_attempt(
+    unit: UnitOfWork, task: Task, worker: str, outcome: Outcome, message: str
+) -> None:
     """Adds the last attempt, which did not succeed, to its task's history."""
-    now = draft.now.wall
+    now = unit.now.wall
     past = PastAttempt(task.attempt, worker, task.started_at or 0, now, outcome, message)
     task.history = (*task.history[-(HISTORY_MAX - 1) :], past)
 
 
 def end_from_outside(
-    draft: Draft, attempt: Attempt, outcome: Outcome, message: str, cause: Cause | None = None
+    unit: UnitOfWork, attempt: Attempt, outcome: Outcome, message: str, cause: Cause | None = None
 ) -> None:
     """Ends an attempt that its worker may still run, and tells the worker to stop.
 
     With a `cause` the task ends by it; without, the attempt counts as failed and retryable.
     """
-    session = draft.state.sessions[attempt.task.session]
+    session = unit.state.sessions[attempt.task.session]
     lease, task = attempt.lease, attempt.task
     if session.protocol >= RESUMABLE_PROTOCOL:
         if outcome in (Outcome.LEASE_EXPIRED, Outcome.LEADER_LOST):
             session.stuck[lease] = None
             session.unresponsive = True
         else:
-            session.stuck[lease] = hold_permits(draft, task)
+            session.stuck[lease] = hold_permits(unit, task)
     if cause is None:
-        fail_retryable(draft, session, attempt, outcome, message)
+        fail_retryable(unit, session, attempt, outcome, message)
     else:
-        _end(draft, session, attempt)
-        record_attempt(draft, attempt.task, session.name, outcome, message)
-        finish(draft, task, cause, message)
+        _end(unit, session, attempt)
+        record_attempt(unit, attempt.task, session.name, outcome, message)
+        finish(unit, task, cause, message)
     if session.connected:
-        draft.abort(session, lease, message)
+        unit.abort(session, lease, message)
         if task.status == Status.RETRYING and not session.unresponsive:
-            _prefer_other_workers(draft, session, task)
+            _prefer_other_workers(unit, session, task)
 
 
-def _prefer_other_workers(draft: Draft, session: Session, task: Task) -> None:
+def _prefer_other_workers(unit: UnitOfWork, session: Session, task: Task) -> None:
     """Offers a retry to other workers first, if there are any: this one may be frozen."""
-    if draft.state.pools[session.pool].granted > session.granted:
+    if unit.state.pools[session.pool].granted > session.granted:
         until = task.backoff_until + AVOID_AFTER_ABORT
         task.refused(session.number, until)
-        draft.state.mono_timers.arm(until, TimerKind.FORGIVE, task)
+        unit.state.mono_timers.arm(until, TimerKind.FORGIVE, task)
 
 
-def heartbeats(draft: Draft, event: HeartbeatsRead) -> None:
+def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
     """A sign of life: renews what it names, and finds out what never arrived."""
-    session = draft.state.sessions.get(event.session)
+    session = unit.state.sessions.get(event.session)
     if session is None:
         return
     if session.unresponsive:
         session.unresponsive = False
-        draft.touched[session.number] = session
-    leases, pools, now = session.leases, draft.state.pools, draft.lease_now
+        unit.touched[session.number] = session
+    leases, pools, now = session.leases, unit.state.pools, unit.lease_now
     for lease in event.leases:
         attempt = leases.get(lease)
         if attempt is None:
-            renew_permits(draft, session, lease)
+            renew_permits(unit, session, lease)
         elif attempt.released:
             pools[attempt.task.spec.pool].leases.renew(attempt, now)
     for lease, progress in event.progress:
         attempt = leases.get(lease)
         if attempt is not None:
             attempt.task.progress = progress
-            if draft.state.watches:
-                draft.publish(attempt.task)
+            if unit.state.watches:
+                unit.publish(attempt.task)
     if session.protocol >= RESUMABLE_PROTOCOL:
         session.last_lease = event.last_lease
         session.beat_seen = event.number
-        draft.receipts[session.number] = session
-        _find_lost(draft, session, event)
+        unit.receipts[session.number] = session
+        _find_lost(unit, session, event)
 
 
-def _find_lost(draft: Draft, session: Session, event: HeartbeatsRead) -> None:
+def _find_lost(unit: UnitOfWork, session: Session, event: HeartbeatsRead) -> None:
     """Leases that were read but are neither named nor reported were lost on their way."""
     named = set(event.leases)
     last = event.last_lease
     for lease in [x for x in session.leases if x <= last and x not in named]:
-        give_back(draft, session, session.leases[lease])
+        give_back(unit, session, session.leases[lease])
     for lease in [x for x in session.stuck if x <= last and x not in named]:
-        handler_ended(draft, session, lease)
+        handler_ended(unit, session, lease)
 
 
-def expire(draft: Draft) -> None:
+def expire(unit: UnitOfWork) -> None:
     """Ends leases and attempts whose time is up, after everything that was heard in this step."""
-    state = draft.state
+    state = unit.state
     for leases in state.lease_lists.values():
-        while (node := leases.first_due(draft.lease_now)) is not None:
+        while (node := leases.first_due(unit.lease_now)) is not None:
             if isinstance(node, HeldPermits):
-                permits_expired(draft, node)
+                permits_expired(unit, node)
             else:
                 assert isinstance(node, Attempt)
-                _lease_expired(draft, node)
+                _lease_expired(unit, node)
     for timeouts in list(state.timeout_lists.values()):
-        while (node := timeouts.first_due(draft.now.mono)) is not None:
+        while (node := timeouts.first_due(unit.now.mono)) is not None:
             assert isinstance(node, Timeout)
-            _timed_out(draft, node.attempt)
+            _timed_out(unit, node.attempt)
     if state.resumed_timeouts:
-        for _, _, attempt in state.resumed_timeouts.due(draft.now.mono):
-            _timed_out(draft, attempt)
+        for _, _, attempt in state.resumed_timeouts.due(unit.now.mono):
+            _timed_out(unit, attempt)
 
 
-def _lease_expired(draft: Draft, attempt: Attempt) -> None:
-    draft.state.totals[Total.LEASE_EXPIRIES] += 1
-    if draft.state.sessions[attempt.task.session].is_recovered:
+def _lease_expired(unit: UnitOfWork, attempt: Attempt) -> None:
+    unit.state.totals[Total.LEASE_EXPIRIES] += 1
+    if unit.state.sessions[attempt.task.session].is_recovered:
         outcome, message = Outcome.LEADER_LOST, f"{LEADER_LOST}, and its worker did not return"
     else:
         outcome, message = Outcome.LEASE_EXPIRED, "lease expired: no heartbeat in time"
-    end_from_outside(draft, attempt, outcome, message)
+    end_from_outside(unit, attempt, outcome, message)
 
 
-def _timed_out(draft: Draft, attempt: Attempt) -> None:
-    draft.state.totals[Total.TIMEOUTS] += 1
+def _timed_out(unit: UnitOfWork, attempt: Attempt) -> None:
+    unit.state.totals[Total.TIMEOUTS] += 1
     message = f"timeout: ran longer than {(attempt.task.spec.timeout or 0) / SECOND:g} s"
-    end_from_outside(draft, attempt, Outcome.TIMED_OUT, message)
+    end_from_outside(unit, attempt, Outcome.TIMED_OUT, message)

@@ -12,7 +12,6 @@ from typing import Final
 
 import msgspec
 
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Done, ResourceView, Scaled
 from cronoq_server.engine.events import (
     ListResources,
@@ -31,40 +30,41 @@ from cronoq_server.engine.mutations import (
 from cronoq_server.engine.placement import Resource, ResourceRules
 from cronoq_server.engine.state import State, resource_rules
 from cronoq_server.engine.timers import NEVER
+from cronoq_server.engine.unit_of_work import UnitOfWork
 
 ENDED: Final = (-1, -1, -1)
 """Stored in place of the configured size where a resize has ended: no configuration has it."""
 
 
-def set_pool_paused(draft: Draft, event: SetPoolPaused) -> None:
+def set_pool_paused(unit: UnitOfWork, event: SetPoolPaused) -> None:
     """Pauses or resumes a pool; running attempts go on."""
-    pool = draft.state.pools.get(event.pool)
+    pool = unit.state.pools.get(event.pool)
     if pool is None or not pool.configured:
         message = f"pool: there is no pool {event.pool!r}"
-        draft.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
+        unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
         return
     if pool.paused != event.paused:
         pool.paused = event.paused
-        draft.state.placement.set_paused(event.pool, event.paused)
-        draft.others.append(PoolPaused(event.pool, event.paused))
-    draft.reply(event.call, Done(True))
+        unit.state.placement.set_paused(event.pool, event.paused)
+        unit.others.append(PoolPaused(event.pool, event.paused))
+    unit.reply(event.call, Done(True))
 
 
-def resize_resource(draft: Draft, event: ResizeResource) -> None:
+def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
     """Gives a resource another size; permits that are out stay out."""
-    state = draft.state
+    state = unit.state
     rules = state.resources.configured(event.name)
     if rules is None or event.name in state.orphans:
         message = f"name: there is no resource {event.name!r}"
-        draft.refuse(event.call, ErrorReason.RESOURCE_NOT_FOUND, message)
+        unit.refuse(event.call, ErrorReason.RESOURCE_NOT_FOUND, message)
         return
     wrong = _wrong_figure(rules, event)
     if wrong is not None:
-        draft.refuse(event.call, ErrorReason.INVALID_FIELD, wrong)
+        unit.refuse(event.call, ErrorReason.INVALID_FIELD, wrong)
         return
     state.placement.resize(
         event.name,
-        draft.now.mono,
+        unit.now.mono,
         permits=event.permits,
         rate=event.rate,
         burst=event.burst,
@@ -74,17 +74,17 @@ def resize_resource(draft: Draft, event: ResizeResource) -> None:
     size = _size(changed)
     resized = ResourceResized(event.name, *size, _configured(state, event.name))
     state.overrides[event.name] = resized
-    draft.others.append(resized)
-    draft.reply(event.call, _rules_view(state, changed))
+    unit.others.append(resized)
+    unit.reply(event.call, _rules_view(state, changed))
 
 
-def reconfigure(draft: Draft, event: Reconfigured) -> None:
+def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
     """Takes over limits and resources that were configured anew.
 
     A resource that is gone serves the tasks that have it, and no new ones. One that is there under
     another kind than before stays as it was until the next leadership.
     """
-    state, settings = draft.state, draft.state.settings
+    state, settings = unit.state, unit.state.settings
     state.settings = msgspec.structs.replace(
         event.settings,
         pools=settings.pools,
@@ -106,36 +106,36 @@ def reconfigure(draft: Draft, event: Reconfigured) -> None:
         elif before.get(name) != rules or name in state.orphans:
             ended = state.overrides.pop(name, None)
             if ended is not None:
-                _end_resize(draft, ended)
-            _resize(draft, name, _size(rules), is_bucket=rules.permits is None)
+                _end_resize(unit, ended)
+            _resize(unit, name, _size(rules), is_bucket=rules.permits is None)
         state.orphans.pop(name, None)
     state.resource_rules = tuple(wanted.values())
 
 
-def _end_resize(draft: Draft, resized: ResourceResized) -> None:
+def _end_resize(unit: UnitOfWork, resized: ResourceResized) -> None:
     """The configured size has changed: the resize does not come back with the old one."""
-    draft.others.append(msgspec.structs.replace(resized, configured=ENDED))
+    unit.others.append(msgspec.structs.replace(resized, configured=ENDED))
 
 
-def _resize(draft: Draft, name: str, size: tuple[int, int, int], *, is_bucket: bool) -> None:
+def _resize(unit: UnitOfWork, name: str, size: tuple[int, int, int], *, is_bucket: bool) -> None:
     permits, rate, burst = size
-    draft.state.placement.resize(
+    unit.state.placement.resize(
         name,
-        draft.now.mono,
+        unit.now.mono,
         permits=None if is_bucket else permits,
         rate=rate if is_bucket else None,
         burst=burst if is_bucket else None,
     )
 
 
-def prune(draft: Draft, event: Prune) -> None:
+def prune(unit: UnitOfWork, event: Prune) -> None:
     """Has the store let go of old ends; the engine has forgotten them long before.
 
     All but those that it could not forget since a live task depends on them: a later leader has
     to find them as well.
     """
-    draft.others.append(TasksPruned(event.before, event.limit, tuple(draft.state.spared)))
-    draft.reply(event.call, Done(True))
+    unit.others.append(TasksPruned(event.before, event.limit, tuple(unit.state.spared)))
+    unit.reply(event.call, Done(True))
 
 
 def _wrong_figure(rules: ResourceRules, event: ResizeResource) -> str | None:
@@ -156,10 +156,10 @@ def _configured(state: State, name: str) -> tuple[int, int, int]:
     return next(_size(rules) for rules in state.resource_rules if rules.name == name)
 
 
-def sample_pools(draft: Draft) -> None:
+def sample_pools(unit: UnitOfWork) -> None:
     """Looks at the load of every pool whose sample is due; tells what it wants, if that changed."""
-    now = draft.now
-    for name, pool in draft.state.pools.items():
+    now = unit.now
+    for name, pool in unit.state.pools.items():
         autoscaler = pool.autoscaler
         if now.mono < autoscaler.due_at():
             continue
@@ -171,10 +171,10 @@ def sample_pools(draft: Draft) -> None:
             settings.default_duration if pool.mean is None else pool.mean,
             pool.bookings.most(now.wall, horizon),
             now.mono,
-            draft.state.placement.demands(name),
+            unit.state.placement.demands(name),
         )
         if changed:
-            draft.effects.append(Scaled(name, autoscaler.desired))
+            unit.effects.append(Scaled(name, autoscaler.desired))
 
 
 def next_sample(state: State) -> int:
@@ -189,13 +189,13 @@ def next_sample(state: State) -> int:
     )
 
 
-def list_resources(draft: Draft, event: ListResources) -> None:
+def list_resources(unit: UnitOfWork, event: ListResources) -> None:
     """All resources: configured ones, then counters made by first use."""
-    state = draft.state
-    state.resources.advance(draft.now.mono)
+    state = unit.state
+    state.resources.advance(unit.now.mono)
     views = [_rules_view(state, rules) for rules in state.resources.all_rules()]
     made = [_account_view(state, account) for account in state.resources.all() if account.template]
-    draft.reply(event.call, tuple(views + made))
+    unit.reply(event.call, tuple(views + made))
 
 
 def _rules_view(state: State, rules: ResourceRules) -> ResourceView:
@@ -241,9 +241,9 @@ def _tokens(state: State, account: Resource) -> int:
     return account.available
 
 
-def restore_capacity(draft: Draft, chunks: Iterable[RecoveredChunk]) -> None:
+def restore_capacity(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:
     """Takes over what was paused and resized, as far as the configuration still fits."""
-    state = draft.state
+    state = unit.state
     for chunk in chunks:
         for name in chunk.paused_pools:
             pool = state.pools.get(name)
@@ -255,8 +255,8 @@ def restore_capacity(draft: Draft, chunks: Iterable[RecoveredChunk]) -> None:
             if rules is None or resized.name in state.orphans or resized.configured == ENDED:
                 continue
             if _size(rules) != resized.configured:
-                _end_resize(draft, resized)
+                _end_resize(unit, resized)
                 continue
             state.overrides[resized.name] = resized
             size = (resized.permits, resized.rate, resized.burst)
-            _resize(draft, resized.name, size, is_bucket=rules.permits is None)
+            _resize(unit, resized.name, size, is_bucket=rules.permits is None)

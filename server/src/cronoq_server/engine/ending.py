@@ -11,13 +11,13 @@ from collections import deque
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Result
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import EdgeCondition, ErrorReason, Overlap, Status, no_task_with
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.records import Finished, Task
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 
 _READY = Status.READY
 _RUNNING = Status.RUNNING
@@ -37,7 +37,7 @@ def edge_holds(condition: int, parent_status: int) -> bool:
 
 
 def finish(
-    draft: Draft,
+    unit: UnitOfWork,
     task: Task,
     cause: Cause,
     message: str = "",
@@ -46,27 +46,27 @@ def finish(
     """Ends a live task.
 
     Args:
-        draft: The step.
+        unit: The step.
         task: A task that holds no lease any more.
         cause: Why it ends; must lead to a terminal status.
         message: For people.
         output: What it returned, if it succeeded.
     """
-    first = _end_one(draft, task, cause, message, output)
+    first = _end_one(unit, task, cause, message, output)
     if not first:
         return
     skipped = deque(first)
     while skipped:
         child, reason = skipped.popleft()
         if child.status == _BLOCKED:
-            skipped += _end_one(draft, child, Cause.PARENT_IMPOSSIBLE, reason, None)
+            skipped += _end_one(unit, child, Cause.PARENT_IMPOSSIBLE, reason, None)
 
 
 def _end_one(
-    draft: Draft, task: Task, cause: Cause, message: str, output: OutputStored | None
+    unit: UnitOfWork, task: Task, cause: Cause, message: str, output: OutputStored | None
 ) -> list[tuple[Task, str]]:
     """Ends one task; returns its children that can no longer run."""
-    state, now = draft.state, draft.now
+    state, now = unit.state, unit.now
     spec = task.spec
     task_id = task.id
     if task.status == _READY:
@@ -76,15 +76,15 @@ def _end_one(
     if task.booked is not None:
         state.unbook(task)
     if task.schedule:
-        _end_occurrence(draft, task, cause)
+        _end_occurrence(unit, task, cause)
     if task.status != _RUNNING:
         state.disarm(task)
     task.message = message
     task.retry_at = None
-    draft.transition(task, cause)
-    draft.changed[task_id] = task
+    unit.transition(task, cause)
+    unit.changed[task_id] = task
     if output is not None:
-        draft.outputs.append(output)
+        unit.outputs.append(output)
     state.retire(task)
     status = task.status
     has_output = output is not None
@@ -102,37 +102,37 @@ def _end_one(
     )
     state.retention.append((now.mono, task_id))
     if task_id in state.waiters:
-        _tell_waiters(draft, task, output)
+        _tell_waiters(unit, task, output)
     if spec.dependencies:
-        _leave_parents(draft, task)
+        _leave_parents(unit, task)
     if task_id in state.children:
-        return _judge_children(draft, task)
+        return _judge_children(unit, task)
     return []
 
 
-def _end_occurrence(draft: Draft, task: Task, cause: Cause) -> None:
+def _end_occurrence(unit: UnitOfWork, task: Task, cause: Cause) -> None:
     """An occurrence that does not succeed breaks the chain of its schedule, if it has one."""
-    schedule = draft.state.schedules.get(task.schedule)
+    schedule = unit.state.schedules.get(task.schedule)
     if schedule is None or cause == _COMPLETED or schedule.stored.chain_broken:
         return
     stored = schedule.stored
     if stored.spec.overlap == Overlap.QUEUE_ON_SUCCESS and 0 < stored.first_task <= task.id:
         schedule.stored = replace(stored, chain_broken=True)
-        draft.saved[task.schedule] = schedule
+        unit.saved[task.schedule] = schedule
 
 
-def _tell_waiters(draft: Draft, task: Task, output: OutputStored | None) -> None:
+def _tell_waiters(unit: UnitOfWork, task: Task, output: OutputStored | None) -> None:
     if output is None:
         result = Result(task.id, task.status, task.message)
     else:
         result = Result(task.id, task.status, task.message, output.output, output.content_type)
-    for call in draft.state.waiters.pop(task.id):
-        draft.tell(call, result)
+    for call in unit.state.waiters.pop(task.id):
+        unit.tell(call, result)
 
 
-def _leave_parents(draft: Draft, task: Task) -> None:
+def _leave_parents(unit: UnitOfWork, task: Task) -> None:
     """Takes an ended child off its parents' lists and lets them be forgotten."""
-    state = draft.state
+    state = unit.state
     if task.unmet:
         for edge in task.spec.dependencies:
             target = edge.target
@@ -144,25 +144,25 @@ def _leave_parents(draft: Draft, task: Task) -> None:
                         del state.awaited[target]
         for parent in state.parents.get(task.id, ()):
             state.child_left(parent)
-    state.unpin(state.parents.pop(task.id, ()), draft.now.mono)
+    state.unpin(state.parents.pop(task.id, ()), unit.now.mono)
 
 
-def _judge_children(draft: Draft, parent: Task) -> list[tuple[Task, str]]:
+def _judge_children(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
     """Passes a parent's end on: satisfied edges count down, impossible ones skip the child."""
     skipped: list[tuple[Task, str]] = []
     status = parent.status
-    draft.state.children_gone.pop(parent.id, None)
-    for child, condition in draft.state.children.pop(parent.id):
+    unit.state.children_gone.pop(parent.id, None)
+    for child, condition in unit.state.children.pop(parent.id):
         if child.status != _BLOCKED:
             continue
         if edge_holds(condition, status):
-            ahead = ahead_of(draft.state, child) if child.schedule == parent.schedule else 0
+            ahead = ahead_of(unit.state, child) if child.schedule == parent.schedule else 0
             if ahead:
-                queue_behind(draft.state, child, ahead)
+                queue_behind(unit.state, child, ahead)
                 continue
             child.unmet -= 1
             if not child.unmet:
-                draft.unblocked.append(child)
+                unit.unblocked.append(child)
         else:
             skipped.append((child, impossible(parent.id, condition, status)))
     return skipped
@@ -195,6 +195,6 @@ def impossible(parent: int, condition: int, status: int) -> str:
     )
 
 
-def refuse_unknown(draft: Draft, call: int, target: int | str) -> None:
+def refuse_unknown(unit: UnitOfWork, call: int, target: int | str) -> None:
     """Refuses a call about a task that there is not, or that the caller may not know of."""
-    draft.refuse(call, ErrorReason.TASK_UNKNOWN, no_task_with(target))
+    unit.refuse(call, ErrorReason.TASK_UNKNOWN, no_task_with(target))

@@ -29,13 +29,13 @@ from cronoq_server.engine import (
     views,
     workers,
 )
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Effect
 from cronoq_server.engine.model import SECOND, EngineSettings, Now
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk
 from cronoq_server.engine.policies import Chance
 from cronoq_server.engine.state import State
 from cronoq_server.engine.timers import NEVER
+from cronoq_server.engine.unit_of_work import UnitOfWork
 
 LISTENING_GAP: int = SECOND
 """A longer time between two steps is time in which the leader could not listen: no lease ages."""
@@ -77,7 +77,7 @@ class Engine:
         self._state = State(settings, chance)
         self._number = 0
         self._offset: int | None = None
-        self._handlers: dict[type, Callable[[Draft, Any], None]] = {
+        self._handlers: dict[type, Callable[[UnitOfWork, Any], None]] = {
             events.Submit: admission.submit,
             events.AttemptsReported: attempts.reported,
             events.HeartbeatsRead: attempts.heartbeats,
@@ -136,9 +136,9 @@ class Engine:
         self._restoration = None
         self._state.last_mono = now.mono
         self._offset = now.wall - now.mono
-        draft = Draft(self._state, now)
-        restoration.settle(draft)
-        return self._finish(draft)
+        unit = UnitOfWork(self._state, now)
+        restoration.settle(unit)
+        return self._finish(unit)
 
     def step(self, happened: Sequence[events.Event], now: Now) -> Step:
         """Handles events in order, and everything that is due at `now`.
@@ -152,14 +152,14 @@ class Engine:
         """
         state = self._state
         self._keep_time(now)
-        draft = Draft(state, now)
-        draft.may_dispatch = readiness.wake(draft)
-        schedules.fire_due(draft)
+        unit = UnitOfWork(state, now)
+        unit.may_dispatch = readiness.wake(unit)
+        schedules.fire_due(unit)
         handlers = self._handlers
         for event in happened:
-            handlers[type(event)](draft, event)
-        attempts.expire(draft)
-        return self._finish(draft)
+            handlers[type(event)](unit, event)
+        attempts.expire(unit)
+        return self._finish(unit)
 
     def wants(self, event: events.Event) -> tuple[list[int], list[str]]:
         """Ids and keys that must be looked up in the store before `event` may enter."""
@@ -200,39 +200,39 @@ class Engine:
             readiness.clock_moved(state, now)
             self._offset = offset
 
-    def _finish(self, draft: Draft) -> Step:
+    def _finish(self, unit: UnitOfWork) -> Step:
         """Settles what the events left open, dispatches, and puts the step together."""
         state = self._state
-        workers.top_up(draft)
+        workers.top_up(unit)
         while True:
-            admission.unpark(draft)
-            readiness.settle_unblocked(draft)
-            readiness.line_up(draft)
-            attempts.dispatch(draft)
+            admission.unpark(unit)
+            readiness.settle_unblocked(unit)
+            readiness.line_up(unit)
+            attempts.dispatch(unit)
             # Dispatch makes room in the queue, and whoever gets in then may start at once.
-            if not (draft.room_made and state.parked):
+            if not (unit.room_made and state.parked):
                 break
-        capacity.sample_pools(draft)
+        capacity.sample_pools(unit)
         self._number += 1
-        if draft.attempts:
-            state.unreleased.append((self._number, draft.attempts))
-        mutations = draft.mutations()
+        if unit.attempts:
+            state.unreleased.append((self._number, unit.attempts))
+        mutations = unit.mutations()
         if state.retention:
-            state.forget_finished(draft.now.mono)
-        step = Step(self._number, mutations, draft.all_effects(), self._wake_at(draft))
-        state.last_mono = draft.now.mono
+            state.forget_finished(unit.now.mono)
+        step = Step(self._number, mutations, unit.all_effects(), self._wake_at(unit))
+        state.last_mono = unit.now.mono
         return step
 
-    def _wake_at(self, draft: Draft) -> Now:
+    def _wake_at(self, unit: UnitOfWork) -> Now:
         state = self._state
-        if not draft.may_dispatch or schedules.has_backlog(state):
-            return draft.now
+        if not unit.may_dispatch or schedules.has_backlog(state):
+            return unit.now
         mono = state.mono_timers.next()
         for leases in state.lease_lists.values():
             due = leases.next()
             if due != NEVER:
                 # While leases are out the engine is woken often enough to notice a pause.
-                mono = min(mono, due + state.ttl_shift, draft.now.mono + LISTENING_GAP)
+                mono = min(mono, due + state.ttl_shift, unit.now.mono + LISTENING_GAP)
         for timeouts in state.timeout_lists.values():
             mono = min(mono, timeouts.next())
         if state.resumed_timeouts:
@@ -246,17 +246,17 @@ class Engine:
         return Now(state.wall_timers.next(), mono)
 
 
-def _clock_set(draft: Draft, _event: events.ClockSet) -> None:
-    schedules.clock_set(draft)
+def _clock_set(unit: UnitOfWork, _event: events.ClockSet) -> None:
+    schedules.clock_set(unit)
 
 
-def _dispatch_stopped(draft: Draft, _event: events.DispatchStopped) -> None:
-    draft.state.dispatching = False
+def _dispatch_stopped(unit: UnitOfWork, _event: events.DispatchStopped) -> None:
+    unit.state.dispatching = False
 
 
-def _ends_read(draft: Draft, event: events.EndsRead) -> None:
-    recovery.remember_more(draft, event.tasks)
+def _ends_read(unit: UnitOfWork, event: events.EndsRead) -> None:
+    recovery.remember_more(unit, event.tasks)
 
 
-def _dispatch_rested(draft: Draft, event: events.DispatchRested) -> None:
-    draft.state.resting = event.resting
+def _dispatch_rested(unit: UnitOfWork, event: events.DispatchRested) -> None:
+    unit.state.resting = event.resting

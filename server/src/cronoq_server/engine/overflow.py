@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.ending import finish
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
@@ -21,6 +20,7 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.readiness import line_up
 from cronoq_server.engine.records import Pool, Task
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.validation import PlannedTask
 
 
@@ -36,18 +36,18 @@ def queue_full(pool: Pool) -> Refusal:
     )
 
 
-def shed_for(draft: Draft, plan: list[PlannedTask], was_parked: bool = False) -> Pool | None:
+def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False) -> Pool | None:
     """Makes room as the pools' policies say, in all of them or in none.
 
     Args:
-        draft: The step.
+        unit: The step.
         new tasks: Who wants to get in.
         was_parked: Whether they have stood in line for room already.
 
     Returns:
         The first pool that stays full. While calls wait for a pool it is full for new tasks.
     """
-    state = draft.state
+    state = unit.state
     wanted: dict[str, list[int]] = {}
     for planned in plan:
         if not planned.unsatisfiable_reason:
@@ -70,8 +70,8 @@ def shed_for(draft: Draft, plan: list[PlannedTask], was_parked: bool = False) ->
     for pool, lowest, most in excess:
         # A victim's end may skip others, in any pool, which makes the same room.
         while pool.pending > most:
-            victim = _victim(draft, pool, lowest)
-            finish(draft, victim, Cause.SHED, "pushed out of a full queue")
+            victim = _victim(unit, pool, lowest)
+            finish(unit, victim, Cause.SHED, "pushed out of a full queue")
     return None
 
 
@@ -92,13 +92,13 @@ def _sheddable(pool: Pool, lowest: int) -> int:
     return 0
 
 
-def _victim(draft: Draft, pool: Pool, lowest: int) -> Task:
+def _victim(unit: UnitOfWork, pool: Pool, lowest: int) -> Task:
     """The task that the pool's policy pushes out next; there must be one."""
-    state = draft.state
+    state = unit.state
     if pool.settings.overflow == Overflow.SHED_LOWEST:
         classes = range(Priority.LOW, lowest, -1)
         return next(task for p in classes for task in _pending(state, pool, p, newest_first=True))
-    line_up(draft)
+    line_up(unit)
     longest = state.placement.longest_waiting(pool.settings.name, Priority.LOW)
     if longest is not None:
         assert isinstance(longest, Task)

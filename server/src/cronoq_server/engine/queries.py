@@ -10,7 +10,6 @@ from __future__ import annotations
 import msgspec
 
 from cronoq_server.engine.attempts import end_from_outside
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import (
     Done,
     FromStore,
@@ -46,6 +45,7 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.readiness import forget_wait
 from cronoq_server.engine.records import Finished, Task, TimerKind, WaitState
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.views import (
     finished_detail,
     live_page,
@@ -56,24 +56,24 @@ from cronoq_server.engine.views import (
 )
 
 
-def get(draft: Draft, event: Get) -> None:
+def get(unit: UnitOfWork, event: Get) -> None:
     """What is known of a task."""
-    state = draft.state
+    state = unit.state
     found = state.resolve(event.target, event.scope)
     if isinstance(found, Task):
         view = task_detail if event.detail else task_view
-        draft.reply(event.call, view(state, found))
+        unit.reply(event.call, view(state, found))
     elif found is None and is_hidden(state, event.target):
-        refuse_unknown(draft, event.call, event.target)
+        refuse_unknown(unit, event.call, event.target)
     else:
         want = Wanted.DETAIL if event.detail else Wanted.VIEW
         target = event.target if found is None else found.task_id
-        draft.reply(event.call, FromStore(target, want, event.scope))
+        unit.reply(event.call, FromStore(target, want, event.scope))
 
 
-def get_relatives(draft: Draft, event: GetRelatives) -> None:
+def get_relatives(unit: UnitOfWork, event: GetRelatives) -> None:
     """The detail of a finished task."""
-    draft.reply(event.call, finished_detail(draft.state, event.task))
+    unit.reply(event.call, finished_detail(unit.state, event.task))
 
 
 def is_hidden(state: State, target: TaskRef) -> bool:
@@ -81,12 +81,12 @@ def is_hidden(state: State, target: TaskRef) -> bool:
     return state.resolve(target, None) is not None
 
 
-def list_tasks(draft: Draft, event: ListTasks) -> None:
+def list_tasks(unit: UnitOfWork, event: ListTasks) -> None:
     """The live part of one page."""
     wanted = within(event.filter, event.scope)
-    limit = min(event.limit, draft.state.settings.max_list)
-    page = live_page(draft.state, wanted, event.after, limit, event.newest_first)
-    draft.reply(event.call, page)
+    limit = min(event.limit, unit.state.settings.max_list)
+    page = live_page(unit.state, wanted, event.after, limit, event.newest_first)
+    unit.reply(event.call, page)
 
 
 def within(wanted: TaskFilter, scope: Scope) -> TaskFilter:
@@ -98,34 +98,34 @@ def within(wanted: TaskFilter, scope: Scope) -> TaskFilter:
     return msgspec.structs.replace(wanted, pools=tuple(pools) or ("",))
 
 
-def cancel(draft: Draft, event: Cancel) -> None:
+def cancel(unit: UnitOfWork, event: Cancel) -> None:
     """Ends a task now, whatever it is doing."""
-    state = draft.state
+    state = unit.state
     found = state.resolve(event.target, event.scope)
     if isinstance(found, Task):
-        cancel_task(draft, found)
-        draft.reply(event.call, Done(True))
+        cancel_task(unit, found)
+        unit.reply(event.call, Done(True))
     elif found is not None:
-        draft.reply(event.call, Done(found.status == Status.CANCELLED))
+        unit.reply(event.call, Done(found.status == Status.CANCELLED))
     elif is_hidden(state, event.target):
-        refuse_unknown(draft, event.call, event.target)
+        refuse_unknown(unit, event.call, event.target)
     else:
-        draft.reply(event.call, FromStore(event.target, Wanted.CANCELLED, event.scope))
+        unit.reply(event.call, FromStore(event.target, Wanted.CANCELLED, event.scope))
 
 
-def cancel_task(draft: Draft, task: Task) -> None:
+def cancel_task(unit: UnitOfWork, task: Task) -> None:
     """Cancels a live task; a running handler is told to stop."""
     message = "cancelled by a client"
     if task.status == Status.RUNNING:
-        attempt = draft.state.sessions[task.session].leases[task.lease]
-        end_from_outside(draft, attempt, Outcome.CANCELLED_BY_CLIENT, message, Cause.CANCELLED)
+        attempt = unit.state.sessions[task.session].leases[task.lease]
+        end_from_outside(unit, attempt, Outcome.CANCELLED_BY_CLIENT, message, Cause.CANCELLED)
     else:
-        finish(draft, task, Cause.CANCELLED, message)
+        finish(unit, task, Cause.CANCELLED, message)
 
 
-def wait(draft: Draft, event: Wait) -> None:
+def wait(unit: UnitOfWork, event: Wait) -> None:
     """Tells the ends of tasks: at once where they are past, later where not."""
-    state, call = draft.state, event.call
+    state, call = unit.state, event.call
     pending: list[int] = []
     told: list[Result] = []
     unknown: list[TaskRef] = []
@@ -147,11 +147,11 @@ def wait(draft: Draft, event: Wait) -> None:
     if told or unknown or not pending:
         last = not pending
         scope = event.scope
-        draft.replies.append(Results(call, told, (), tuple(unknown), scope, last))
+        unit.replies.append(Results(call, told, (), tuple(unknown), scope, last))
     if not pending:
         return
-    if event.until is not None and event.until <= draft.now.mono:
-        draft.replies.append(Results(call, [], last=True, timed_out=True))
+    if event.until is not None and event.until <= unit.now.mono:
+        unit.replies.append(Results(call, [], last=True, timed_out=True))
         return
     state.waits[call] = WaitState(pending)
     waiters = state.waiters
@@ -169,9 +169,9 @@ def _result_of(ended: Finished) -> Result:
     return Result(ended.task_id, ended.status, ended.message, fetch=ended.has_output)
 
 
-def watch(draft: Draft, event: Watch) -> None:
+def watch(unit: UnitOfWork, event: Watch) -> None:
     """From now on transitions are published; named tasks that ended before are told at once."""
-    state = draft.state
+    state = unit.state
     state.watches += 1
     ended: list[StatusEvent] = []
     unknown: list[TaskRef] = []
@@ -182,7 +182,7 @@ def watch(draft: Draft, event: Watch) -> None:
             unknown.append(target)
         elif isinstance(found, Finished):
             ended.append(_event_of(found))
-    draft.replies.append(Watching(event.call, tuple(ended), tuple(unknown)))
+    unit.replies.append(Watching(event.call, tuple(ended), tuple(unknown)))
 
 
 def _event_of(ended: Finished) -> StatusEvent:
@@ -197,45 +197,45 @@ def _event_of(ended: Finished) -> StatusEvent:
     )
 
 
-def unwatch(draft: Draft, _event: Unwatch) -> None:
+def unwatch(unit: UnitOfWork, _event: Unwatch) -> None:
     """One watch less."""
-    draft.state.watches -= 1
-    assert draft.state.watches >= 0
+    unit.state.watches -= 1
+    assert unit.state.watches >= 0
 
 
-def forget(draft: Draft, event: Forget) -> None:
+def forget(unit: UnitOfWork, event: Forget) -> None:
     """The caller of a parked submit or of a wait is gone."""
-    state = draft.state
+    state = unit.state
     if state.unpark(event.call) is not None:
         state.mono_timers.disarmed()
-        draft.room_made = True  # those behind it may want less
+        unit.room_made = True  # those behind it may want less
     elif event.call in state.waits:
-        forget_wait(draft, event.call)
-        draft.results.pop(event.call, None)
+        forget_wait(unit, event.call)
+        unit.results.pop(event.call, None)
         state.mono_timers.disarmed()
 
 
-def take_snapshot(draft: Draft, event: SnapshotQuery) -> None:
+def take_snapshot(unit: UnitOfWork, event: SnapshotQuery) -> None:
     """Counts of all pools."""
-    draft.reply(event.call, snapshot(draft.state, event.scope, draft.now))
+    unit.reply(event.call, snapshot(unit.state, event.scope, unit.now))
 
 
-def list_workers(draft: Draft, event: ListWorkers) -> None:
+def list_workers(unit: UnitOfWork, event: ListWorkers) -> None:
     """The connected sessions, in order of joining."""
     scope = event.scope
-    sessions = draft.state.sessions.values()
+    sessions = unit.state.sessions.values()
     views = [worker_view(s) for s in sessions if s.connected and (scope is None or s.pool in scope)]
-    draft.reply(event.call, tuple(views))
+    unit.reply(event.call, tuple(views))
 
 
-def get_output(draft: Draft, event: GetOutput) -> None:
+def get_output(unit: UnitOfWork, event: GetOutput) -> None:
     """A parent's output, for the worker that holds a lease of its child."""
-    state = draft.state
+    state = unit.state
     session = state.sessions.get(event.session) if event.session is not None else None
     sessions = [session] if session is not None else state.sessions.values()
     attempt = next((s.leases[event.lease] for s in sessions if event.lease in s.leases), None)
     if attempt is None or event.task_id not in state.parents.get(attempt.task.id, ()):
         message = f"lease {event.lease} does not run a task that depends on {event.task_id}"
-        draft.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)
+        unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)
         return
-    draft.reply(event.call, FromStore(event.task_id, Wanted.OUTPUT, None))
+    unit.reply(event.call, FromStore(event.task_id, Wanted.OUTPUT, None))

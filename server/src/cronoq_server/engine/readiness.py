@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from itertools import islice, pairwise
 
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Results
 from cronoq_server.engine.ending import finish
 from cronoq_server.engine.lifecycle import Cause
@@ -19,6 +18,7 @@ from cronoq_server.engine.model import Now, Status
 from cronoq_server.engine.records import Task, TimerKind
 from cronoq_server.engine.starts import hold, start_missed, watch_start
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 
 STEP_TIMERS_MAX = 2000
 """Timers of each clock that one step handles; the rest wait for the next."""
@@ -26,46 +26,46 @@ STEP_TIMERS_MAX = 2000
 _BECAME_READY = Cause.BECAME_READY
 
 
-def settle(draft: Draft, task: Task) -> None:
+def settle(unit: UnitOfWork, task: Task) -> None:
     """Decides where a task without open edges stands: waiting for its time, or ready."""
     due = task.due_at
-    if due is not None and due > draft.now.wall:
-        draft.transition(task, Cause.WAITS_FOR_TIME)
-        draft.state.wall_timers.arm(due, TimerKind.DUE, task)
+    if due is not None and due > unit.now.wall:
+        unit.transition(task, Cause.WAITS_FOR_TIME)
+        unit.state.wall_timers.arm(due, TimerKind.DUE, task)
         if task.miss_at is not None:
-            watch_start(draft, task)
+            watch_start(unit, task)
     else:
-        became_ready(draft, task, draft.now.mono)
+        became_ready(unit, task, unit.now.mono)
 
 
-def became_ready(draft: Draft, task: Task, since: int) -> None:
+def became_ready(unit: UnitOfWork, task: Task, since: int) -> None:
     """Nothing but a slot is missing from now on; `since` is the mono instant it counts from."""
     task.since = since
-    draft.state.pools[task.spec.pool].arrived += 1
-    draft.transition(task, _BECAME_READY)
-    draft.newly_ready.append(task)
+    unit.state.pools[task.spec.pool].arrived += 1
+    unit.transition(task, _BECAME_READY)
+    unit.newly_ready.append(task)
 
 
-def settle_unblocked(draft: Draft) -> None:
+def settle_unblocked(unit: UnitOfWork) -> None:
     """Moves on the tasks whose last edge was satisfied in this step."""
-    for task in draft.unblocked:
+    for task in unit.unblocked:
         if task.status == Status.BLOCKED and not task.unmet:
-            settle(draft, task)
-    draft.unblocked.clear()
+            settle(unit, task)
+    unit.unblocked.clear()
 
 
-def line_up(draft: Draft) -> None:
+def line_up(unit: UnitOfWork) -> None:
     """Puts the step's newly ready tasks in line, oldest first."""
-    ready = draft.newly_ready
+    ready = unit.newly_ready
     if not ready:
         return
     for before, after in pairwise(ready):
         if before.since > after.since or (before.since == after.since and before.id > after.id):
             ready.sort(key=_line_order)
             break
-    mono = draft.now.mono
-    to_mono = mono - draft.now.wall
-    pools, placement = draft.state.pools, draft.state.placement
+    mono = unit.now.mono
+    to_mono = mono - unit.now.wall
+    pools, placement = unit.state.pools, unit.state.placement
     push = placement.push
     for task in ready:
         if task.status != Status.READY:
@@ -99,56 +99,56 @@ def _line_order(task: Task) -> tuple[int, int]:
     return task.since, task.id
 
 
-def wake(draft: Draft) -> bool:
+def wake(unit: UnitOfWork) -> bool:
     """Handles what is due by now, but for leases and timeouts.
 
     Returns:
         False if wall timers are left over. Nothing may start then: it might have expired.
     """
-    now, state = draft.now, draft.state
+    now, state = unit.now, unit.state
     for at, kind, task in islice(state.wall_timers.due(now.wall), STEP_TIMERS_MAX):
         if isinstance(task, str):
-            draft.due_schedules.append(task)
+            unit.due_schedules.append(task)
         elif kind == TimerKind.DUE:
             # The due instant counts, not the step's; but nobody joins a line in its past.
             since = now.mono - min(now.wall - at, now.mono - state.last_mono)
-            became_ready(draft, task, since)
+            became_ready(unit, task, since)
         elif kind == TimerKind.MISS:
-            start_missed(draft, task)
+            start_missed(unit, task)
         elif kind == TimerKind.HOLD:
-            hold(draft, task)
+            hold(unit, task)
         else:
-            finish(draft, task, Cause.MISSED, "expired: it had not started in time")
+            finish(unit, task, Cause.MISSED, "expired: it had not started in time")
     for at, kind, owner in islice(state.mono_timers.due(now.mono), STEP_TIMERS_MAX):
         if isinstance(owner, int):
             if kind == TimerKind.PARK:
-                draft.overdue.append(owner)
+                unit.overdue.append(owner)
             else:
-                _wait_over(draft, owner)
+                _wait_over(unit, owner)
         elif kind == TimerKind.BACKOFF:
             owner.retry_at = None
-            became_ready(draft, owner, max(at, state.last_mono))
+            became_ready(unit, owner, max(at, state.last_mono))
         elif kind == TimerKind.AWAIT:
             missing = next(
                 (e.target for e in owner.spec.dependencies if e.target in state.awaited), "?"
             )
             message = f"no task with key {missing!r} was submitted in time"
-            finish(draft, owner, Cause.PARENT_IMPOSSIBLE, message)
+            finish(unit, owner, Cause.PARENT_IMPOSSIBLE, message)
         elif owner.status == Status.READY:
             state.placement.forgive(owner, owner.avoids(now.mono))
     return state.wall_timers.next() > now.wall
 
 
-def _wait_over(draft: Draft, call: int) -> None:
+def _wait_over(unit: UnitOfWork, call: int) -> None:
     """A wait has lasted as long as it may."""
-    forget_wait(draft, call)
-    told = draft.results.pop(call, [])
-    draft.effects.append(Results(call, told, last=True, timed_out=True))
+    forget_wait(unit, call)
+    told = unit.results.pop(call, [])
+    unit.effects.append(Results(call, told, last=True, timed_out=True))
 
 
-def forget_wait(draft: Draft, call: int) -> None:
+def forget_wait(unit: UnitOfWork, call: int) -> None:
     """Takes a waiting call off its tasks."""
-    state = draft.state
+    state = unit.state
     wait = state.waits.pop(call)
     for task_id in wait.tasks:
         calls = state.waiters.get(task_id)

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 
 from cronoq_server.engine.admission import arm_instants, derive_instants, drop_past
 from cronoq_server.engine.capacity import restore_capacity
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.ending import (
     ahead_of,
     edge_holds,
@@ -30,6 +29,7 @@ from cronoq_server.engine.schedules import restore_schedules
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
 from cronoq_server.engine.takeover import take_over
+from cronoq_server.engine.unit_of_work import UnitOfWork
 
 
 class Restoration:
@@ -70,47 +70,47 @@ class Restoration:
         self._put_back[task_id] = number
         self._state.ids.pass_over(number)
 
-    def settle(self, draft: Draft) -> None:
+    def settle(self, unit: UnitOfWork) -> None:
         """Decides where everything stands that was taken over."""
-        restore_capacity(draft, self._settings)
-        restore_schedules(draft, self._settings)
+        restore_capacity(unit, self._settings)
+        restore_schedules(unit, self._settings)
         for stored in sorted(self._ended, key=_ended_at):
-            _remember(draft, stored)
+            _remember(unit, stored)
         for stored in self._ended:
-            _note_as_child(draft.state, stored)
+            _note_as_child(unit.state, stored)
         live, last = self._live, self._changes.get
         unsatisfiable: dict[int, str] = {}
         for task in live:
             if task.spec.dependencies:
-                unsatisfiable_reason = _tie(draft, task, last(task.id), self._put_back)
+                unsatisfiable_reason = _tie(unit, task, last(task.id), self._put_back)
                 if unsatisfiable_reason is not None:
                     unsatisfiable[task.id] = unsatisfiable_reason
         # Whoever waits for a parent stands there before the first parent ends.
         for task in live:
             change = last(task.id)
             if not _has_started(change):
-                _place(draft, task, change, task.id in unsatisfiable, self._put_back)
+                _place(unit, task, change, task.id in unsatisfiable, self._put_back)
         for task in live:
             change = last(task.id)
             if change is not None and _has_started(change):
-                _go_on(draft, task, change)
+                _go_on(unit, task, change)
         for task_id, unsatisfiable_reason in unsatisfiable.items():
-            skipped = draft.state.tasks.get(task_id)
+            skipped = unit.state.tasks.get(task_id)
             if skipped is not None and skipped.status == Status.BLOCKED:
-                finish(draft, skipped, Cause.PARENT_IMPOSSIBLE, unsatisfiable_reason)
+                finish(unit, skipped, Cause.PARENT_IMPOSSIBLE, unsatisfiable_reason)
 
 
-def remember_more(draft: Draft, tasks: Iterable[StoredTask]) -> None:
+def remember_more(unit: UnitOfWork, tasks: Iterable[StoredTask]) -> None:
     """Keeps ended tasks that were read, newest first, after what is newer had been taken over.
 
     What has happened since counts more than what was read.
     """
-    state = draft.state
+    state = unit.state
     for stored in tasks:
         task_id = stored.task_id
         if task_id in state.tasks or task_id in state.deleted or task_id in state.finished:
             continue
-        ended = _slim(draft, stored)
+        ended = _slim(unit, stored)
         if ended is None:
             continue
         state.finished[task_id] = ended
@@ -169,10 +169,10 @@ def _live_task(state: State, stored: StoredTask) -> Task:
     return task
 
 
-def _remember(draft: Draft, stored: StoredTask) -> None:
+def _remember(unit: UnitOfWork, stored: StoredTask) -> None:
     """Keeps an ended task as a slim entry for as long as it still answers."""
-    state = draft.state
-    ended = None if stored.task_id in state.finished else _slim(draft, stored)
+    state = unit.state
+    ended = None if stored.task_id in state.finished else _slim(unit, stored)
     if ended is None:
         return
     state.finished[stored.task_id] = ended
@@ -181,7 +181,7 @@ def _remember(draft: Draft, stored: StoredTask) -> None:
     state.retention.append((ended.kept_from, stored.task_id))
 
 
-def _slim(draft: Draft, stored: StoredTask) -> Finished | None:
+def _slim(unit: UnitOfWork, stored: StoredTask) -> Finished | None:
     """What is kept of an ended task; None of one that has not ended."""
     spec, change = stored.spec, stored.change
     if change is None:
@@ -195,13 +195,13 @@ def _slim(draft: Draft, stored: StoredTask) -> Finished | None:
         change.at,
         change.message,
         change.has_output,
-        draft.now.mono - max(0, draft.now.wall - change.at),
+        unit.now.mono - max(0, unit.now.wall - change.at),
         spec.tenant,
     )
 
 
 def _tie(
-    draft: Draft, task: Task, change: StatusChanged | None, put_back: dict[int, int]
+    unit: UnitOfWork, task: Task, change: StatusChanged | None, put_back: dict[int, int]
 ) -> str | None:
     """Finds the parents again; returns why the task can never run, if so.
 
@@ -210,12 +210,12 @@ def _tie(
     put back had seen that one's end: the edge holds, whatever becomes of the parent now.
 
     Args:
-        draft: The step.
+        unit: The step.
         task: Whose edges.
         change: Its last change.
         put_back: What was drawn when tasks were put back, by task.
     """
-    state = draft.state
+    state = unit.state
     came = task.put_back or task.id
     parents: dict[int, None] = {}
     unsatisfiable_reason: str | None = None
@@ -223,11 +223,11 @@ def _tie(
         target, condition = edge.target, edge.condition
         parent = state.keys.get(target) if isinstance(target, str) else target
         if parent is None:
-            if change is None and _still_awaits(draft, task):
+            if change is None and _still_awaits(unit, task):
                 state.await_key(str(target), task, condition)
                 task.unmet += 1
             continue
-        if parent > came and _came_too_late(draft, parent, task):
+        if parent > came and _came_too_late(unit, parent, task):
             continue
         parents[parent] = None
         if came < put_back.get(parent, 0):
@@ -249,7 +249,7 @@ def _tie(
     return unsatisfiable_reason
 
 
-def _came_too_late(draft: Draft, other: int, task: Task) -> bool:
+def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
     """Whether a task with a parent's key came when that parent was forgotten, and the key free.
 
     What was put back awaits no key. Otherwise, where keys are awaited, it may be the one that was
@@ -257,8 +257,8 @@ def _came_too_late(draft: Draft, other: int, task: Task) -> bool:
     """
     if task.put_back:
         return True
-    live = draft.state.tasks.get(other)
-    awaits = draft.state.pools[task.spec.pool].settings.await_unknown_dependencies
+    live = unit.state.tasks.get(other)
+    awaits = unit.state.pools[task.spec.pool].settings.await_unknown_dependencies
     return live is not None and not awaits and live.created_at > task.created_at
 
 
@@ -277,82 +277,82 @@ def _ahead(state: State, task: Task, put_back: dict[int, int]) -> int:
     return 0
 
 
-def _still_awaits(draft: Draft, task: Task) -> bool:
+def _still_awaits(unit: UnitOfWork, task: Task) -> bool:
     """Whether a key that nobody has submitted may still come for this task."""
-    longest = draft.state.pools[task.spec.pool].settings.await_unknown_dependencies
+    longest = unit.state.pools[task.spec.pool].settings.await_unknown_dependencies
     if not longest:
         return False
-    left = remaining(task.created_at + longest, draft.now.wall, longest)
+    left = remaining(task.created_at + longest, unit.now.wall, longest)
     if not task.awaiting:
-        draft.state.mono_timers.arm(draft.now.mono + left, TimerKind.AWAIT, task)
+        unit.state.mono_timers.arm(unit.now.mono + left, TimerKind.AWAIT, task)
     return True
 
 
 def _place(
-    draft: Draft,
+    unit: UnitOfWork,
     task: Task,
     change: StatusChanged | None,
     skipped: bool,
     put_back: dict[int, int],
 ) -> None:
     """Decides where a recovered task waits that has not started, or was put back."""
-    state = draft.state
+    state = unit.state
     if change is not None:
         drop_past(task, change.at)
     if task.expires_at is not None or task.miss_at is not None:
         arm_instants(state, task)
         book_again(state, task)
     if task.unmet or skipped:
-        draft.transition(task, Cause.WAITS_FOR_PARENTS)
+        unit.transition(task, Cause.WAITS_FOR_PARENTS)
     else:
         seen: list[int] = []
         if task.spec.dependencies:
             came = task.put_back or task.id
             seen = [p for p in state.parents.get(task.id, ()) if put_back.get(p, 0) <= came]
-        _settle_since(draft, task, task.created_at if change is None else change.at, seen)
+        _settle_since(unit, task, task.created_at if change is None else change.at, seen)
 
 
-def _go_on(draft: Draft, task: Task, change: StatusChanged) -> None:
+def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     """Decides what becomes of a task that was running or between attempts."""
-    now = draft.now
+    now = unit.now
     task.due_at = task.miss_at = None
-    draft.transition(task, Cause.BECAME_READY)
-    draft.transition(task, Cause.STARTED)
+    unit.transition(task, Cause.BECAME_READY)
+    unit.transition(task, Cause.STARTED)
     if change.status != Status.RETRYING:
-        take_over(draft, task, change)
+        take_over(unit, task, change)
         return
     retry_at = change.retry_at
     if retry_at is None:
         task.same_attempt = True
         task.since = now.mono - max(0, now.wall - task.created_at)
-        draft.transition(task, Cause.GIVEN_BACK)
-        draft.newly_ready.append(task)
+        unit.transition(task, Cause.GIVEN_BACK)
+        unit.newly_ready.append(task)
         return
     left = remaining(retry_at, now.wall, max(0, retry_at - change.at))
-    _retry(draft, task, left)
+    _retry(unit, task, left)
     if not left:
         task.retry_at = None
-        became_ready(draft, task, now.mono - max(0, now.wall - retry_at))
+        became_ready(unit, task, now.mono - max(0, now.wall - retry_at))
 
 
-def _settle_since(draft: Draft, task: Task, ready_at: Instant, parents: list[int]) -> None:
+def _settle_since(unit: UnitOfWork, task: Task, ready_at: Instant, parents: list[int]) -> None:
     """Ready or scheduled; a task that waited before goes on with the wait it had."""
-    now = draft.now
+    now = unit.now
     if task.due_at is not None:
         ready_at = max(ready_at, task.due_at)
     for parent in parents:
-        ended = draft.state.finished.get(parent)
+        ended = unit.state.finished.get(parent)
         if ended is not None:
             ready_at = max(ready_at, ended.finished_at)
     if ready_at > now.wall:
-        settle(draft, task)
+        settle(unit, task)
     else:
-        became_ready(draft, task, now.mono - (now.wall - ready_at))
+        became_ready(unit, task, now.mono - (now.wall - ready_at))
 
 
-def _retry(draft: Draft, task: Task, wait: int) -> None:
+def _retry(unit: UnitOfWork, task: Task, wait: int) -> None:
     """The next attempt may start after `wait`."""
-    task.retry_at = draft.now.wall + wait
-    task.backoff_until = draft.now.mono + wait
-    draft.transition(task, Cause.WILL_RETRY)
-    draft.state.mono_timers.arm(task.backoff_until, TimerKind.BACKOFF, task)
+    task.retry_at = unit.now.wall + wait
+    task.backoff_until = unit.now.mono + wait
+    unit.transition(task, Cause.WILL_RETRY)
+    unit.state.mono_timers.arm(task.backoff_until, TimerKind.BACKOFF, task)

@@ -13,7 +13,6 @@ from cronoq_server.engine.admission import (
     derive_instants,
     drop_past,
 )
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Bulked, Done
 from cronoq_server.engine.ending import edge_holds, refuse_unknown
 from cronoq_server.engine.events import Bulk, Delete, Found, Redrive
@@ -34,6 +33,7 @@ from cronoq_server.engine.readiness import settle
 from cronoq_server.engine.records import Task
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.validation import resources_refusal
 from cronoq_server.engine.views import scan
 
@@ -41,39 +41,39 @@ REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCC
 """Statuses that a redrive leaves."""
 
 
-def redrive(draft: Draft, event: Redrive) -> None:
+def redrive(unit: UnitOfWork, event: Redrive) -> None:
     """Puts one ended task back."""
-    state = draft.state
+    state = unit.state
     known = state.resolve(event.target, event.scope)
     if isinstance(known, Task):
-        draft.refuse(event.call, ErrorReason.NOT_TERMINAL, f"task {known.id} has not ended")
+        unit.refuse(event.call, ErrorReason.NOT_TERMINAL, f"task {known.id} has not ended")
         return
     stored = event.found.get(event.target) if event.found else None
     hidden = event.scope is not None and stored and stored.spec.pool not in event.scope
     if known is not None and stored is None:
         # It ended after the store was asked, or its end is not written yet.
         message = f"task {known.task_id} had not ended when this call came"
-        draft.refuse(event.call, ErrorReason.NOT_TERMINAL, message)
+        unit.refuse(event.call, ErrorReason.NOT_TERMINAL, message)
         return
     if stored is None or stored.change is None or hidden or stored.task_id in state.deleted:
-        refuse_unknown(draft, event.call, event.target)
+        refuse_unknown(unit, event.call, event.target)
         return
     if Status.SUCCEEDED in (stored.change.status, known.status if known is not None else 0):
-        draft.reply(event.call, Done(False))
+        unit.reply(event.call, Done(False))
         return
-    refusal = put_back(draft, stored, event.found)
-    draft.reply(event.call, Done(True) if refusal is None else refusal)
+    refusal = put_back(unit, stored, event.found)
+    unit.reply(event.call, Done(True) if refusal is None else refusal)
 
 
-def put_back(draft: Draft, stored: StoredTask, found: Found) -> Refusal | None:
+def put_back(unit: UnitOfWork, stored: StoredTask, found: Found) -> Refusal | None:
     """Makes an ended task live again, unless its key or an edge forbids it.
 
     Args:
-        draft: The step.
+        unit: The step.
         stored: The task.
         found: What the store holds of its parents.
     """
-    state, spec, change = draft.state, stored.spec, stored.change
+    state, spec, change = unit.state, stored.spec, stored.change
     assert change is not None
     pool = state.pools.get(spec.pool)
     if pool is None or not pool.configured:
@@ -98,7 +98,7 @@ def put_back(draft: Draft, stored: StoredTask, found: Found) -> Refusal | None:
     task = Task(
         id=stored.task_id,
         priority=spec.priority,
-        since=draft.now.mono,
+        since=unit.now.mono,
         demand=state.demand(spec),
         spec=spec,
         created_at=stored.created_at,
@@ -110,7 +110,7 @@ def put_back(draft: Draft, stored: StoredTask, found: Found) -> Refusal | None:
         put_back=state.ids.take() if state.ids.left() else state.ids.last,
     )
     derive_instants(task)
-    drop_past(task, draft.now.wall)
+    drop_past(task, unit.now.wall)
     arm_instants(state, task)
     book_again(state, task)
     state.finished.pop(task.id, None)
@@ -123,12 +123,12 @@ def put_back(draft: Draft, stored: StoredTask, found: Found) -> Refusal | None:
     if spec.dependencies:
         state.set_parents(task, tuple(parents))
     if task.unmet:
-        draft.transition(task, Cause.WAITS_FOR_PARENTS)
+        unit.transition(task, Cause.WAITS_FOR_PARENTS)
     else:
-        settle(draft, task)
-    draft.changed[task.id] = task
+        settle(unit, task)
+    unit.changed[task.id] = task
     if spec.key:
-        arrived(draft, task)
+        arrived(unit, task)
     return None
 
 
@@ -179,68 +179,68 @@ def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:
     return known.change.status
 
 
-def delete(draft: Draft, event: Delete) -> None:
+def delete(unit: UnitOfWork, event: Delete) -> None:
     """Removes one finished task for good."""
-    state = draft.state
+    state = unit.state
     known = state.resolve(event.target, event.scope)
     if isinstance(known, Task):
-        draft.refuse(event.call, ErrorReason.NOT_TERMINAL, f"task {known.id} has not ended")
+        unit.refuse(event.call, ErrorReason.NOT_TERMINAL, f"task {known.id} has not ended")
         return
     if known is not None:
         task_id = known.task_id
         if state.pinned.get(task_id):
             message = f"a task that has not ended depends on task {task_id}"
-            draft.refuse(event.call, ErrorReason.NOT_TERMINAL, message)
+            unit.refuse(event.call, ErrorReason.NOT_TERMINAL, message)
             return
         state.drop_finished(known)
     else:
         stored = event.found.get(event.target) if event.found else None
         hidden = event.scope is not None and stored and stored.spec.pool not in event.scope
         if stored is None or hidden or is_hidden(state, event.target):
-            refuse_unknown(draft, event.call, event.target)
+            refuse_unknown(unit, event.call, event.target)
             return
         task_id = stored.task_id
         if task_id in state.tasks or task_id in state.deleted:
             # What the store said was true before other events of this step, or of one before.
-            refuse_unknown(draft, event.call, event.target)
+            refuse_unknown(unit, event.call, event.target)
             return
     state.forget_deleted(task_id)
-    draft.others.append(TaskDeleted(task_id))
-    draft.reply(event.call, Done(True))
+    unit.others.append(TaskDeleted(task_id))
+    unit.reply(event.call, Done(True))
 
 
-def bulk(draft: Draft, event: Bulk) -> None:
+def bulk(unit: UnitOfWork, event: Bulk) -> None:
     """Cancels or puts back one page of what a filter lets through."""
     if event.action == BulkAction.CANCEL:
-        draft.reply(event.call, _cancel_page(draft, event))
+        unit.reply(event.call, _cancel_page(unit, event))
     else:
-        draft.reply(event.call, _redrive_page(draft, event))
+        unit.reply(event.call, _redrive_page(unit, event))
 
 
-def _cancel_page(draft: Draft, event: Bulk) -> Bulked:
+def _cancel_page(unit: UnitOfWork, event: Bulk) -> Bulked:
     wanted = within(event.filter, event.scope)
-    found, following = scan(draft.state, wanted, event.after, event.limit, newest_first=False)
+    found, following = scan(unit.state, wanted, event.after, event.limit, newest_first=False)
     if not event.dry_run:
         for task in found:
             # An earlier one's end may have skipped this one.
             if task.status < FIRST_TERMINAL:
-                cancel_task(draft, task)
+                cancel_task(unit, task)
     return Bulked(len(found), 0 if event.dry_run else len(found), following)
 
 
-def _redrive_page(draft: Draft, event: Bulk) -> Bulked:
+def _redrive_page(unit: UnitOfWork, event: Bulk) -> Bulked:
     wanted = within(event.filter, event.scope)
     matched = changed = 0
     for stored in event.found or ():
         change = stored.change
         if change is None or change.status not in REDRIVABLE:
             continue
-        if stored.task_id in draft.state.tasks or stored.task_id in draft.state.deleted:
+        if stored.task_id in unit.state.tasks or stored.task_id in unit.state.deleted:
             continue
         if not passes(stored.spec, change.status, wanted):
             continue
         matched += 1
-        if not event.dry_run and put_back(draft, stored, event.parents) is None:
+        if not event.dry_run and put_back(unit, stored, event.parents) is None:
             changed += 1
     return Bulked(matched, changed, event.found_next)
 

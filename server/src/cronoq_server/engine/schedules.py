@@ -33,7 +33,6 @@ from cronoq_server.engine.cron import (
     parse,
     trigger_key,
 )
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Backfilled, Done, ScheduleView, Triggered
 from cronoq_server.engine.ending import edge_holds, finish, impossible
 from cronoq_server.engine.events import (
@@ -64,6 +63,7 @@ from cronoq_server.engine.readiness import settle
 from cronoq_server.engine.records import Schedule, Task, TimerKind
 from cronoq_server.engine.starts import miss_if_late, tolerance_of
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.validation import resources_refusal
 
 LEGACY_TAG = "cronoq.recurring"
@@ -81,27 +81,27 @@ _CHAINS = {
 }
 
 
-def put(draft: Draft, event: PutSchedule) -> None:
+def put(unit: UnitOfWork, event: PutSchedule) -> None:
     """Puts a schedule, new or in place of the one with its name."""
-    state, spec, wall = draft.state, event.spec, draft.now.wall
+    state, spec, wall = unit.state, event.spec, unit.now.wall
     template = spec.template
     if not state.has_pool(template.pool):
         message = f"template.pool: there is no pool {template.pool!r}"
-        draft.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
+        unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
         return
     old = state.schedules.get(spec.name)
     if old is not None and not _may_see(old, event.scope):
         message = f"name: {spec.name!r} is in use in a pool that you may not use"
-        draft.refuse(event.call, ErrorReason.KEY_IN_USE, message)
+        unit.refuse(event.call, ErrorReason.KEY_IN_USE, message)
         return
     refusal = resources_refusal(state, template)
     if refusal is not None:
-        draft.reply(event.call, refusal)
+        unit.reply(event.call, refusal)
         return
     following = event.calendar.next_after(wall)
     if following is None:
         message = f"cron: {spec.cron!r} is never due again"
-        draft.refuse(event.call, ErrorReason.CRON_NEVER_FIRES, message)
+        unit.refuse(event.call, ErrorReason.CRON_NEVER_FIRES, message)
         return
     stored = StoredSchedule(
         spec,
@@ -113,8 +113,8 @@ def put(draft: Draft, event: PutSchedule) -> None:
     )
     if old is not None:
         stored = _carry_over(old.stored, stored)
-    _save(draft, Schedule(stored, event.calendar))
-    draft.reply(event.call, Done(True))
+    _save(unit, Schedule(stored, event.calendar))
+    unit.reply(event.call, Done(True))
 
 
 def _carry_over(old: StoredSchedule, new: StoredSchedule) -> StoredSchedule:
@@ -132,14 +132,14 @@ def _timing(stored: StoredSchedule) -> tuple[str, str, int, int]:
     return stored.spec.cron, stored.spec.zone, stored.spec.gap, stored.spec.fold
 
 
-def _save(draft: Draft, schedule: Schedule) -> None:
+def _save(unit: UnitOfWork, schedule: Schedule) -> None:
     """Takes over a schedule's new state: writes it and arms its next instant."""
     name = schedule.stored.spec.name
-    draft.state.schedules[name] = schedule
-    draft.saved[name] = schedule
+    unit.state.schedules[name] = schedule
+    unit.saved[name] = schedule
     # One removed in this step and put again is there.
-    draft.others = [each for each in draft.others if each != ScheduleRemoved(name)]
-    arm(draft.state, schedule)
+    unit.others = [each for each in unit.others if each != ScheduleRemoved(name)]
+    arm(unit.state, schedule)
 
 
 def arm(state: State, schedule: Schedule) -> None:
@@ -153,94 +153,94 @@ def _may_see(schedule: Schedule, scope: Scope) -> bool:
     return scope is None or schedule.stored.spec.template.pool in scope
 
 
-def _find(draft: Draft, call: int, name: str, scope: Scope) -> Schedule | None:
+def _find(unit: UnitOfWork, call: int, name: str, scope: Scope) -> Schedule | None:
     """The schedule of that name; refuses the call if there is none, or none to be seen."""
-    schedule = draft.state.schedules.get(name)
+    schedule = unit.state.schedules.get(name)
     if schedule is None or not _may_see(schedule, scope):
-        draft.refuse(call, ErrorReason.SCHEDULE_UNKNOWN, f"name: there is no schedule {name!r}")
+        unit.refuse(call, ErrorReason.SCHEDULE_UNKNOWN, f"name: there is no schedule {name!r}")
         return None
     return schedule
 
 
-def remove(draft: Draft, event: RemoveSchedule) -> None:
+def remove(unit: UnitOfWork, event: RemoveSchedule) -> None:
     """Removes a schedule; what it has created stays."""
-    schedule = draft.state.schedules.get(event.name)
+    schedule = unit.state.schedules.get(event.name)
     if schedule is None or not _may_see(schedule, event.scope):
-        draft.reply(event.call, Done(False))
+        unit.reply(event.call, Done(False))
         return
-    del draft.state.schedules[event.name]
-    draft.saved.pop(event.name, None)
-    draft.others.append(ScheduleRemoved(event.name))
-    draft.reply(event.call, Done(True))
+    del unit.state.schedules[event.name]
+    unit.saved.pop(event.name, None)
+    unit.others.append(ScheduleRemoved(event.name))
+    unit.reply(event.call, Done(True))
 
 
-def get(draft: Draft, event: GetSchedule) -> None:
+def get(unit: UnitOfWork, event: GetSchedule) -> None:
     """How one schedule stands."""
-    schedule = _find(draft, event.call, event.name, event.scope)
+    schedule = _find(unit, event.call, event.name, event.scope)
     if schedule is not None:
-        draft.reply(event.call, ScheduleView(schedule.stored))
+        unit.reply(event.call, ScheduleView(schedule.stored))
 
 
-def list_all(draft: Draft, event: ListSchedules) -> None:
+def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
     """All schedules that the caller may see, by name."""
-    schedules = draft.state.schedules
+    schedules = unit.state.schedules
     seen = [schedules[name] for name in sorted(schedules)]
     views = tuple(ScheduleView(s.stored) for s in seen if _may_see(s, event.scope))
-    draft.reply(event.call, views)
+    unit.reply(event.call, views)
 
 
-def pause(draft: Draft, event: PauseSchedule) -> None:
+def pause(unit: UnitOfWork, event: PauseSchedule) -> None:
     """Pauses or resumes; what was due during a pause is missed, and `catch_up` decides."""
-    schedule = _find(draft, event.call, event.name, event.scope)
+    schedule = _find(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
     stored = schedule.stored
     if stored.paused != event.paused or stored.paused_by_put:
         changed = replace(stored, paused=event.paused, paused_by_put=False)
-        _save(draft, Schedule(changed, schedule.calendar))
-    draft.reply(event.call, Done(True))
+        _save(unit, Schedule(changed, schedule.calendar))
+    unit.reply(event.call, Done(True))
 
 
-def trigger(draft: Draft, event: TriggerSchedule) -> None:
+def trigger(unit: UnitOfWork, event: TriggerSchedule) -> None:
     """Creates one occurrence now."""
-    schedule = _find(draft, event.call, event.name, event.scope)
+    schedule = _find(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
-    if not draft.state.ids.left():
-        draft.refuse(event.call, ErrorReason.IDS_EXHAUSTED, "no task id is left in this range")
+    if not unit.state.ids.left():
+        unit.refuse(event.call, ErrorReason.IDS_EXHAUSTED, "no task id is left in this range")
         return
-    key = trigger_key(_key_base(schedule), draft.now.wall)
-    known = draft.state.keys.get(key)
-    task_id = known if known is not None else _create(draft, schedule, key, None)
-    draft.reply(event.call, Triggered(task_id))
+    key = trigger_key(_key_base(schedule), unit.now.wall)
+    known = unit.state.keys.get(key)
+    task_id = known if known is not None else _create(unit, schedule, key, None)
+    unit.reply(event.call, Triggered(task_id))
 
 
-def backfill(draft: Draft, event: BackfillSchedule) -> None:
+def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
     """Creates the occurrences of a range, but for those whose keys are live or retained."""
-    schedule = _find(draft, event.call, event.name, event.scope)
+    schedule = _find(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
     if schedule.calendar is None:
         message = f"cron: {schedule.stored.spec.cron!r} can't be read"
-        draft.refuse(event.call, ErrorReason.CRON_INVALID, message)
+        unit.refuse(event.call, ErrorReason.CRON_INVALID, message)
         return
-    most = draft.state.settings.backfill_max
+    most = unit.state.settings.backfill_max
     instants = schedule.calendar.between(event.start, event.end, most + 1)
     following = instants[most] if len(instants) > most else None
     created = 0
     for instant in instants[:most]:
         key = occurrence_key(_key_base(schedule), instant)
-        if key in draft.state.keys or (event.found and key in event.found):
+        if key in unit.state.keys or (event.found and key in event.found):
             continue
-        if not draft.state.ids.left():
+        if not unit.state.ids.left():
             break
         created += 1
         if not event.dry_run:
             behind = None
             if schedule.stored.spec.overlap == Overlap.SKIP:
                 behind = EdgeCondition.ON_COMPLETE
-            _create(draft, schedule, key, None, behind)
-    draft.reply(event.call, Backfilled(created, following))
+            _create(unit, schedule, key, None, behind)
+    unit.reply(event.call, Backfilled(created, following))
 
 
 def backfill_keys(state: State, event: BackfillSchedule) -> list[str]:
@@ -253,20 +253,20 @@ def backfill_keys(state: State, event: BackfillSchedule) -> list[str]:
     return [key for key in keys if key not in state.keys]
 
 
-def fire_due(draft: Draft) -> None:
+def fire_due(unit: UnitOfWork) -> None:
     """Creates what is due, as much as fits into one step; punctual schedules go first.
 
     Not once the server shuts down: what comes due then is the next leader's to catch up.
     """
-    state, wall = draft.state, draft.now.wall
-    for name in dict.fromkeys(draft.due_schedules):
+    state, wall = unit.state, unit.now.wall
+    for name in dict.fromkeys(unit.due_schedules):
         stored = state.schedules[name].stored
         is_late = wall > (stored.next_at or 0) + tolerance_of(stored.spec.template)
         if is_late:
             state.late_schedules.append(name)
         else:
             state.due_schedules.append((name, wall))
-    draft.due_schedules.clear()
+    unit.due_schedules.clear()
     budget = STEP_OCCURRENCES_MAX
     while budget > 0 and has_backlog(state):
         if state.due_schedules:
@@ -279,7 +279,7 @@ def fire_due(draft: Draft) -> None:
             continue
         as_of = min(seen_at, wall)
         if schedule.due_at <= as_of:
-            budget -= 1 + _fire(draft, schedule, schedule.calendar, as_of)
+            budget -= 1 + _fire(unit, schedule, schedule.calendar, as_of)
         else:
             arm(state, schedule)  # the clock was set back, or it was put anew
 
@@ -289,9 +289,9 @@ def has_backlog(state: State) -> bool:
     return state.dispatching and bool(state.due_schedules or state.late_schedules)
 
 
-def _fire(draft: Draft, schedule: Schedule, calendar: Calendar, as_of: Instant) -> int:
+def _fire(unit: UnitOfWork, schedule: Schedule, calendar: Calendar, as_of: Instant) -> int:
     """Creates the occurrences due at `as_of`; returns how many instants it looked at."""
-    settings, stored = draft.state.settings, schedule.stored
+    settings, stored = unit.state.settings, schedule.stored
     spec = stored.spec
     due = decide_due(
         calendar,
@@ -304,19 +304,19 @@ def _fire(draft: Draft, schedule: Schedule, calendar: Calendar, as_of: Instant) 
     )
     skipped, latest_at = due.skipped, stored.latest_at
     skips, behind = spec.overlap == Overlap.SKIP, None
-    if skips and spec.catch_up == CatchUp.ALL and (due.late or _is_catching_up(draft.state, spec)):
+    if skips and spec.catch_up == CatchUp.ALL and (due.late or _is_catching_up(unit.state, spec)):
         skips, behind = False, EdgeCondition.ON_COMPLETE
     for instant in (*due.late, *due.on_time):
         key = occurrence_key(_key_base(schedule), instant)
-        if key in draft.state.keys or instant == latest_at or not draft.state.ids.left():
+        if key in unit.state.keys or instant == latest_at or not unit.state.ids.left():
             continue
-        if skips and draft.state.occurrences.get(spec.name):
+        if skips and unit.state.occurrences.get(spec.name):
             skipped += 1
             continue
-        _create(draft, schedule, key, instant, behind)
+        _create(unit, schedule, key, instant, behind)
         latest_at = max(latest_at, instant)
-        lag = max(0, draft.now.wall - instant)
-        draft.state.pools[spec.template.pool].quality.lagged.count(lag)
+        lag = max(0, unit.now.wall - instant)
+        unit.state.pools[spec.template.pool].quality.lagged.count(lag)
     stored = schedule.stored
     schedule.stored = replace(
         stored,
@@ -325,7 +325,7 @@ def _fire(draft: Draft, schedule: Schedule, calendar: Calendar, as_of: Instant) 
         skipped=stored.skipped + skipped,
         latest_at=latest_at,
     )
-    _save(draft, schedule)
+    _save(unit, schedule)
     return len(due.late) + len(due.on_time)
 
 
@@ -345,7 +345,7 @@ def _key_base(schedule: Schedule) -> str:
 
 
 def _create(
-    draft: Draft,
+    unit: UnitOfWork,
     schedule: Schedule,
     key: str,
     start: Instant | None,
@@ -354,7 +354,7 @@ def _create(
     """Creates one occurrence and notes it as the schedule's last.
 
     Args:
-        draft: The step.
+        unit: The step.
         schedule: Whose.
         key: Its key.
         start: Its fixed start; None = at once.
@@ -363,21 +363,21 @@ def _create(
     Returns:
         The task's id.
     """
-    state, stored = draft.state, schedule.stored
+    state, stored = unit.state, schedule.stored
     if behind is None:
         behind = _CHAINS.get(Overlap(stored.spec.overlap))
     parent = _chained_to(state, schedule, behind) if behind is not None else 0
     spec = _occurrence_spec(schedule, key, start, parent, behind)
-    task = new_task(draft, state.ids.take(), spec)
-    _place(draft, task, parent, behind)
-    arrived(draft, task)
+    task = new_task(unit, state.ids.take(), spec)
+    _place(unit, task, parent, behind)
+    arrived(unit, task)
     schedule.stored = replace(
         schedule.stored,
         last_task=task.id,
         first_task=schedule.stored.first_task or task.id,
     )
-    draft.saved[stored.spec.name] = schedule
-    miss_if_late(draft, task)
+    unit.saved[stored.spec.name] = schedule
+    miss_if_late(unit, task)
     return task.id
 
 
@@ -425,47 +425,47 @@ def _occurrence_spec(
     )
 
 
-def _place(draft: Draft, task: Task, parent: int, behind: EdgeCondition | None) -> None:
+def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | None) -> None:
     """Decides where a new occurrence stands: behind the one before, or on its own."""
-    state = draft.state
+    state = unit.state
     chain_broken = state.schedules[task.schedule].stored.chain_broken
     if chain_broken and behind == EdgeCondition.ON_SUCCESS:
         # Also if the one before was put back and succeeded: only a put mends a chain.
-        _skip(draft, task, "the chain of its schedule is broken")
+        _skip(unit, task, "the chain of its schedule is broken")
         return
     if not parent or behind is None:
-        settle(draft, task)
+        settle(unit, task)
         return
     state.set_parents(task, (parent,))
     if parent in state.tasks:
         state.children.setdefault(parent, []).append((task, behind))
         task.unmet = 1
-        draft.transition(task, Cause.WAITS_FOR_PARENTS)
+        unit.transition(task, Cause.WAITS_FOR_PARENTS)
         return
     status = state.finished[parent].status
     if edge_holds(behind, status):
-        settle(draft, task)
+        settle(unit, task)
     else:
-        _skip(draft, task, impossible(parent, behind, status))
+        _skip(unit, task, impossible(parent, behind, status))
 
 
-def _skip(draft: Draft, task: Task, why: str) -> None:
-    draft.transition(task, Cause.WAITS_FOR_PARENTS)
-    finish(draft, task, Cause.PARENT_IMPOSSIBLE, why)
+def _skip(unit: UnitOfWork, task: Task, why: str) -> None:
+    unit.transition(task, Cause.WAITS_FOR_PARENTS)
+    finish(unit, task, Cause.PARENT_IMPOSSIBLE, why)
 
 
-def clock_set(draft: Draft, skew: int = 0) -> None:
+def clock_set(unit: UnitOfWork, skew: int = 0) -> None:
     """The wall clock was set back: schedules go on with their first occurrence after now."""
-    wall = draft.now.wall
-    for schedule in list(draft.state.schedules.values()):
+    wall = unit.now.wall
+    for schedule in list(unit.state.schedules.values()):
         calendar = schedule.calendar
         if calendar is not None and schedule.stored.processed_at > wall + skew:
             following = calendar.next_after(wall)
             changed = replace(schedule.stored, processed_at=wall, next_at=following)
-            _save(draft, Schedule(changed, calendar))
+            _save(unit, Schedule(changed, calendar))
 
 
-def restore_schedules(draft: Draft, chunks: Iterable[RecoveredChunk]) -> None:
+def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:
     """Takes over stored schedules; one that can't be read is kept, shown, and never due."""
     for chunk in chunks:
         for stored in chunk.schedules:
@@ -473,7 +473,7 @@ def restore_schedules(draft: Draft, chunks: Iterable[RecoveredChunk]) -> None:
             parsed = parse(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold))
             calendar = parsed if isinstance(parsed, Calendar) else None
             schedule = Schedule(stored, calendar)
-            draft.state.schedules[spec.name] = schedule
-            draft.state.keep_orphan(spec.template)
-            arm(draft.state, schedule)
-    clock_set(draft, CLOCK_SKEW_MAX)
+            unit.state.schedules[spec.name] = schedule
+            unit.state.keep_orphan(spec.template)
+            arm(unit.state, schedule)
+    clock_set(unit, CLOCK_SKEW_MAX)

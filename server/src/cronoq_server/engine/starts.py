@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.ending import finish
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
@@ -25,6 +24,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.records import Pool, Task, TimerKind
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.validation import PlannedTask
 
 DEFAULT_TOLERANCE = SECOND
@@ -62,7 +62,7 @@ def start_of(spec: TaskSpec, created_at: Instant) -> Instant | None:
     return None if spec.start_in is None else created_at + spec.start_in
 
 
-def book_all(draft: Draft, plan: list[PlannedTask]) -> dict[int, Stretch] | Refusal:
+def book_all(unit: UnitOfWork, plan: list[PlannedTask]) -> dict[int, Stretch] | Refusal:
     """Books the fixed starts of a batch, all or none.
 
     Returns:
@@ -71,14 +71,14 @@ def book_all(draft: Draft, plan: list[PlannedTask]) -> dict[int, Stretch] | Refu
     booked: dict[int, Stretch] = {}
     for planned in plan:
         spec = planned.spec
-        pool = draft.state.pools[spec.pool]
-        start = start_of(spec, draft.now.wall)
+        pool = unit.state.pools[spec.pool]
+        start = start_of(spec, unit.now.wall)
         limit = bookable(pool.settings)
         if start is None or limit is None or planned.unsatisfiable_reason:
             continue
         stretch = _stretch(pool, spec, start)
         if pool.bookings.most(*stretch) >= limit:
-            give_back_all(draft.state, plan, booked)
+            give_back_all(unit.state, plan, booked)
             return Refusal(
                 ErrorReason.RESERVATION_CONFLICT,
                 f"start: pool {spec.pool!r} has {limit} fixed starts booked around that time, "
@@ -108,43 +108,43 @@ def book_again(state: State, task: Task) -> None:
     pool.bookings.add(*task.booked)
 
 
-def watch_start(draft: Draft, task: Task) -> None:
+def watch_start(unit: UnitOfWork, task: Task) -> None:
     """Sees to it that a slot is held for a task that waits for its fixed start."""
     assert task.due_at is not None
-    hold_at = task.due_at - draft.state.pools[task.spec.pool].settings.max_hold
-    if hold_at <= draft.now.wall:
-        hold(draft, task)
+    hold_at = task.due_at - unit.state.pools[task.spec.pool].settings.max_hold
+    if hold_at <= unit.now.wall:
+        hold(unit, task)
     else:
-        draft.state.wall_timers.arm(hold_at, TimerKind.HOLD, task)
+        unit.state.wall_timers.arm(hold_at, TimerKind.HOLD, task)
 
 
-def hold(draft: Draft, task: Task) -> None:
+def hold(unit: UnitOfWork, task: Task) -> None:
     """From now on a suitable slot is kept for this task."""
     task.held = True
-    draft.state.placement.hold(task)
+    unit.state.placement.hold(task)
 
 
-def miss_if_late(draft: Draft, task: Task) -> None:
+def miss_if_late(unit: UnitOfWork, task: Task) -> None:
     """Applies the miss policy to a new task whose start is already past.
 
     Its timer would fire only in the next step, after a free slot had taken the task.
     """
-    if task.miss_at is not None and task.miss_at < draft.now.wall and task.status < FIRST_TERMINAL:
-        start_missed(draft, task)
+    if task.miss_at is not None and task.miss_at < unit.now.wall and task.status < FIRST_TERMINAL:
+        start_missed(unit, task)
 
 
-def start_missed(draft: Draft, task: Task) -> None:
+def start_missed(unit: UnitOfWork, task: Task) -> None:
     """A fixed start passed by more than its tolerance: the miss policy decides."""
-    draft.state.pools[task.spec.pool].quality.starts.count(0, 1)
+    unit.state.pools[task.spec.pool].quality.starts.count(0, 1)
     policy = task.spec.on_miss
     if policy == MissPolicy.SKIP:
-        finish(draft, task, Cause.MISSED, "missed its fixed start")
+        finish(unit, task, Cause.MISSED, "missed its fixed start")
     elif policy == MissPolicy.FAIL:
-        finish(draft, task, Cause.FAILED_PERMANENTLY, "missed its fixed start")
+        finish(unit, task, Cause.FAILED_PERMANENTLY, "missed its fixed start")
     else:
         task.miss_at = None
         if task.held:
             task.held = False
-            draft.state.placement.unhold(task)
+            unit.state.placement.unhold(task)
         if task.booked is not None:
-            draft.state.unbook(task)
+            unit.state.unbook(task)

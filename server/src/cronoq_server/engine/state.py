@@ -1,6 +1,6 @@
 """The tables of everything that lives: tasks, keys, sessions, attempts, waiters.
 
-This module owns all mutable state of the engine; the others change it only through a `Draft`
+This module owns all mutable state of the engine; the others change it only through a `UnitOfWork`
 (one step in the making), so that what a step changed and what it must write stay together.
 
 Rules a change must keep:

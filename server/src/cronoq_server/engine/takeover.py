@@ -9,28 +9,28 @@ from __future__ import annotations
 
 from cronoq_server.engine.aborted import hold_permits
 from cronoq_server.engine.attempts import LEADER_LOST, record_attempt, retry_or_dead_letter
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.model import Outcome
 from cronoq_server.engine.mutations import StatusChanged
 from cronoq_server.engine.records import RESUMABLE_PROTOCOL, Attempt, Session, Task
+from cronoq_server.engine.unit_of_work import UnitOfWork
 
 
-def take_over(draft: Draft, task: Task, change: StatusChanged) -> None:
+def take_over(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     """Keeps a recovered attempt for its worker, or counts it as used if it can't be resumed."""
     if change.holder and change.lease:
-        session = _session_of(draft, task.spec.pool, change.holder)
+        session = _session_of(unit, task.spec.pool, change.holder)
         if session.pool == task.spec.pool and change.lease not in session.leases:
-            _keep(draft, session, task, change)
+            _keep(unit, session, task, change)
             return
     if not change.lease:
         # Written by an older version or a store that keeps no leases: the handler may still run.
-        hold_permits(draft, task)
-    record_attempt(draft, task, "", Outcome.LEADER_LOST, LEADER_LOST)
-    retry_or_dead_letter(draft, task, LEADER_LOST)
+        hold_permits(unit, task)
+    record_attempt(unit, task, "", Outcome.LEADER_LOST, LEADER_LOST)
+    retry_or_dead_letter(unit, task, LEADER_LOST)
 
 
-def _keep(draft: Draft, session: Session, task: Task, change: StatusChanged) -> None:
-    state, now, spec = draft.state, draft.now, task.spec
+def _keep(unit: UnitOfWork, session: Session, task: Task, change: StatusChanged) -> None:
+    state, now, spec = unit.state, unit.now, task.spec
     pool = state.pools[spec.pool]
     # The clock of the leader before may have been ahead of this one.
     began = now.mono - max(0, now.wall - change.at)
@@ -41,17 +41,17 @@ def _keep(draft: Draft, session: Session, task: Task, change: StatusChanged) -> 
     task.since = now.mono - max(0, now.wall - task.created_at)
     task.expected = spec.duration_hint or pool.settings.default_duration
     state.placement.restore_running(task)
-    pool.leases.renew(attempt, draft.lease_now)
+    pool.leases.renew(attempt, unit.lease_now)
 
 
-def _session_of(draft: Draft, pool: str, holder: bytes) -> Session:
-    state = draft.state
+def _session_of(unit: UnitOfWork, pool: str, holder: bytes) -> Session:
+    state = unit.state
     number = state.holders.get(holder)
     if number is not None:
         return state.sessions[number]
     number = state.holders[holder] = -1 - len(state.holders)
     session = state.sessions[number] = Session(
-        number, pool, "", (), (), RESUMABLE_PROTOCOL, b"", "", draft.now.wall
+        number, pool, "", (), (), RESUMABLE_PROTOCOL, b"", "", unit.now.wall
     )
     session.holder = holder
     session.connected = False

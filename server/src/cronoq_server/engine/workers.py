@@ -12,25 +12,25 @@ from hashlib import blake2b
 
 from cronoq_server.engine.aborted import handler_ended, renew_permits
 from cronoq_server.engine.attempts import fail_retryable, give_back
-from cronoq_server.engine.draft import Draft
 from cronoq_server.engine.effects import Dropped, Joined, NotJoined
 from cronoq_server.engine.events import SlotsSet, WorkerJoined, WorkerLost
 from cronoq_server.engine.ids import last_lease_after
 from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
 from cronoq_server.engine.records import RESUMABLE_PROTOCOL, Attempt, Pool, Session, TimerKind
 from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
 
 REPORT_GRACE = 2 * SECOND
 """Time to deliver a result for an attempt whose timeout passed while no leader could take it."""
 
 
-def joined(draft: Draft, event: WorkerJoined) -> None:
+def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
     """A worker registers; with a token that fits it goes on with the session it had."""
-    state = draft.state
+    state = unit.state
     pool = state.pools.get(event.pool)
     if pool is None or not pool.configured:
         refusal = Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {event.pool!r}")
-        draft.effects.append(NotJoined(event.session, refusal))
+        unit.effects.append(NotJoined(event.session, refusal))
         return
     session = Session(
         event.session,
@@ -41,9 +41,9 @@ def joined(draft: Draft, event: WorkerJoined) -> None:
         event.protocol,
         event.token,
         event.sdk,
-        draft.now.wall,
+        unit.now.wall,
     )
-    adopted = _resume(draft, session, event)
+    adopted = _resume(unit, session, event)
     session.asked = event.slots
     session.granted = grantable(state, pool, event.slots)
     pool.granted += session.granted
@@ -55,7 +55,7 @@ def joined(draft: Draft, event: WorkerJoined) -> None:
     state.placement.session_joined(
         session.number, session.pool, labels, session.kinds, session.free
     )
-    draft.effects.append(
+    unit.effects.append(
         Joined(
             session.number,
             session.granted,
@@ -86,20 +86,20 @@ def _holder(token: bytes, event: WorkerJoined) -> bytes:
     return blake2b(ascii((token, event.credential, event.pool)).encode(), digest_size=12).digest()
 
 
-def _resume(draft: Draft, session: Session, event: WorkerJoined) -> tuple[int, ...]:
+def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[int, ...]:
     """Takes over the session that the token names: the leases that both sides know of."""
     resume = event.resume
     if resume is None or event.protocol < RESUMABLE_PROTOCOL:
         return ()
-    state = draft.state
+    state = unit.state
     state.lease = last_lease_after(state.lease, resume.leases)
     number = state.holders.get(_holder(resume.token, event))
     if number is None:
         return ()
     old = state.sessions[number]
     if old.connected:
-        _disconnect(draft, old)
-        draft.effects.append(Dropped(old.number))
+        _disconnect(unit, old)
+        unit.effects.append(Dropped(old.number))
     # The token stays: if this answer is lost as well, the worker comes back with the one it has.
     session.token = resume.token
     session.reports_seen = old.reports_seen
@@ -108,32 +108,32 @@ def _resume(draft: Draft, session: Session, event: WorkerJoined) -> tuple[int, .
     for lease in list(old.leases):
         attempt = old.leases[lease]
         if lease not in named:
-            give_back(draft, old, attempt)
+            give_back(unit, old, attempt)
             continue
         del old.leases[lease]
         session.leases[lease] = attempt
         attempt.task.session = session.number
         if attempt.released:
-            state.pools[session.pool].leases.renew(attempt, draft.lease_now)
+            state.pools[session.pool].leases.renew(attempt, unit.lease_now)
         if old.is_recovered:
-            _resume_timeout(draft, attempt)
+            _resume_timeout(unit, attempt)
         adopted.append(lease)
-    adopted += _resume_aborted(draft, old, session, named)
+    adopted += _resume_aborted(unit, old, session, named)
     session.last_lease = max(adopted, default=0)
-    draft.touched.pop(old.number, None)
+    unit.touched.pop(old.number, None)
     state.drop_session(old)
     return tuple(adopted)
 
 
-def _resume_timeout(draft: Draft, attempt: Attempt) -> None:
+def _resume_timeout(unit: UnitOfWork, attempt: Attempt) -> None:
     """Arms what is left of the timeout of an attempt that an earlier leader started."""
     timeout = attempt.task.spec.timeout
     if timeout is not None:
-        at = max(attempt.began + timeout, draft.now.mono + REPORT_GRACE)
-        draft.state.resumed_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
+        at = max(attempt.began + timeout, unit.now.mono + REPORT_GRACE)
+        unit.state.resumed_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
 
 
-def _resume_aborted(draft: Draft, old: Session, session: Session, named: set[int]) -> list[int]:
+def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set[int]) -> list[int]:
     """Moves aborted handlers that still run to the new session; returns their leases.
 
     A worker never reports the end of a lease that is not adopted, so these are adopted and
@@ -142,42 +142,42 @@ def _resume_aborted(draft: Draft, old: Session, session: Session, named: set[int
     adopted = []
     for lease, held in list(old.stuck.items()):
         if lease not in named:
-            handler_ended(draft, old, lease)
+            handler_ended(unit, old, lease)
             continue
         session.stuck[lease] = held
         if held is not None:
             held.session = session.number
-            renew_permits(draft, session, lease)
-        draft.abort(session, lease, "the attempt was cancelled, timed out or lost its lease")
+            renew_permits(unit, session, lease)
+        unit.abort(session, lease, "the attempt was cancelled, timed out or lost its lease")
         adopted.append(lease)
     return adopted
 
 
-def lost(draft: Draft, event: WorkerLost) -> None:
+def lost(unit: UnitOfWork, event: WorkerLost) -> None:
     """A stream has ended."""
-    state = draft.state
+    state = unit.state
     session = state.sessions.get(event.session)
     if session is None:
         return
     if session.connected:
-        _disconnect(draft, session)
+        _disconnect(unit, session)
     if event.clean or session.protocol < RESUMABLE_PROTOCOL:
         for attempt in list(session.leases.values()):
             if _may_have_run(session, attempt):
                 message = "its worker's session ended"
-                fail_retryable(draft, session, attempt, Outcome.WORKER_LOST, message)
+                fail_retryable(unit, session, attempt, Outcome.WORKER_LOST, message)
             else:
-                give_back(draft, session, attempt)
+                give_back(unit, session, attempt)
         for lease in list(session.stuck):
-            handler_ended(draft, session, lease)
+            handler_ended(unit, session, lease)
     else:
         leases = state.pools[session.pool].leases
         for attempt in session.leases.values():
             if attempt.released:
-                leases.renew(attempt, draft.lease_now)
+                leases.renew(attempt, unit.lease_now)
         for lease in session.stuck:
-            renew_permits(draft, session, lease)
-    draft.touched[session.number] = session
+            renew_permits(unit, session, lease)
+    unit.touched[session.number] = session
 
 
 def _may_have_run(session: Session, attempt: Attempt) -> bool:
@@ -190,19 +190,19 @@ def _may_have_run(session: Session, attempt: Attempt) -> bool:
     return attempt.released
 
 
-def _disconnect(draft: Draft, session: Session) -> None:
+def _disconnect(unit: UnitOfWork, session: Session) -> None:
     """A session without a stream is zero capacity."""
     session.connected = False
-    pool = draft.state.pools[session.pool]
+    pool = unit.state.pools[session.pool]
     pool.granted -= session.granted
     session.granted = 0
-    draft.regrant[session.pool] = pool
-    draft.state.placement.session_left(session.number)
+    unit.regrant[session.pool] = pool
+    unit.state.placement.session_left(session.number)
 
 
-def slots_set(draft: Draft, event: SlotsSet) -> None:
+def slots_set(unit: UnitOfWork, event: SlotsSet) -> None:
     """A worker asks for more or fewer slots; 0 = it drains."""
-    state = draft.state
+    state = unit.state
     session = state.sessions.get(event.session)
     if session is None or not session.connected:
         return
@@ -212,24 +212,24 @@ def slots_set(draft: Draft, event: SlotsSet) -> None:
     session.asked = event.slots
     session.granted = grantable(state, pool, event.slots)
     pool.granted += session.granted
-    draft.regrant[session.pool] = pool
-    draft.touched[session.number] = session
+    unit.regrant[session.pool] = pool
+    unit.touched[session.number] = session
 
 
-def top_up(draft: Draft) -> None:
+def top_up(unit: UnitOfWork) -> None:
     """Hands slots that were given back to sessions of a bounded pool that asked for more.
 
     Those who joined first get theirs first. A worker is not told: it asked for as many.
     """
-    for name, pool in draft.regrant.items():
+    for name, pool in unit.regrant.items():
         if pool.settings.max is None or pool.granted >= pool.settings.max:
             continue
-        for session in draft.state.sessions.values():
+        for session in unit.state.sessions.values():
             if session.pool != name or not session.connected:
                 continue
-            more = grantable(draft.state, pool, session.asked, session.granted)
+            more = grantable(unit.state, pool, session.asked, session.granted)
             if more > session.granted:
                 pool.granted += more - session.granted
                 session.granted = more
-                draft.touched[session.number] = session
-    draft.regrant.clear()
+                unit.touched[session.number] = session
+    unit.regrant.clear()

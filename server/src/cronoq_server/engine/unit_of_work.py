@@ -1,8 +1,8 @@
 """One step in the making: what it has changed, what it must write, what it will say.
 
-Handlers change the state only together with the draft: a task whose change must survive is put
-into `changed`, and written once at the end, however often it changed within the step. Effects are
-gathered per receiver, so that one session or call gets one effect per step.
+Handlers change the state only together with the unit of work: a task whose change must survive is
+put into `changed`, and written once at the end, however often it changed within the step. Effects
+are gathered per receiver, so that one session or call gets one effect per step.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _LIVES_AGAIN = Status.READY
 _PENDING = tuple(int(status in PENDING) for status in range(len(Status) + 1))
 
 
-class Draft:
+class UnitOfWork:
     """What a step will return, while its events are being handled.
 
     Attributes:
