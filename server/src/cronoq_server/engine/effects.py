@@ -1,6 +1,6 @@
 """What may be done once a step's mutations are durable.
 
-The driver hands effects to the outbox in step order. An effect never carries state that a crash
+The driver hands effects on in step order. An effect never carries state that a crash
 could undo, because nothing leaves before its commit.
 """
 
@@ -148,7 +148,7 @@ class ResourceView(msgspec.Struct, frozen=True, gc=False):
 
 
 class Wanted(IntEnum):
-    """What the outbox makes of a task that only the store holds."""
+    """What the loader makes of a task that only the store holds."""
 
     VIEW = 1
     """A `TaskView`."""
@@ -161,7 +161,7 @@ class Wanted(IntEnum):
 
 
 class FromStore(msgspec.Struct, frozen=True, gc=False):
-    """The engine does not hold this task: the outbox asks the store, after the commit.
+    """The engine does not hold this task: the loader asks the store, after the commit.
 
     Not there, or in a pool outside `scope`: the call is refused with `task_unknown`.
     """
@@ -172,7 +172,7 @@ class FromStore(msgspec.Struct, frozen=True, gc=False):
 
 
 class PartPage(msgspec.Struct, frozen=True, gc=False):
-    """The live part of a page; the outbox adds the finished part (`views.merge_page`).
+    """The live part of a page; the loader adds the finished part (`views.merge_page`).
 
     Attributes:
         live: Live tasks of the page, in its order.
@@ -196,7 +196,7 @@ class PartPage(msgspec.Struct, frozen=True, gc=False):
 class Result(msgspec.Struct, frozen=True, gc=False):
     """How a task ended.
 
-    `output` is None when the task has none, or when the outbox has to fetch it from the store
+    `output` is None when the task has none, or when the loader has to fetch it from the store
     (`fetch`).
     """
 
@@ -329,7 +329,7 @@ class Results(msgspec.Struct, frozen=True, gc=False):
         call: The call that waits.
         results: Tasks that have ended.
         refusals: Named tasks that cannot be waited for.
-        unknown: Named tasks that the engine does not hold: the outbox asks the store for their
+        unknown: Named tasks that the engine does not hold: the loader asks the store for their
             results, within `scope`; not there = refused with `task_unknown`.
         scope: Pools the caller may use (None = all).
         last: Whether the call is over; `timed_out` says that its time was.

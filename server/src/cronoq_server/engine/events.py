@@ -7,7 +7,7 @@ Reads are events too, so that no reader can see what a crash could take back.
 `scope` on an intent holds the pools its caller may use (None = all): a task outside of them is
 answered as if it did not exist. `Submit.found` holds what the driver looked up in the store before
 the event entered, for keys and parents that the engine no longer holds (`Engine.wants` names
-them). Reads of tasks that only the store holds are completed after the step, by the outbox.
+them). Reads of tasks that only the store holds are completed after the step, by the loader.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Reads are events like any other, so that their answers are released only when everything they show
 is durable. A task that the engine does not hold is not looked for here: the answer says so, and
-the outbox asks the store after the commit.
+the loader asks the store after the commit.
 """
 
 from __future__ import annotations

@@ -39,11 +39,11 @@ from cronoq_server.engine.model import SECOND, Duration, Instant, Now
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime.clock import Alarm, Clock, after, within
+from cronoq_server.runtime.effect_delivery import EffectDelivery, awaited_calls, volume
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.loading import Loader
 from cronoq_server.runtime.lookups import Lookups
 from cronoq_server.runtime.meters import Meters
-from cronoq_server.runtime.outbox import Outbox, awaited_calls, volume
 from cronoq_server.runtime.recovering import Recovering
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, STORE_LATE, Refused
 from cronoq_server.runtime.sessions import Sessions
@@ -146,7 +146,7 @@ class Driver:
         self._bell = self.inbox.bell
         self.recovering = Recovering(engine, store, leadership)
         self._engine = engine
-        self._outbox = Outbox(self.inbox, self.sessions, self.watchers)
+        self._delivery = EffectDelivery(self.inbox, self.sessions, self.watchers)
         self._lookups = Lookups(engine, store, self.inbox, clock)
         self._writer = Writer(store, leadership, clock, settings.commit_timeout, self._bell)
         self._forming = Batch(leadership.position + 1)
@@ -188,15 +188,15 @@ class Driver:
     @property
     def desired_slots(self) -> Mapping[str, int]:
         """How many slots each pool wants, as last told."""
-        return self._outbox.desired
+        return self._delivery.desired
 
     def on_scaled(self, tell: Callable[[str, int], object]) -> None:
         """Has `tell` called with a pool and its number, whenever that changes."""
-        self._outbox.on_scaled = tell
+        self._delivery.on_scaled = tell
 
     def on_dispatched(self, tell: Callable[[Dispatch], object]) -> None:
         """Has `tell` called with every dispatch as it goes out; to be said once."""
-        self._outbox.on_dispatched(tell)
+        self._delivery.on_dispatched(tell)
 
     async def _relatives(self, task: StoredTask) -> TaskDetail:
         detail = await self.inbox.ask_raw(lambda call: GetRelatives(call, task))
@@ -451,7 +451,7 @@ class Driver:
         return covered
 
     def _release(self, durable: list[_Made]) -> None:
-        release = self._outbox.release
+        release = self._delivery.release
         for made in durable:
             if release(made.effects):
                 self._released = made.number

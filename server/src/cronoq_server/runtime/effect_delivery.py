@@ -28,7 +28,7 @@ from cronoq_server.runtime.sessions import Sessions
 from cronoq_server.runtime.watchers import Watchers
 
 
-class Outbox:
+class EffectDelivery:
     """Hands effects to whom they concern.
 
     Attributes:
