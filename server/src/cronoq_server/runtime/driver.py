@@ -328,7 +328,7 @@ class Driver:
 
     def _arm(self) -> None:
         """Sees to it that the bell rings when the engine wants to be woken."""
-        rests = self._is_full() or self._is_stuffed()
+        rests = self._is_full() or self._is_backpressured()
         at = Now(NEVER, NEVER) if rests else self._wake_at
         if self._writer.busy or len(self._lookups):
             at = Now(at.wall, min(at.mono, self.clock.now().mono + self._tick))
@@ -366,7 +366,7 @@ class Driver:
 
     def _step(self, now: Now) -> None:
         """Runs what has arrived through the engine, if there is anything or its time has come."""
-        if self._is_stuffed():
+        if self._is_backpressured():
             # Leases do not age meanwhile: the engine takes the pause for its own.
             return
         if self._is_full():
@@ -411,7 +411,7 @@ class Driver:
         settings, batch = self._settings, self._forming
         return len(batch) >= settings.batch_mutations_max or batch.size >= settings.batch_bytes_max
 
-    def _is_stuffed(self) -> bool:
+    def _is_backpressured(self) -> bool:
         """Whether so much waits for the store that even what writes nothing must wait."""
         return self._unreleased >= self._settings.unreleased_max
 
