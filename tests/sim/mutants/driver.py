@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 def _release_at_once(driver: Driver, note: Any, step: Any, now: Any) -> None:
     note(driver, step, now)
     if step.effects:
-        driver._release([driver._made.pop()])
+        driver._release([driver._unreleased_steps.pop()])
 
 
 def effect_before_commit(patch: Patch) -> None:

@@ -99,7 +99,7 @@ class DriverSettings(msgspec.Struct, frozen=True):
     watch_buffer: int = 10_000
 
 
-class _Made(msgspec.Struct, frozen=True):
+class _UnreleasedStep(msgspec.Struct, frozen=True):
     """What a step wants to be released, and when it was made (mono)."""
 
     number: int
@@ -149,10 +149,10 @@ class Driver:
         self._delivery = EffectDelivery(self.inbox, self.sessions, self.watchers)
         self._lookups = Lookups(engine, store, self.inbox, clock)
         self._writer = Writer(store, leadership, clock, settings.commit_timeout, self._bell)
-        self._forming = Batch(leadership.position + 1)
-        self._made: list[_Made] = []
-        self._covered: list[_Made] = []
-        self._unreleased = 0
+        self._open_batch = Batch(leadership.position + 1)
+        self._unreleased_steps: list[_UnreleasedStep] = []
+        self._in_flight: list[_UnreleasedStep] = []
+        self._unreleased_effects = 0
         self._own: list[Event] = []
         self._released = 0
         self._set_backs = clock.set_backs
@@ -315,7 +315,9 @@ class Driver:
     def _is_done(self) -> bool:
         if not self._closing:
             return False
-        waiting = len(self.inbox) or len(self._lookups) or self._made or len(self._forming)
+        waiting = (
+            len(self.inbox) or len(self._lookups) or self._unreleased_steps or len(self._open_batch)
+        )
         return self._hopeless or not (waiting or self._writer.busy)
 
     async def _rest(self) -> None:
@@ -374,10 +376,10 @@ class Driver:
             if not events:
                 return
         else:
-            room = self._settings.batch_bytes_max - self._forming.size
+            room = self._settings.batch_bytes_max - self._open_batch.size
             arrived = self.inbox.drain(self._settings.step_tasks_max, room)
-            forming = self._forming
-            made = forming.position if len(forming) else forming.position - 1
+            batch = self._open_batch
+            made = batch.position if len(batch) else batch.position - 1
             events = self._lookups.sift(arrived, made, self.watchers.ring.position)
             if len(self.inbox):
                 self._bell.set()
@@ -397,10 +399,10 @@ class Driver:
     def _note(self, step: Step, now: Now) -> None:
         """Keeps what a step wants written and released."""
         if step.mutations:
-            self._forming.add(step.mutations)
+            self._open_batch.add(step.mutations)
         if step.effects:
-            self._made.append(_Made(step.number, step.effects, now.mono))
-            self._unreleased += volume(step.effects)
+            self._unreleased_steps.append(_UnreleasedStep(step.number, step.effects, now.mono))
+            self._unreleased_effects += volume(step.effects)
             if now.mono - self._proven_at < PROOF_COUNTS and self._writer.busy:
                 for effect in step.effects:
                     if type(effect) is Receipt:
@@ -408,30 +410,30 @@ class Driver:
         self._wake_at = step.wake_at
 
     def _is_full(self) -> bool:
-        settings, batch = self._settings, self._forming
+        settings, batch = self._settings, self._open_batch
         return len(batch) >= settings.batch_mutations_max or batch.size >= settings.batch_bytes_max
 
     def _is_backpressured(self) -> bool:
         """Whether so much waits for the store that even what writes nothing must wait."""
-        return self._unreleased >= self._settings.unreleased_max
+        return self._unreleased_effects >= self._settings.unreleased_max
 
     def _write_on(self, now: Now) -> bool:
         """Sends what has formed on its way, if the way is free; whether something was sent."""
         if self._writer.busy:
             return False
-        batch: Batch | None = self._forming
-        if len(self._forming):
-            self._forming = Batch(self._forming.position + 1)
-        elif self._made:
+        batch: Batch | None = self._open_batch
+        if len(self._open_batch):
+            self._open_batch = Batch(self._open_batch.position + 1)
+        elif self._unreleased_steps:
             batch = None
         else:
             return False
-        self._covered, self._made = self._made, []
-        self._unreleased = 0
+        self._in_flight, self._unreleased_steps = self._unreleased_steps, []
+        self._unreleased_effects = 0
         self._writer.begin(batch, now.mono)
         return True
 
-    def _take_durable(self) -> list[_Made]:
+    def _take_durable(self) -> list[_UnreleasedStep]:
         """Takes the steps that have just become durable.
 
         Raises:
@@ -440,21 +442,21 @@ class Driver:
         """
         if not self._writer.is_decided():
             return []
-        covered = self._covered
+        durable = self._in_flight
         batch = self._writer.take()
         self._proven_at = self._writer.begun
-        self._covered = []
+        self._in_flight = []
         if batch is not None:
             self.meters.confirmed(batch, self._writer.begun, self.clock.now().mono)
             self.watchers.advance(batch.position)
             self._progress.set()
-        return covered
+        return durable
 
-    def _release(self, durable: list[_Made]) -> None:
+    def _release(self, durable: list[_UnreleasedStep]) -> None:
         release = self._delivery.release
-        for made in durable:
-            if release(made.effects):
-                self._released = made.number
+        for step in durable:
+            if release(step.effects):
+                self._released = step.number
         if self._released:
             self._bell.set()
 
@@ -481,9 +483,9 @@ class Driver:
 
     def _answered(self) -> Iterable[tuple[int, Instant]]:
         """Calls whose answers wait for the store, with the instant of the answer."""
-        for made in (*self._covered, *self._made):
-            for call in awaited_calls(made.effects):
-                yield call, made.at
+        for step in (*self._in_flight, *self._unreleased_steps):
+            for call in awaited_calls(step.effects):
+                yield call, step.at
 
     # --- the end ---------------------------------------------------------------------------------
 
