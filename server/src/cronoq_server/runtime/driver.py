@@ -143,12 +143,12 @@ class Driver:
             position=leadership.position,
             buffer_max=settings.watch_buffer,
         )
-        self._bell = self.inbox.bell
+        self._wakeup = self.inbox.bell
         self.recovering = Recovering(engine, store, leadership)
         self._engine = engine
         self._delivery = EffectDelivery(self.inbox, self.sessions, self.watchers)
         self._lookups = Lookups(engine, store, self.inbox, clock)
-        self._writer = Writer(store, leadership, clock, settings.commit_timeout, self._bell)
+        self._writer = Writer(store, leadership, clock, settings.commit_timeout, self._wakeup)
         self._open_batch = Batch(leadership.position + 1)
         self._unreleased_steps: list[_UnreleasedStep] = []
         self._in_flight: list[_UnreleasedStep] = []
@@ -217,8 +217,8 @@ class Driver:
         try:
             now = await self._take_over()
             while self._write_on(now) or self._writer.busy:
-                await self._bell.wait()
-                self._bell.clear()
+                await self._wakeup.wait()
+                self._wakeup.clear()
                 self._release(self._take_durable())
             self._recovered = True
         except StoreError:
@@ -255,7 +255,7 @@ class Driver:
         """
         assert self._recovered, "recover comes first"
         ending: Ending | None = None
-        self.recovering.go_on(self._bell.set)
+        self.recovering.go_on(self._wakeup.set)
         try:
             while not self._is_done():
                 await self._rest()
@@ -275,7 +275,7 @@ class Driver:
     def fence(self, lost: Fenced) -> None:
         """Ends `run` at once as fenced: whoever keeps the leadership found it gone."""
         self._lost = lost
-        self._bell.set()
+        self._wakeup.set()
 
     async def stop(self, grace: Duration) -> None:
         """Stops in order: no attempt starts, running ones may report, then the last commit.
@@ -292,11 +292,11 @@ class Driver:
         self._closing = True
         self.inbox.refuse_new(STOPPING)
         self.sessions.close(STOPPING)
-        self._bell.set()
+        self._wakeup.set()
         latest = max(deadline.mono, self.clock.now().mono + LAST_COMMIT)
         if not await within(self.clock, Now(NEVER, latest), self._ended.wait()):
             self._hopeless = True
-            self._bell.set()
+            self._wakeup.set()
             await self._ended.wait()
 
     async def _attempts_ended(self) -> None:
@@ -322,14 +322,14 @@ class Driver:
 
     async def _rest(self) -> None:
         """Waits for something to do, and then one turn more, so that what comes with it joins."""
-        if not self._bell.is_set():
+        if not self._wakeup.is_set():
             self._arm()
-            await self._bell.wait()
+            await self._wakeup.wait()
         await asyncio.sleep(0)
-        self._bell.clear()
+        self._wakeup.clear()
 
     def _arm(self) -> None:
-        """Sees to it that the bell rings when the engine wants to be woken."""
+        """Sees to it that the wakeup is set when the engine wants to be woken."""
         rests = self._is_full() or self._is_backpressured()
         at = Now(NEVER, NEVER) if rests else self._wake_at
         if self._writer.busy or len(self._lookups):
@@ -346,7 +346,7 @@ class Driver:
 
     def _ring(self) -> None:
         self._alarm = None
-        self._bell.set()
+        self._wakeup.set()
 
     def _turn(self) -> None:
         if self._lost is not None:
@@ -382,7 +382,7 @@ class Driver:
             made = batch.position if len(batch) else batch.position - 1
             events = self._lookups.sift(arrived, made, self.watchers.ring.position)
             if len(self.inbox):
-                self._bell.set()
+                self._wakeup.set()
         if self._released:
             self._own.append(Released(self._released))
             self._released = 0
@@ -458,7 +458,7 @@ class Driver:
             if release(step.effects):
                 self._released = step.number
         if self._released:
-            self._bell.set()
+            self._wakeup.set()
 
     # --- a store that is late --------------------------------------------------------------------
 

@@ -38,7 +38,7 @@ class Writer:
         leadership: Leadership,
         clock: Clock,
         commit_timeout: Duration,
-        bell: asyncio.Event,
+        wakeup: asyncio.Event,
     ) -> None:
         self.begun: Instant = 0
         self.failing = False
@@ -46,7 +46,7 @@ class Writer:
         self._leadership = leadership
         self._clock = clock
         self._timeout = commit_timeout
-        self._bell = bell
+        self._wakeup = wakeup
         self._batch: Batch | None = None
         self._work: asyncio.Task[None] | None = None
 
@@ -61,7 +61,7 @@ class Writer:
         self.begun = now
         self._batch = batch
         self._work = asyncio.get_running_loop().create_task(self._until_decided(batch))
-        self._work.add_done_callback(lambda _: self._bell.set())
+        self._work.add_done_callback(lambda _: self._wakeup.set())
 
     def is_decided(self) -> bool:
         """Whether `take` may be called."""
