@@ -380,7 +380,7 @@ class Driver:
             arrived = self.inbox.drain(self._settings.step_tasks_max, room)
             batch = self._open_batch
             made = batch.position if len(batch) else batch.position - 1
-            events = self._lookups.sift(arrived, made, self.watchers.ring.position)
+            events = self._lookups.hold_back(arrived, made, self.watchers.ring.position)
             if len(self.inbox):
                 self._wakeup.set()
         if self._released:

@@ -64,7 +64,7 @@ class Lookups:
         """How many events are held back."""
         return len(self._held) + len(self._asked) + len(self._pages)
 
-    def sift(self, events: list[Event], made: int, durable: int) -> list[Event]:
+    def hold_back(self, events: list[Event], made: int, durable: int) -> list[Event]:
         """Takes those out that must be held back, and adds in front those that were long enough.
 
         Args:
