@@ -41,7 +41,7 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False
 
     Args:
         unit: The step.
-        new tasks: Who wants to get in.
+        plan: The tasks to be admitted.
         was_parked: Whether they have stood in line for room already.
 
     Returns:

@@ -41,5 +41,4 @@ def unreachable(error: Exception) -> Refused:
 
 def task_unknown(target: TaskRef) -> Refusal:
     """What a caller is told of a task that is not there, or not for it to see."""
-    # Word for word what the engine says: nobody can tell where a task was not found.
     return Refusal(ErrorReason.TASK_UNKNOWN, no_task_with(target))
