@@ -1,19 +1,16 @@
-"""The scheduler in the caller's own process: same engine, same stores, functions as executors.
+"""The scheduler in the caller's own process: the server's engine and stores, the SDK's handlers.
 
-Nothing listens and nothing is sent: a `Scheduler` leads as a server would, one of several over a
-shared store, and hands attempts to functions instead of workers.
+A `Scheduler` leads as a server would, one of several over a shared store, and runs attempts with
+the code and the classes of the Python SDK's worker.
 """
 
-from cronoq_server.embedded.executor import Attempt, Cancel, Permanent, Retryable
-from cronoq_server.embedded.scheduler import (
-    MemoryStore,
-    Pool,
-    PostgresStore,
-    Scheduler,
-    SchedulerError,
-    SqliteStore,
-    TaskFailed,
-)
+from cronoq_server.embedded import sdk  # noqa: F401 - before any import of `cronoq`
+
+# isort: split
+from cronoq import Attempt, Cancel, Permanent, Reject, Retryable
+from cronoq_server.embedded.errors import SchedulerError, TaskFailed
+from cronoq_server.embedded.scheduler import Scheduler
+from cronoq_server.embedded.settings import MemoryStore, Pool, PostgresStore, SqliteStore
 from cronoq_server.embedded.values import TaskOptions
 
 __all__ = [
@@ -23,6 +20,7 @@ __all__ = [
     "Permanent",
     "Pool",
     "PostgresStore",
+    "Reject",
     "Retryable",
     "Scheduler",
     "SchedulerError",

@@ -1,25 +1,28 @@
-"""How attempts run as functions of this process, as a worker's would.
+"""Runs one pool's attempts in this process; to the engine it is a worker with one session.
 
-Rules a change must keep:
-
-1. To the engine an executor is a worker with one session: leases, heartbeats, reports, aborts.
-2. A slot is free when its function has ended, not when somebody stopped waiting for it.
-3. When the session ends, so do its functions: coroutines are cancelled, threads are told. What
-   they put out then is lost, and their attempts count as used.
+A slot is free only when its handler has returned, also across leadership terms. Until then the
+lease stays in the heartbeats, so that the engine keeps the attempt's resources held.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
-import threading
-from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, NamedTuple, TypeAlias
+import collections
+import contextlib
+import logging
+import operator
+from dataclasses import dataclass
+from typing import Any, Final, cast
 
-from cronoq_server.api import texts
-from cronoq_server.embedded.values import decode, encode
+from cronoq import _embedding as sdk
+from cronoq_server.api import convert, frames, texts
+from cronoq_server.api.auth import ANONYMOUS
+from cronoq_server.api.service import Service
+from cronoq_server.api.specs import RESERVED_BYTES
+from cronoq_server.embedded.errors import SchedulerError, refusals
+from cronoq_server.embedded.handlers import EmbeddedAttempt, Handlers
 from cronoq_server.engine import (
+    SECOND,
     CancelAttempt,
     CancelledByWorker,
     Completed,
@@ -28,328 +31,296 @@ from cronoq_server.engine import (
     Failed,
     HeartbeatsRead,
     Joined,
-    Lease,
+    Nacked,
     NotJoined,
+    Progress,
     Report,
     WorkerJoined,
 )
 from cronoq_server.runtime import Clock, Driver, Refused, Session, after
-from cronoq_server.runtime.sessions import Outbound, ShutdownNotice
-
-Handler: TypeAlias = Callable[..., Any]
+from cronoq_server.runtime.sessions import ShutdownNotice
 
 BEATS_PER_TTL: Final = 3
-"""How often a lease is confirmed within its time to live."""
+STOP_GRACE_S: Final = 1.0
+"""How long a cancelled handler may clean up before its attempt is reported without it."""
+
+log = logging.getLogger("cronoq.worker")
 
 
-class Retryable(Exception):
-    """Raised by a handler: the attempt has failed, and another may follow.
+@dataclass(slots=True, eq=False)
+class _Job:
+    """An attempt that waits for a slot or runs."""
 
-    So does any other exception; this one may say when, in seconds.
-    """
-
-    def __init__(self, message: str = "", *, retry_after: float | None = None) -> None:
-        super().__init__(message)
-        self.retry_after = retry_after
-
-
-class Permanent(Exception):
-    """Raised by a handler: the task has failed, and no attempt follows."""
-
-
-class Cancel(Exception):
-    """Raised by a handler: the task ends as cancelled."""
-
-
-class Attempt:
-    """One attempt of a task, for handlers that take a second argument.
-
-    Attributes:
-        task_id: The task.
-        number: The attempt's number, from 1.
-        kind: The task's kind.
-        key: Its key, or an empty text.
-        pool: Its pool.
-        payload: Its payload's bytes.
-        content_type: What they are.
-        tags: Its tags.
-        parents: Ids of the tasks it depended on.
-        has_begun: Whether its function was called.
-    """
-
-    def __init__(self, lease: Lease) -> None:
-        spec = lease.spec
-        self.task_id = lease.task_id
-        self.number = lease.attempt
-        self.kind = spec.kind
-        self.key = spec.key
-        self.pool = spec.pool
-        self.payload = spec.payload
-        self.content_type = spec.content_type
-        self.tags: Mapping[str, str] = dict(spec.tags)
-        self.parents = lease.parents
-        self.has_begun = False
-        self._cancelled = threading.Event()
-
-    @property
-    def is_cancelled(self) -> bool:
-        """Whether the function should end: for those that run in threads."""
-        return self._cancelled.is_set()
-
-    def cancel(self) -> None:
-        """Tells the function to end."""
-        self._cancelled.set()
-
-
-class Function:
-    """A handler, and what has to be known to call it."""
-
-    __slots__ = ("arity", "call", "is_coroutine")
-
-    def __init__(self, handler: Handler) -> None:
-        self.call = handler
-        self.is_coroutine = inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(
-            getattr(handler, "__call__", None)  # noqa: B004 - an object may have an async one
-        )
-        self.arity = _arity(handler)
-
-
-class _Raised(Exception):
-    """What a function raised in a thread."""
-
-    def __init__(self, error: BaseException) -> None:
-        super().__init__()
-        self.error = error
-
-
-class _Running(NamedTuple):
-    """An attempt and the task of the event loop that sees it through."""
-
-    attempt: Attempt
-    function: Function
-    task: asyncio.Task[None]
+    run: sdk.Run
+    session: Session
+    task: asyncio.Task[None] | None = None
+    is_cancellable: bool = False
 
 
 class Executor:
-    """Runs the attempts of one pool."""
+    """Runs the attempts of one pool, and is their `cronoq.attempt.Host`."""
 
     def __init__(
         self,
         pool: str,
-        handlers: Handler | Mapping[str, Handler],
+        handlers: Handlers,
+        service: Service,
         *,
         slots: int,
         clock: Clock,
-        threads: ThreadPoolExecutor | None,
-        output_max: int,
+        use_threads: bool,
     ) -> None:
-        """Prepares; nothing runs before `run`.
-
-        Args:
-            pool: The pool it works for.
-            handlers: One function for all kinds, or one for each.
-            slots: How many attempts may run at once.
-            clock: Where time comes from.
-            threads: Where functions run that are no coroutines; None = in the event loop.
-            output_max: Most bytes of an output.
-        """
-        self.pool = pool
-        self._for_all = None if isinstance(handlers, Mapping) else Function(handlers)
-        self._by_kind = (
-            {kind: Function(handler) for kind, handler in handlers.items()}
-            if isinstance(handlers, Mapping)
-            else {}
-        )
+        """Prepares; without `use_threads`, sync handlers run in the event loop."""
+        self.codec = handlers.codec
+        self._pool = pool
+        self._handlers = handlers
+        self._service = service
         self._slots = slots
         self._clock = clock
-        self._threads = threads
-        self._output_max = output_max
-        self._running: dict[int, _Running] = {}
-        self._reports = 0
-        self._beats = 0
-        self._last_lease = 0
+        self._threads = sdk.HandlerThreads(slots) if use_threads else None
+        self._loop: asyncio.AbstractEventLoop
+        self._session: Session | None = None
+        self._leases: dict[int, _Job] = {}  # of the current session
+        self._backlog: collections.deque[_Job] = collections.deque()
+        self._running: set[_Job] = set()
+        self._prefetched: dict[int, sdk.workers_pb2.Output | SchedulerError] = {}
+        self._reports = self._beats = self._last_lease = self._next_progress = 0
+        self._has_progress = self._is_closed = False
+
+    # --- the session -----------------------------------------------------------------------------
 
     async def run(self, driver: Driver) -> None:
-        """Works under one leadership, to its end or until it is cancelled.
+        """Works for one leadership term.
 
         Raises:
-            Refused: The engine does not want it.
+            Refused: The engine rejects the registration.
         """
-        session = driver.sessions.open(
-            lambda number, token: WorkerJoined(
-                session=number,
-                pool=self.pool,
-                slots=self._slots,
-                name=f"embedded-{self.pool}",
-                labels=(),
-                kinds=tuple(sorted(self._by_kind)),
-                protocol=4,
-                credential="",
-                token=token,
-                sdk="embedded",
-            )
+        self._loop = asyncio.get_running_loop()
+        while True:
+            try:
+                self._session = session = driver.sessions.open(self._registration)
+            except Refused:  # the term is already over
+                return
+            self._reports = self._beats = self._last_lease = 0
+            try:
+                if not await self._serve(session):
+                    return
+            finally:
+                session.lost(clean=True)
+                self._backlog.clear()
+                for job in self._leases.values():
+                    _stop(job, sdk.Stop.LOST)
+                self._leases.clear()
+
+    def _registration(self, number: int, token: bytes) -> WorkerJoined:
+        return WorkerJoined(
+            session=number,
+            pool=self._pool,
+            slots=self._slots,
+            name=f"embedded-{self._pool}",
+            labels=(),
+            kinds=self._handlers.kinds,
+            protocol=4,
+            credential="",
+            token=token,
+            sdk="embedded",
+            in_process=True,
         )
-        beating: asyncio.Task[None] | None = None
-        try:
+
+    async def _serve(self, session: Session) -> bool:
+        """Follows the engine until the session ends; returns whether to open another."""
+        ttl = 0
+        with contextlib.ExitStack() as stack:
             while True:
                 for effect in await session.outbound():
-                    if isinstance(effect, Joined):
-                        beating = asyncio.create_task(self._beat(session, effect.lease_ttl))
-                    elif self._is_last(session, effect):
-                        return
-        finally:
-            session.lost(clean=True)
-            if beating is not None:
-                beating.cancel()
-            await self._end_all()
+                    match effect:
+                        case Dispatch():
+                            self._accept(session, effect, ttl)
+                        case CancelAttempt():
+                            for lease, reason in effect.aborts:
+                                if lease in self._leases:
+                                    _stop(self._leases[lease], sdk.Stop.ABORTED, reason)
+                        case Joined():
+                            ttl = effect.lease_ttl
+                            stack.callback(asyncio.create_task(self._keep_beating(ttl)).cancel)
+                        case NotJoined():
+                            raise Refused(effect.refusal)
+                        case ShutdownNotice(not_leader=True):
+                            return False
+                        case Dropped():
+                            return True
+                        case _:
+                            pass
 
-    def _is_last(self, session: Session, effect: Outbound) -> bool:
-        """Does what an effect asks for; whether the session is over."""
-        if isinstance(effect, NotJoined):
-            raise Refused(effect.refusal)
-        if isinstance(effect, Dispatch):
-            for lease in effect.leases:
-                self._start(session, lease)
-        elif isinstance(effect, CancelAttempt):
-            for lease_id, _ in effect.aborts:
-                self._abort(lease_id)
-        elif isinstance(effect, ShutdownNotice):
-            return effect.not_leader
-        return isinstance(effect, Dropped)
-
-    async def _beat(self, session: Session, ttl: int) -> None:
+    async def _keep_beating(self, ttl: int) -> None:
         while True:
             await self._clock.sleep_until(after(self._clock.now(), ttl // BEATS_PER_TTL))
-            self._beats += 1
-            session.beat(
-                HeartbeatsRead(
-                    session.number,
-                    list(self._running),
-                    number=self._beats,
-                    last_lease=self._last_lease,
-                )
+            self._beat()
+
+    def _beat(self) -> None:
+        assert self._session is not None
+        progress = []
+        for lease, job in self._leases.items():
+            if job.run.progress_is_new:
+                job.run.progress_is_new = False
+                assert job.run.progress is not None
+                progress.append((lease, Progress(*job.run.progress)))
+        self._beats += 1
+        self._session.beat(
+            HeartbeatsRead(
+                self._session.number,
+                list(self._leases),
+                tuple(progress),
+                self._beats,
+                self._last_lease,
             )
+        )
+
+    async def close(self) -> None:
+        """Interrupts the handlers that still run; this uses none of their tasks' attempts."""
+        self._is_closed = True
+        for job in self._leases.values():
+            _stop(job, sdk.Stop.STOPPED)
+        if tasks := [job.task for job in self._running if job.task is not None]:
+            await asyncio.wait(tasks, timeout=STOP_GRACE_S)
+        for job in list(self._leases.values()):
+            self._report(job, sdk.Failed(sdk.Stop.STOPPED.value, interrupted=True))
+        self._backlog.clear()
+        for job in self._running:
+            log.warning("the handler of task %d does not end", job.run.task_id)
+        for task in tasks:
+            task.cancel()
+        if self._threads is not None:
+            self._threads.close()
 
     # --- attempts --------------------------------------------------------------------------------
 
-    def _start(self, session: Session, lease: Lease) -> None:
-        self._last_lease = max(self._last_lease, lease.lease)
-        attempt = Attempt(lease)
-        function = self._for_all or self._by_kind[attempt.kind]
-        seeing_through = self._see_through(session, lease.lease, attempt, function)
-        task = asyncio.create_task(seeing_through)
-        self._running[lease.lease] = _Running(attempt, function, task)
+    def _accept(self, session: Session, dispatch: Dispatch, ttl: int) -> None:
+        for message in frames.single_leases(dispatch.leases, ttl):
+            job = _Job(sdk.Run(cast(Any, message.lease), 0.0, ttl / SECOND), session)
+            self._last_lease = max(self._last_lease, job.run.lease)
+            self._leases[job.run.lease] = job
+            self._backlog.append(job)
+        self._fill_slots()
 
-    def _abort(self, lease_id: int) -> None:
-        running = self._running.get(lease_id)
-        if running is not None:
-            running.attempt.cancel()
-            # A thread can only be told; its slot is free when it has listened.
-            if running.function.is_coroutine and running.attempt.has_begun:
-                running.task.cancel()
+    def _fill_slots(self) -> None:
+        while self._backlog and len(self._running) < self._slots:
+            job = self._backlog.popleft()
+            self._running.add(job)
+            job.task = asyncio.create_task(self._execute(job))
 
-    async def _see_through(
-        self, session: Session, lease_id: int, attempt: Attempt, function: Function
-    ) -> None:
+    async def _execute(self, job: _Job) -> None:
+        outcome: sdk.Outcome = sdk.Failed("the handler was interrupted")
         try:
-            report = await self._report(lease_id, attempt, function)
+            outcome = await self._call(job)
         finally:
-            self._running.pop(lease_id, None)
-        self._reports += 1
-        session.reported(self._reports, [report])
+            self._running.discard(job)
+            self._report(job, outcome)
+            self._fill_slots()
 
-    async def _report(self, lease_id: int, attempt: Attempt, function: Function) -> Report:
-        """Runs the function and says how it ended."""
-        try:
-            output = await self._call(attempt, function)
-        except _Raised as raised:
-            return _failure(lease_id, attempt, raised.error)
-        # Whatever a handler raises is its failure, never the scheduler's. An attempt that nobody
-        # has cancelled may have waited for something that was: without a report it would be
-        # offered again and again, under one number.
-        except (Exception, SystemExit, asyncio.CancelledError) as error:  # noqa: BLE001
-            return _failure(lease_id, attempt, error)
-        if attempt.is_cancelled:
-            return CancelledByWorker(lease_id)
-        return self._completed(lease_id, output)
-
-    def _completed(self, lease_id: int, output: object) -> Report:
-        try:
-            content, content_type = encode(output)
-        except TypeError as error:
-            return Failed(lease_id, texts.clean(f"output: {error}"), permanent=True)
-        if len(content) > self._output_max:
-            message = f"output: {len(content)} bytes exceed the limit of {self._output_max}"
-            return Failed(lease_id, message, permanent=True)
-        return Completed(lease_id, content, content_type)
-
-    async def _call(self, attempt: Attempt, function: Function) -> Any:
-        if attempt.is_cancelled:
-            return None
-        attempt.has_begun = True
-        try:
-            value = decode(attempt.payload, attempt.content_type)
-        except ValueError as error:
-            raise Permanent(f"payload: {error}") from error
-        arguments = (value, attempt)[: function.arity]
-        if function.is_coroutine:
-            return await function.call(*arguments)
+    async def _call(self, job: _Job) -> sdk.Outcome:
+        run = job.run
+        if run.stop is not None or self._is_closed:
+            return sdk.Nacked("stopped before it began")
+        attempt = EmbeddedAttempt(run, self)
+        handler = self._handlers.find(attempt.kind)
+        if handler is None:
+            return sdk.Failed(f"no handler for kind {attempt.kind!r}", permanent=True)
+        if handler.is_async:
+            job.is_cancellable = True
+            return await handler.run_async(attempt, run)
         if self._threads is None:
-            return function.call(*arguments)
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._threads, _call_in_thread, function, arguments)
+            # A handler on the event loop cannot wait for that loop to fetch an output.
+            outputs = await asyncio.gather(*(self._prefetch(run, one) for one in attempt.parents))
+            self._prefetched = dict(zip(attempt.parents, outputs, strict=True))
+            return handler.run_blocking(attempt, run)
+        done: asyncio.Queue[sdk.Outcome] = asyncio.Queue()
+        self._threads.submit(
+            lambda: self._post(done.put_nowait, handler.run_blocking(attempt, run))
+        )
+        return await done.get()
 
-    async def _end_all(self) -> None:
-        """Ends all functions; threads are told and not waited for."""
-        running = list(self._running.values())
-        for one in running:
-            one.attempt.cancel()
-            one.task.cancel()
-        await asyncio.gather(*(one.task for one in running), return_exceptions=True)
-        self._running.clear()
+    def _report(self, job: _Job, outcome: sdk.Outcome) -> None:
+        run = job.run
+        if self._leases.get(run.lease) is not job:
+            return
+        if run.progress_is_new and not isinstance(outcome, sdk.Completed):
+            self._beat()  # the next attempt gets it as `last_progress`
+        del self._leases[run.lease]
+        if run.stop is sdk.Stop.ABORTED:
+            outcome = sdk.Cancelled()
+        self._reports += 1
+        job.session.reported(self._reports, [self._report_of(run.lease, outcome)])
+
+    def _report_of(self, lease: int, outcome: sdk.Outcome) -> Report:
+        match outcome:
+            case sdk.Completed(output=output):
+                limit = self._service.limits.max_message_bytes - RESERVED_BYTES
+                if len(output) > limit:
+                    return Failed(lease, f"output too large ({len(output)} > {limit} bytes)", True)
+                return Completed(lease, output, texts.clean(outcome.content_type, texts.LABEL_MAX))
+            case sdk.Failed():
+                return Failed(
+                    lease,
+                    texts.clean(outcome.message),
+                    outcome.permanent,
+                    texts.clean_delay(outcome.retry_after_s),
+                    interrupted=outcome.interrupted,
+                )
+            case sdk.Nacked():
+                return Nacked(lease, texts.clean(outcome.reason))
+            case sdk.Cancelled():
+                return CancelledByWorker(lease)
+
+    # --- what handlers ask for -------------------------------------------------------------------
+
+    def _post(self, callback: Any, *arguments: object) -> None:
+        with contextlib.suppress(RuntimeError):  # a thread may outlive the event loop
+            self._loop.call_soon_threadsafe(callback, *arguments)
+
+    def note_progress(self) -> None:
+        """Sends progress at most once a second; callable from any thread."""
+        if not self._has_progress:
+            self._has_progress = True
+            self._post(self._send_progress)
+
+    def _send_progress(self) -> None:
+        now = self._clock.now()
+        if now.mono < self._next_progress:
+            self._clock.call_at(after(now, self._next_progress - now.mono), self._send_progress)
+            return
+        self._has_progress = False
+        self._next_progress = now.mono + SECOND
+        self._beat()
+
+    async def fetch_output(self, lease: int, task_id: int) -> sdk.workers_pb2.Output:
+        """A parent's status and output."""
+        with refusals():
+            result = await self._service.get_output(ANONYMOUS, lease, operator.index(task_id))
+        return cast("sdk.workers_pb2.Output", convert.output_response(result))
+
+    async def _prefetch(self, run: sdk.Run, parent: int) -> sdk.workers_pb2.Output | SchedulerError:
+        try:
+            return await self.fetch_output(run.lease, parent)
+        except SchedulerError as error:
+            return error
+
+    def fetch_output_blocking(self, lease: int, task_id: int) -> sdk.workers_pb2.Output:
+        """A parent's status and output, for sync handlers."""
+        if asyncio._get_running_loop() is not self._loop:
+            fetching = self.fetch_output(lease, task_id)
+            return asyncio.run_coroutine_threadsafe(fetching, self._loop).result()
+        found = self._prefetched.get(task_id)
+        if found is None:
+            raise RuntimeError(f"task {task_id} is not a parent, or an async handler is blocking")
+        if isinstance(found, SchedulerError):
+            raise found
+        return found
 
 
-def _call_in_thread(function: Function, arguments: tuple[object, ...]) -> object:
-    """Calls a function that is no coroutine.
-
-    Raises:
-        _Raised: It raised something. As it is, a future would not carry all of it, and who waits
-            for that one would wait for ever.
-    """
-    try:
-        return function.call(*arguments)
-    except BaseException as error:
-        raise _Raised(error) from error
-
-
-def _failure(lease_id: int, attempt: Attempt, error: BaseException) -> Report:
-    """What an exception of a handler means."""
-    if attempt.is_cancelled or isinstance(error, Cancel):
-        return CancelledByWorker(lease_id)
-    text = _text_of(error)
-    if isinstance(error, Permanent):
-        return Failed(lease_id, texts.clean(text), permanent=True)
-    if isinstance(error, Retryable):
-        after = error.retry_after
-        wished = after if isinstance(after, int | float) else None
-        return Failed(lease_id, texts.clean(text), retry_after=texts.clean_delay(wished))
-    name = type(error).__name__
-    return Failed(lease_id, texts.clean(f"{name}: {text}" if text else name))
-
-
-def _text_of(error: BaseException) -> str:
-    """What an exception says; its text is made by code of its own, which may fail."""
-    try:
-        return str(error)
-    except Exception:  # noqa: BLE001
-        return "(its text can't be made)"
-
-
-def _arity(handler: Handler) -> int:
-    """How many arguments a handler takes: none, the value, or the value and the attempt."""
-    kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    try:
-        parameters = inspect.signature(handler).parameters.values()
-    except ValueError:  # a function of C that does not tell
-        return 1
-    return min(2, sum(parameter.kind in kinds for parameter in parameters))
+def _stop(job: _Job, stop: sdk.Stop, reason: str = "") -> None:
+    """Cancels an async handler; a thread can only be told."""
+    if job.run.stop is None:
+        job.run.tell(stop, reason)
+        if job.task is not None and job.is_cancellable:
+            job.task.cancel()

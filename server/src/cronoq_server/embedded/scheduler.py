@@ -1,33 +1,28 @@
-"""A scheduler that lives in its caller's process: when it leads, what it does, how it ends.
+"""The embedded scheduler: its lifecycle and its public calls.
 
-Rules a change must keep:
-
-1. `async with` returns when it leads, and not before. Having lost the leadership it waits for it
-   again by itself; calls meanwhile raise `SchedulerError` with `NOT_LEADER`.
-2. A call that returned is durable, as with a server: the same engine, driver and stores, and the
-   same checks of what callers say.
-3. Leaving the context stops in order: running functions may end within the grace time.
+`async with` returns once calls can be made: when this process leads or, with `forward`, when it
+stands by. A call that returned is durable, and its input passed the same checks as on a server.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+import logging
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, Unpack
+from typing import Any, Final, Self, Unpack, cast
 
 import msgspec
+from cronoq._embedding import seconds
 
+import cronoq
+from cronoq.errors import OutputUnavailableError
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2
-from cronoq_server.api.admin_convert import read_schedule
-from cronoq_server.api.admin_service import AdminService
-from cronoq_server.api.auth import ANONYMOUS
 from cronoq_server.api.gate import Gate
 from cronoq_server.api.service import Service
 from cronoq_server.api.specs import SpecReader
@@ -37,8 +32,29 @@ from cronoq_server.assembly import (
     replica_settings,
     store_settings,
 )
-from cronoq_server.embedded.executor import Executor, Handler
-from cronoq_server.embedded.values import TaskOptions, decode, message_of
+from cronoq_server.embedded.calls import Calls
+from cronoq_server.embedded.errors import InvalidArgument, TaskFailed, refusals, scheduler_error
+from cronoq_server.embedded.executor import STOP_GRACE_S, Executor
+from cronoq_server.embedded.forwarding import Forwarder, socket_path
+from cronoq_server.embedded.handlers import Handlers
+from cronoq_server.embedded.settings import (
+    MemoryStore,
+    Pool,
+    PostgresStore,
+    SqliteStore,
+    check_types,
+    document,
+    shared_term,
+)
+from cronoq_server.embedded.values import (
+    DefaultCodec,
+    TaskOptions,
+    filter_of,
+    message_of,
+    overlap_of,
+    reference_of,
+    with_status,
+)
 from cronoq_server.engine import (
     SECOND,
     Engine,
@@ -52,7 +68,7 @@ from cronoq_server.engine import (
     TaskSpec,
     TaskView,
 )
-from cronoq_server.ha import Outcome, Replica, TermSettings
+from cronoq_server.ha import Outcome, Replica
 from cronoq_server.runtime import (
     Clock,
     Driver,
@@ -61,87 +77,21 @@ from cronoq_server.runtime import (
     SystemClock,
     WatchFilter,
 )
+from cronoq_server.runtime.clock import after, within
+from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores import open_store
 from cronoq_server.stores.base import Leadership, Store
 
 SLICE_S: Final = 60.0
 """Longest single wait; longer ones are made of several."""
 
-OVERLAPS: Final = {"skip": 1, "allow": 2, "queue": 3, "queue_on_success": 4}
+READY_POLL_S: Final = 0.05
+"""How often `leading_again` checks a leader whose store is slow to answer."""
 
+STALLED_CLOCK_S = 5.0
+"""Real seconds that a wait for a retry tolerates a manual clock that nobody advances."""
 
-class SchedulerError(Exception):
-    """A call was refused, or nobody can answer it now.
-
-    Attributes:
-        reason: Why, as a word that programs can read.
-        details: Further facts, such as the field.
-    """
-
-    def __init__(self, reason: ErrorReason, message: str, details: Mapping[str, str]) -> None:
-        super().__init__(message)
-        self.reason = reason
-        self.details = details
-
-
-class TaskFailed(Exception):
-    """`result` of a task that ended without success.
-
-    Attributes:
-        result: How it ended.
-    """
-
-    def __init__(self, result: Result) -> None:
-        super().__init__(f"task {result.task_id}: {_name(result.status)}: {result.message}")
-        self.result = result
-
-
-@dataclass(frozen=True, slots=True)
-class Pool:
-    """A pool of tasks, and what runs them here.
-
-    Attributes:
-        name: Its name.
-        handler: A function for all kinds, or one for each kind; None = other processes run them.
-        slots: How many attempts may run here at once.
-        options: Further keys of `[[pools]]` in the configuration reference.
-    """
-
-    name: str
-    handler: Handler | Mapping[str, Handler] | None = None
-    slots: int = 1
-    options: Mapping[str, Any] = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True)
-class MemoryStore:
-    """Keeps state in this process: it ends with the scheduler."""
-
-
-@dataclass(frozen=True, slots=True)
-class SqliteStore:
-    """Keeps state in a file that processes of one host can share.
-
-    Attributes:
-        path: The file; made if it is not there.
-        options: Further keys of `[store]` in the configuration reference.
-    """
-
-    path: str | Path
-    options: Mapping[str, Any] = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True)
-class PostgresStore:
-    """Keeps state in a database that processes of many hosts can share.
-
-    Attributes:
-        url: The database, `postgres://…`.
-        options: Further keys of `[store]` in the configuration reference.
-    """
-
-    url: str = field(repr=False)
-    options: Mapping[str, Any] = field(default_factory=dict)
+log = logging.getLogger(__name__)
 
 
 class Scheduler:
@@ -154,6 +104,9 @@ class Scheduler:
         store: MemoryStore | SqliteStore | PostgresStore | Store | None = None,
         settings: Mapping[str, Any] | None = None,
         clock: Clock | None = None,
+        codec: cronoq.Codec | None = None,
+        interceptors: Sequence[cronoq.Interceptor] = (),
+        forward: bool | str | Path = False,
     ) -> None:
         """Prepares; `async with` begins.
 
@@ -163,56 +116,76 @@ class Scheduler:
             settings: Further tables of the configuration reference: limits, resources, outputs.
             clock: Where time comes from. With a clock of a test's own, functions that are no
                 coroutines run in the event loop, so that moving the clock waits for them.
+            codec: Encodes payloads and outputs; JSON if not given.
+            interceptors: Context managers entered around each handler, as on a worker.
+            forward: Whether a standby sends its calls to the leading process on this host, instead
+                of waiting in `async with`. A path names the Unix socket to use for that.
 
         Raises:
             ConfigError: Something of it is wrong; all mistakes are named.
-            TypeError: What is to keep state, or is to be a pool, is neither.
+            TypeError: A store, pool or handler has the wrong type.
         """
-        _check_types(pools, store)
-        config = configuration.read(_document(pools, store, settings or {}), "scheduler")
+        check_types(pools, store)
+        config = configuration.read(document(pools, store, settings or {}), "scheduler")
         self._config = config
         self._clock = clock or SystemClock()
-        self._pools = tuple(pools)
+        self._codec = codec or DefaultCodec()
         own = store is None or isinstance(store, MemoryStore | SqliteStore | PostgresStore)
         self._store: Store = open_store(store_settings(config)) if own else store  # type: ignore[assignment]
         rules = replica_settings(config)
         if not own:
-            rules = msgspec.structs.replace(rules, term=_shared_term(config))
+            rules = msgspec.structs.replace(rules, term=shared_term(config))
+        self._grace = rules.grace
+        # The driver outlasts the grace period, so that it records which attempts were interrupted.
+        rules = msgspec.structs.replace(rules, grace=rules.grace + nanoseconds(2 * STOP_GRACE_S))
         self._replica = Replica(self._store, self._clock, self._engine, rules, self)
         self._reader = SpecReader(config.limits, [pool.name for pool in config.pools])
-        self._service = Service(config.limits, Gate(config.limits), self._replica.leader)
-        self._admin = AdminService(self._service)
-        self._threads = (
-            None
-            if clock is not None
-            else ThreadPoolExecutor(
-                max(1, sum(pool.slots for pool in pools)), thread_name_prefix="cronoq-handler"
-            )
+        service = Service(config.limits, Gate(config.limits), self._replica.leader)
+        local = Calls(service, self._reader)
+        self._forwarder = (
+            Forwarder(socket_path(forward, config), local, self._replica) if forward else None
         )
+        self._calls = cast(Calls, self._forwarder or local)
+        self._executors = [
+            Executor(
+                pool.name,
+                Handlers(pool.name, pool.handler, self._codec, interceptors),
+                service,
+                slots=pool.slots,
+                clock=self._clock,
+                use_threads=clock is None,
+            )
+            for pool in pools
+            if pool.handler is not None
+        ]
+        self._started = asyncio.Event()
+        self._warned = False
         self._leads = asyncio.Event()
         self._running: asyncio.Task[Outcome] | None = None
         self._failure: BaseException | None = None
 
-    # --- its life --------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        """Begins, and returns when it leads.
+        """Starts, and returns when it leads or, with `forward`, stands by.
 
         Raises:
             Unusable: The store must not be used as it is set up.
             SchedulerError: The store keeps refusing what it is given.
         """
+        if self._running is not None:
+            raise RuntimeError("a Scheduler can be entered only once; create a new one")
         self._running = running = asyncio.create_task(self._replica.run(), name="scheduler")
-        leads = asyncio.create_task(self._leads.wait())
+        started = asyncio.create_task(self._started.wait())
         try:
-            await asyncio.wait((running, leads), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((running, started), return_when=asyncio.FIRST_COMPLETED)
             if running.done():
-                self._judge(running.result())
+                self._raise_failure(running.result())
         except BaseException:
             await self._close()
             raise
         finally:
-            leads.cancel()
+            started.cancel()
         return self
 
     async def __aexit__(
@@ -224,41 +197,62 @@ class Scheduler:
         assert self._running is not None
         await self._close()
         if error is None:
-            self._judge(self._running.result())
+            self._raise_failure(self._running.result())
 
     @property
     def is_leading(self) -> bool:
-        """Whether calls are answered at this moment."""
+        """Whether this process leads, and its store answers."""
         return self._replica.ready
 
     async def leading_again(self) -> None:
-        """Returns when it leads; at once if it does."""
-        await self._leads.wait()
+        """Returns when `is_leading` is true.
+
+        Raises:
+            SchedulerError: The scheduler has stopped, so it never will.
+        """
+        await asyncio.sleep(0)  # a caller's retry loop must not starve the election
+        while not self.is_leading:
+            if self._running is not None and self._running.done():
+                self._raise_failure(self._running.result())
+                raise scheduler_error(ErrorReason.STOPPING, "the scheduler has stopped")
+            if self._leads.is_set():  # the term is ending, or the store is slow
+                await asyncio.sleep(READY_POLL_S)
+            else:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._leads.wait(), READY_POLL_S)
 
     async def _close(self) -> None:
+        assert self._running is not None
         self._replica.stop()
-        if self._running is not None:
-            await asyncio.wait({self._running})
+        # Bounded in real time too: nobody advances a manual clock while the context is left.
+        draining = asyncio.wait({self._running}, timeout=self._grace / SECOND)
+        await within(self._clock, after(self._clock.now(), self._grace), draining)
+        await asyncio.gather(*(executor.close() for executor in self._executors))
+        await asyncio.wait({self._running})
+        if self._forwarder is not None:
+            await self._forwarder.close()
         await self._store.close()
-        if self._threads is not None:
-            self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _judge(self, outcome: Outcome) -> None:
+    def _raise_failure(self, outcome: Outcome) -> None:
         if self._failure is not None:
             raise self._failure
         if outcome is Outcome.REJECTED:
             text = "the store keeps refusing what it is given; the log has the cause"
-            raise SchedulerError(ErrorReason.STORE_UNAVAILABLE, text, {})
+            raise scheduler_error(ErrorReason.STORE_UNAVAILABLE, text)
 
     @asynccontextmanager
     async def leading(self, driver: Driver) -> AsyncIterator[None]:
         """See `Stage.leading`."""
-        tasks = [asyncio.create_task(executor.run(driver)) for executor in self._executors()]
+        tasks = [asyncio.create_task(executor.run(driver)) for executor in self._executors]
         for task in tasks:
             task.add_done_callback(self._note_end)
-        self._leads.set()
         try:
-            yield
+            async with self._forwarder.serving() if self._forwarder else contextlib.nullcontext():
+                if self._warned and not self._started.is_set():
+                    log.warning("the scheduler leads now")
+                self._leads.set()
+                self._started.set()
+                yield
         finally:
             self._leads.clear()
             for task in tasks:
@@ -267,24 +261,20 @@ class Scheduler:
 
     async def stand_by(self) -> None:
         """See `Stage.stand_by`."""
-
-    def _executors(self) -> Iterator[Executor]:
-        output_max = self._reader.task_bytes_max
-        for pool in self._pools:
-            if pool.handler is not None:
-                yield Executor(
-                    pool.name,
-                    pool.handler,
-                    slots=pool.slots,
-                    clock=self._clock,
-                    threads=self._threads,
-                    output_max=output_max,
-                )
+        if self._forwarder is not None:
+            self._started.set()
+        elif not self._started.is_set() and not self._warned:
+            self._warned = True
+            log.warning(
+                "the scheduler waits in `async with` until it leads its store; if several "
+                "processes are to serve at once, as web workers do, pass forward=True to each"
+            )
 
     def _note_end(self, task: asyncio.Task[None]) -> None:
-        """A scheduler whose executor died is none: it stops, and says why at its end."""
+        """Stops the scheduler when an executor crashes; leaving the context raises the error."""
         if not task.cancelled() and task.exception() is not None:
             self._failure = task.exception()
+            log.error("the scheduler stops: %s", self._failure)
             self._replica.stop()
 
     def _engine(self, leadership: Leadership) -> Engine:
@@ -304,11 +294,8 @@ class Scheduler:
         Raises:
             SchedulerError: It was refused.
         """
-        with _refusals():
-            admitted = await self._service.submit(
-                ANONYMOUS, [self._spec(payload, options)], SubmitMode.ONE, None
-            )
-            return admitted.ids[0]
+        with refusals():
+            return (await self._calls.submit([self._spec(payload, options)], SubmitMode.ONE))[0]
 
     async def submit_batch(self, tasks: Sequence[tuple[object, TaskOptions]]) -> list[int]:
         """Submits tasks, all or none, and returns their ids in order.
@@ -316,12 +303,12 @@ class Scheduler:
         Raises:
             SchedulerError: One of them was refused.
         """
-        with _refusals():
+        with refusals():
             specs = [self._spec(payload, options) for payload, options in tasks]
-            return (await self._service.submit(ANONYMOUS, specs, SubmitMode.BATCH, None)).ids
+            return await self._calls.submit(specs, SubmitMode.BATCH)
 
     def _spec(self, payload: object, options: TaskOptions) -> TaskSpec:
-        return self._reader.read(message_of(payload, options))
+        return self._reader.read(message_of(payload, options, self._codec))
 
     async def get(self, target: TaskRef) -> TaskView:
         """Shows a task by id or key.
@@ -329,68 +316,112 @@ class Scheduler:
         Raises:
             SchedulerError: There is no such task.
         """
-        with _refusals():
-            return await self._service.get(ANONYMOUS, target)
+        with refusals():
+            return with_status(await self._calls.get(reference_of(target)))
 
-    async def wait(self, target: TaskRef, timeout: float | None = None) -> Result:
+    async def wait(self, target: TaskRef, timeout: cronoq.Seconds | None = None) -> Result:
         """Waits for the end of a task, for so many seconds at most.
 
         Raises:
             SchedulerError: There is no such task, or with `WAIT_TIMEOUT`: it has not ended.
         """
-        with _refusals():
-            left = timeout
-            while left is None or left > SLICE_S:
-                with contextlib.suppress(_NotYet):
-                    return await self._slice(target, SLICE_S)
-                left = None if left is None else left - SLICE_S
-            return await self._service.wait(ANONYMOUS, target, round(left * SECOND))
-
-    async def _slice(self, target: TaskRef, seconds: float) -> Result:
+        target = reference_of(target)
         try:
-            return await self._service.wait(ANONYMOUS, target, round(seconds * SECOND))
-        except Refused as refused:
-            if refused.refusal.reason is ErrorReason.WAIT_TIMEOUT:
-                raise _NotYet from refused
-            raise
+            left = math.inf if timeout is None else seconds(timeout)
+        except (TypeError, ValueError, OverflowError):
+            left = math.nan
+        if math.isnan(left):
+            raise InvalidArgument(f"timeout: must be seconds or a timedelta, not {timeout!r}")
+        with refusals():
+            if isinstance(self._clock, ManualClock):
+                return await self._wait_unless_stalled(target, left)
+            return await self._wait(target, left)
 
-    async def result(self, target: TaskRef, timeout: float | None = None) -> Any:
-        """Waits for the end of a task and returns what its function returned.
+    async def _wait(self, target: TaskRef, left: float) -> Result:
+        while True:
+            try:
+                timeout = nanoseconds(max(0, min(left, SLICE_S)))
+                return with_status(await self._calls.wait(target, timeout))
+            except Refused as refused:
+                left -= SLICE_S
+                if refused.refusal.reason is not ErrorReason.WAIT_TIMEOUT or left <= 0:
+                    raise
+
+    async def _wait_unless_stalled(self, target: TaskRef, left: float) -> Result:
+        """Fails a test that would hang, because a handler failed and its retry never comes due."""
+        waiting = asyncio.create_task(self._wait(target, left))
+        try:
+            while True:
+                before = self._clock.now().mono
+                await asyncio.wait({waiting}, timeout=STALLED_CLOCK_S)
+                if waiting.done():
+                    return waiting.result()
+                if self._clock.now().mono == before and (view := await self._retrying(target)):
+                    raise scheduler_error(
+                        ErrorReason.WAIT_TIMEOUT,
+                        f"task {view.task_id} waits for a retry, but nobody advances the manual "
+                        f"clock; attempt {view.attempt} failed with: {view.message}",
+                    )
+        finally:
+            waiting.cancel()
+
+    async def _retrying(self, target: TaskRef) -> TaskView | None:
+        """The task, or one that it depends on, that waits for a retry."""
+        pending, seen = [target], {target}
+        while pending:
+            with contextlib.suppress(Refused):  # a parent may have been pruned
+                view = await self._calls.get(pending.pop())
+                if view.status == Status.RETRYING:
+                    return view
+                if view.status == Status.BLOCKED:
+                    parents = {edge.target for edge in view.spec.dependencies} - seen
+                    seen |= parents
+                    pending += parents
+        return None
+
+    async def result(
+        self, target: TaskRef, timeout: cronoq.Seconds | None = None, *, as_type: Any = Any
+    ) -> Any:
+        """Waits for the end of a task and returns its output, decoded into `as_type`.
 
         Raises:
             TaskFailed: It ended without success.
+            PayloadError: The output is not of that type.
+            OutputUnavailableError: The output is no longer kept.
             SchedulerError: As for `wait`.
         """
         result = await self.wait(target, timeout)
         if result.status != Status.SUCCEEDED:
             raise TaskFailed(result)
-        return None if result.output is None else decode(result.output, result.content_type)
+        if result.output is None:
+            raise OutputUnavailableError(f"the output of task {result.task_id} is no longer kept")
+        return self._codec.decode(result.output, result.content_type, as_type)
 
     async def cancel(self, target: TaskRef) -> bool:
         """Ends a task and its function; whether it is cancelled now."""
-        with _refusals():
-            return await self._service.cancel(ANONYMOUS, target)
+        with refusals():
+            return await self._calls.cancel(reference_of(target))
 
     async def retry(self, target: TaskRef) -> bool:
         """Puts an ended task back with a fresh budget; false if it had succeeded."""
-        with _refusals():
-            return await self._service.retry(ANONYMOUS, target)
+        with refusals():
+            return await self._calls.retry(reference_of(target))
 
     async def delete(self, target: TaskRef) -> bool:
         """Forgets an ended task."""
-        with _refusals():
-            return await self._service.delete(ANONYMOUS, target)
+        with refusals():
+            return await self._calls.delete(reference_of(target))
 
-    async def list(self, wanted: TaskFilter | None = None) -> AsyncGenerator[TaskView, None]:
+    async def list(
+        self, wanted: TaskFilter | cronoq.TaskFilter | None = None
+    ) -> AsyncGenerator[TaskView, None]:
         """Goes through all tasks that a filter lets through, in the order of their ids."""
         after = 0
         while True:
-            with _refusals():
-                page = await self._service.list_tasks(
-                    ANONYMOUS, wanted or TaskFilter(), after=after, limit=0
-                )
+            with refusals():
+                page = await self._calls.page(filter_of(wanted), after)
             for view in page.tasks:
-                yield view
+                yield with_status(view)
             after = page.next_after
             if not after:
                 return
@@ -404,16 +435,10 @@ class Scheduler:
         Raises:
             SchedulerError: A named task is unknown, the reader was too slow, or it leads no more.
         """
-        with _refusals():
-            stream = await self._service.watch(ANONYMOUS, wanted, b"", bookmarks=False)
-            try:
-                for _, refusal in stream.refusals:
-                    raise Refused(refusal)
-                async for batch in stream:
-                    for event, _ in batch.events:
-                        yield event
-            finally:
-                await stream.aclose()
+        with refusals():
+            async with contextlib.aclosing(self._calls.watch(wanted)) as events:
+                async for event in events:
+                    yield with_status(event)
 
     # --- schedules -------------------------------------------------------------------------------
 
@@ -424,7 +449,7 @@ class Scheduler:
         payload: object = None,
         *,
         zone: str = "UTC",
-        overlap: str = "skip",
+        overlap: str | cronoq.Overlap = "skip",
         **options: Unpack[TaskOptions],
     ) -> None:
         """Puts a schedule, new or in place of the one with its name.
@@ -441,71 +466,12 @@ class Scheduler:
             SchedulerError: The expression or something else was refused.
         """
         request = admin_pb2.RecurringRequest(name=name, cron=cron, tz=zone)
-        request.overlap = OVERLAPS[overlap]  # type: ignore[assignment]
-        request.template.CopyFrom(message_of(payload, options))
-        with _refusals():
-            spec, calendar = read_schedule(request, self._reader, self._config.limits.max_key_len)
-            await self._admin.put_schedule(ANONYMOUS, spec, calendar, paused=False)
+        request.overlap = overlap_of(overlap)  # type: ignore[assignment]
+        request.template.CopyFrom(message_of(payload, options, self._codec))
+        with refusals():
+            await self._calls.put_schedule(request.SerializeToString())
 
     async def remove_schedule(self, name: str) -> bool:
         """Removes a schedule; false if there is none. What it created stays."""
-        with _refusals():
-            return await self._admin.remove_schedule(ANONYMOUS, name, "")
-
-
-class _NotYet(Exception):
-    """A slice of a wait is over."""
-
-
-@contextlib.contextmanager
-def _refusals() -> Iterator[None]:
-    """Turns refusals of the server's inside into errors of this interface."""
-    try:
-        yield
-    except Refused as refused:
-        refusal = refused.refusal
-        details = dict(refusal.details)
-        raise SchedulerError(refusal.reason, refusal.message, details) from refused
-
-
-def _check_types(pools: Sequence[object], store: object) -> None:
-    if isinstance(store, str | Path):
-        text = "store: a name alone says too little; give SqliteStore(path) or PostgresStore(url)"
-        raise TypeError(text)
-    if store is not None and not isinstance(store, MemoryStore | SqliteStore | PostgresStore):
-        missing = [name for name in ("acquire_leadership", "commit") if not hasattr(store, name)]
-        if missing:
-            text = (
-                f"store: {type(store).__name__} is no store, it has no {' and no '.join(missing)}"
-            )
-            raise TypeError(text)
-    for index, pool in enumerate(pools):
-        if not isinstance(pool, Pool):
-            raise TypeError(f"pools[{index}]: must be a Pool, not {type(pool).__name__}")
-
-
-def _document(pools: Sequence[Pool], store: object, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The configuration that a server would have for the same."""
-    tables: dict[str, Any] = dict(settings)
-    tables["pools"] = [{"name": pool.name, **pool.options} for pool in pools]
-    own = dict(tables.get("store", {}))
-    if isinstance(store, SqliteStore):
-        own |= {"kind": "sqlite", "path": str(store.path), **store.options}
-    elif isinstance(store, PostgresStore):
-        own |= {"kind": "postgres", "url": store.url, **store.options}
-    tables["store"] = own
-    return tables
-
-
-def _shared_term(config: configuration.Config) -> TermSettings:
-    """How the leadership of a store of somebody else's is kept: as that of a database."""
-    store = config.store
-    return TermSettings(
-        poll=nanoseconds(store.lock_poll_s),
-        keepalive=nanoseconds(store.keepalive_s),
-        trust=nanoseconds(store.session_timeout_s - store.keepalive_s),
-    )
-
-
-def _name(status: int) -> str:
-    return Status(status).name.lower()
+        with refusals():
+            return await self._calls.remove_schedule(name)

@@ -1,52 +1,30 @@
-"""How values of Python become payloads and outputs, and what callers say about tasks, a spec.
-
-Bytes stay bytes, everything else is JSON, as in the SDKs. What callers say goes through the same
-checks as what comes over the wire, since it takes the same form on its way.
-"""
+"""Converts callers' arguments into engine values, with the SDK's codecs and checks."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timedelta
-from typing import Any, Final, TypedDict
+from datetime import datetime
+from typing import Any, Final, TypedDict, TypeVar, cast
 
 import msgspec
+from cronoq._embedding import fill_spec
 
+import cronoq
+from cronoq import Seconds
 from cronoq_server._proto import task_pb2
+from cronoq_server.embedded.errors import InvalidArgument, InvalidPayload
+from cronoq_server.engine import Result, Status, StatusEvent, TaskFilter, TaskRef, TaskView
 
-BYTES_TYPE: Final = "application/octet-stream"
-JSON_TYPE: Final = "application/json"
+HasStatus = TypeVar("HasStatus", Result, StatusEvent, TaskView)
 
-Seconds = float | timedelta
-
-_DURATIONS = {
-    "deadline_in": "deadline_in_s",
-    "start_in": "start_in_s",
-    "tolerance": "tolerance_s",
-    "duration_hint": "duration_hint_s",
-    "timeout": "timeout_s",
-    "delay": "delay_s",
-    "expires_in": "expires_in_s",
-}
-_INSTANTS = {
-    "deadline_at": "deadline_unix_ns",
-    "start_at": "start_unix_ns",
-    "not_before": "not_before_unix_ns",
-}
-_PLAIN = ("kind", "pool", "priority", "key", "on_miss", "tenant")
-_MAPS = ("resources", "tags", "labels", "trace_context")
-_BACKOFFS = ("initial_backoff", "max_backoff")
+_DECODED: Final = ("application/json", "application/msgpack")
 
 
 class TaskOptions(TypedDict, total=False):
-    """What can be said about a task beside its payload.
-
-    Durations are seconds or timedeltas; `*_at` and `not_before` are aware datetimes. `deps` are
-    ids or keys of tasks that must succeed before. `retry` has `max_attempts`, `initial_backoff`,
-    `multiplier`, `max_backoff`, `jitter`.
-    """
+    """The options of `cronoq.TaskSpec`; `retry` may also be a mapping of its fields."""
 
     kind: str
+    content_type: str
     pool: str
     priority: int
     key: str
@@ -58,8 +36,8 @@ class TaskOptions(TypedDict, total=False):
     on_miss: int
     duration_hint: Seconds
     timeout: Seconds
-    retry: Mapping[str, Any]
-    deps: Sequence[int | str]
+    retry: cronoq.RetryPolicy | Mapping[str, Any]
+    deps: Sequence[cronoq.Dep | int | str]
     resources: Mapping[str, int]
     tags: Mapping[str, str]
     labels: Mapping[str, str]
@@ -70,83 +48,70 @@ class TaskOptions(TypedDict, total=False):
     expires_in: Seconds
 
 
-def encode(value: object) -> tuple[bytes, str]:
-    """Returns a value's bytes and their content type.
+class DefaultCodec(cronoq.JsonCodec):
+    """The SDK's JSON codec; content of an unknown type stays bytes unless a type is asked for."""
+
+    def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:
+        """See `Codec.decode`."""
+        if wanted in (Any, object) and payload and not content_type.lower().startswith(_DECODED):
+            return payload
+        return super().decode(payload, content_type, wanted)
+
+
+def message_of(payload: object, options: TaskOptions, codec: cronoq.Codec) -> task_pb2.TaskSpec:
+    """The wire form of a task.
 
     Raises:
-        TypeError: There is no JSON for it.
+        InvalidArgument: An option is unknown or wrong, or the payload cannot be encoded.
     """
-    if isinstance(value, bytes | bytearray | memoryview):
-        return bytes(value), BYTES_TYPE
+    fields: dict[str, Any] = dict(options)
+    message = task_pb2.TaskSpec()
     try:
-        return msgspec.json.encode(value), JSON_TYPE
-    except (ValueError, RecursionError) as error:
-        raise TypeError(f"cannot encode {type(value).__name__}: {error}") from error
+        if isinstance(fields.get("retry"), Mapping):
+            fields["retry"] = cronoq.RetryPolicy(**fields["retry"])
+        # Both packages generate their message classes from the same proto files.
+        fill_spec(cast(Any, message), cronoq.TaskSpec(payload=payload, **fields), codec)
+    except cronoq.PayloadError as error:
+        raise InvalidPayload(str(error)) from error
+    except cronoq.CronoqError as error:
+        raise InvalidArgument(str(error), error.details) from error
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument(str(error)) from error
+    return message
 
 
-def decode(content: bytes, content_type: str) -> Any:
-    """Returns the value that bytes stand for; those of another type than JSON as they are.
+def reference_of(target: object) -> TaskRef:
+    """Checks an id or key before it reaches the engine, which all callers share."""
+    if isinstance(target, Result | StatusEvent | TaskView):
+        return target.task_id
+    if isinstance(target, int) and not isinstance(target, bool) and 0 <= target < 1 << 63:
+        return target
+    if isinstance(target, str) and "\0" not in target and target.encode(errors="ignore").decode() == target:
+        return target
+    raise InvalidArgument(f"target: must be a task's id or key, not {target!r}")
 
-    Raises:
-        ValueError: They are no JSON although they say so.
-    """
-    if content_type != JSON_TYPE:
-        return content
+
+def filter_of(wanted: TaskFilter | cronoq.TaskFilter | None) -> TaskFilter:
+    """The engine's form of a filter, with its field types checked."""
     try:
-        return msgspec.json.decode(content)
-    except msgspec.DecodeError as error:
-        raise ValueError(f"not the JSON that it says: {error}") from error
+        fields = {} if wanted is None else msgspec.to_builtins(msgspec.structs.asdict(wanted))
+        fields["tags"] = sorted(dict(fields.get("tags") or ()).items())
+        return msgspec.convert(fields, TaskFilter)
+    except (TypeError, ValueError, msgspec.ValidationError) as error:
+        raise InvalidArgument(f"filter: {error}") from error
 
 
-def message_of(payload: object, options: TaskOptions) -> task_pb2.TaskSpec:
-    """The wire's form of a task.
-
-    Raises:
-        TypeError: An option is unknown, or a value has no place in the contract.
-        ValueError: A number does not fit.
-    """
-    spec = task_pb2.TaskSpec()
-    spec.payload, spec.content_type = encode(payload)
-    for name, value in options.items():
-        _fill(spec, name, value)
-    return spec
+def overlap_of(overlap: str | cronoq.Overlap) -> int:
+    """The wire number of an overlap policy."""
+    try:
+        return (
+            cronoq.Overlap[overlap.upper()] if isinstance(overlap, str) else cronoq.Overlap(overlap)
+        )
+    except (KeyError, ValueError):
+        known = ", ".join(member.name.lower() for member in cronoq.Overlap)
+        raise InvalidArgument(f"overlap: must be one of {known}, not {overlap!r}") from None
 
 
-def _fill(spec: task_pb2.TaskSpec, name: str, value: Any) -> None:
-    if name in _PLAIN:
-        setattr(spec, name, value)
-    elif name in _DURATIONS:
-        setattr(spec, _DURATIONS[name], _seconds(value))
-    elif name in _INSTANTS:
-        setattr(spec, _INSTANTS[name], _nanoseconds(name, value))
-    elif name in _MAPS:
-        getattr(spec, name).update(value)
-    elif name == "deps":
-        for target in value:
-            field = "key" if isinstance(target, str) else "id"
-            spec.deps.add(target=task_pb2.TaskRef(**{field: target}))
-    elif name == "retry":
-        _fill_retry(spec.retry, value)
-    else:
-        raise TypeError(f"there is no option {name!r}")
-
-
-def _fill_retry(retry: task_pb2.RetryPolicy, given: Mapping[str, Any]) -> None:
-    retry.jitter = True  # unless something else is said
-    for name, value in given.items():
-        if name in _BACKOFFS:
-            setattr(retry, f"{name}_s", _seconds(value))
-        elif name in ("max_attempts", "multiplier", "jitter"):
-            setattr(retry, name, value)
-        else:
-            raise TypeError(f"there is no option 'retry.{name}'")
-
-
-def _seconds(value: Seconds) -> float:
-    return value.total_seconds() if isinstance(value, timedelta) else float(value)
-
-
-def _nanoseconds(name: str, value: datetime) -> int:
-    if value.tzinfo is None:
-        raise TypeError(f"{name}: the datetime has no zone")
-    return round(value.timestamp() * 1_000_000) * 1000
+def with_status(value: HasStatus) -> HasStatus:
+    """The value with its status as an enum member; stores return plain numbers."""
+    return msgspec.structs.replace(value, status=Status(value.status))

@@ -1,0 +1,267 @@
+"""Lets standbys send their calls to the leading process on the same host, over a Unix socket.
+
+The transport is gRPC with MessagePack bodies, typed by the hints of `Calls`. Only the user who
+runs the leader can connect. A call waits through a change of leader, and is repeated only if it
+was not executed or is idempotent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import logging
+import os
+import re
+import stat
+import tempfile
+import time
+import typing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from pathlib import Path
+from types import GenericAlias
+from typing import Any, Final
+from urllib.parse import quote
+
+import grpc
+from msgspec import msgpack
+
+from cronoq_server.config import Config
+from cronoq_server.embedded.calls import Calls
+from cronoq_server.engine import SECOND, ErrorReason, Refusal, StatusEvent
+from cronoq_server.ha import Replica
+from cronoq_server.runtime import Refused, WatchFilter
+from cronoq_server.runtime.refusals import STOPPING
+
+LEADER_WAIT_S = 60.0
+"""How long a call waits for a reachable leader."""
+WARN_AFTER_S: Final = 3.0
+RETRY_S: Final = 0.05
+PATH_BYTES_MAX: Final = 90
+"""The shortest limit of a socket address (104, macOS), less room for a temporary name."""
+
+_PASSWORD: Final = re.compile(r":[^:/@]*@")
+_SERVICE: Final = "cronoq.embedded.v1.Calls"
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 200),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_http_proxy", 0),
+    # Bursts of calls queue here; the engine has its own bounds.
+    ("grpc.server.max_pending_requests", 1 << 30),
+    ("grpc.server.max_pending_requests_hard_limit", 1 << 30),
+)
+_NOT_EXECUTED: Final = (ErrorReason.NOT_LEADER, ErrorReason.STOPPING)
+_LEADER_LOST: Final = Refusal(
+    ErrorReason.STORE_UNAVAILABLE,
+    "the leader went away during the call, which may or may not have taken effect",
+)
+_NO_LEADER: Final = Refusal(ErrorReason.NOT_LEADER, "no leader accepts connections")
+
+log = logging.getLogger(__name__)
+
+
+def socket_path(forward: bool | str | Path, config: Config) -> Path:
+    """The socket that all processes of this user and host derive for one store.
+
+    Raises:
+        ValueError: The store has no name to derive it from, or the path is too long.
+        PermissionError: The default directory is not private.
+    """
+    store = config.store
+    if not isinstance(forward, bool):
+        path = Path(forward).absolute()
+    elif store.kind == "memory":
+        raise ValueError("forward: needs a SQLite or PostgreSQL store, or a socket path")
+    else:
+        folder = Path(tempfile.gettempdir(), f"cronoq-{os.getuid()}")
+        folder.mkdir(mode=0o700, exist_ok=True)
+        found = folder.lstat()
+        if found.st_uid != os.getuid() or stat.S_IMODE(found.st_mode) & 0o077:
+            raise PermissionError(f"forward: {folder} must be accessible to this user only")
+        path = folder / hashlib.sha256(os.fsencode(_identity(config))).hexdigest()[:16]
+    if len(bytes(path)) > PATH_BYTES_MAX:
+        raise ValueError(f"forward: {path} exceeds {PATH_BYTES_MAX} bytes; pass a shorter path")
+    if path.exists() and not path.is_socket():
+        raise ValueError(f"forward: {path} exists and is not a socket")
+    return path
+
+
+def _identity(config: Config) -> str:
+    """Names a store; without the password, which may differ between processes."""
+    store = config.store
+    if store.kind == "sqlite":
+        return os.path.realpath(str(store.path))
+    return f"{_PASSWORD.sub('@', str(store.url))} {store.schema}"
+
+
+@functools.cache
+def _types(name: str) -> tuple[Any, Any]:
+    """The types of a call's request, and of its replies: a refusal or a value."""
+    hints = typing.get_type_hints(getattr(Calls, name))
+    returned = hints.pop("return")
+    value: Any = StatusEvent if name == "watch" else returned
+    return GenericAlias(tuple, (*hints.values(),)), GenericAlias(
+        tuple, (Refusal | None, value | None)
+    )
+
+
+class Forwarder:
+    """Has the methods of `Calls`, and runs them in whichever process leads."""
+
+    def __init__(self, path: Path, local: Calls, replica: Replica) -> None:
+        self._path = path
+        self._local = local
+        self._replica = replica
+        self._channel: grpc.aio.Channel | None = None
+        self._socket_id: tuple[int, int] | None = None
+        self._has_warned = self._is_closed = False
+
+    # --- the leader's side -----------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def serving(self) -> AsyncIterator[None]:
+        """Answers the standbys while the context is open."""
+        methods: dict[str, Any] = {
+            name: grpc.unary_stream_rpc_method_handler(functools.partial(self._answer, name))
+            for name in vars(Calls)
+            if not name.startswith("_")
+        }
+        handler = grpc.method_handlers_generic_handler(_SERVICE, methods)
+        server = grpc.aio.server(handlers=[handler], options=_OPTIONS)
+        try:
+            # gRPC unlinks the name it bound when it stops, which must not hit a successor's socket.
+            with tempfile.TemporaryDirectory(prefix="", dir=self._path.parent) as private:
+                server.add_insecure_port(f"unix:{quote(private)}/s")
+                await server.start()
+                os.chmod(f"{private}/s", 0o600)
+                os.replace(f"{private}/s", self._path)
+            await self._disconnect()
+            yield
+        finally:
+            await server.stop(1.0)
+
+    async def _answer(self, name: str, request: bytes, _context: object) -> AsyncIterator[bytes]:
+        call = getattr(self._local, name)(*msgpack.decode(request, type=_types(name)[0]))
+        try:
+            if name == "watch":
+                async with contextlib.aclosing(call) as events:
+                    async for event in events:
+                        yield msgpack.encode((None, event))
+            else:
+                yield msgpack.encode((None, await call))
+        except Refused as refused:
+            yield msgpack.encode((refused.refusal, None))
+
+    # --- the caller's side -----------------------------------------------------------------------
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        return functools.partial(self._call, getattr(Calls, name).__name__)
+
+    async def wait(self, target: int | str, timeout: int) -> Any:
+        """See `Calls.wait`; the timeout also covers the time without a leader."""
+        try:
+            async with asyncio.timeout(timeout / SECOND + 1):
+                return await self._call("wait", target, timeout)
+        except TimeoutError:
+            raise Refused(Refusal(ErrorReason.WAIT_TIMEOUT, "the task has not ended yet")) from None
+
+    async def watch(self, wanted: WatchFilter) -> AsyncGenerator[StatusEvent, None]:
+        """See `Calls.watch`; it ends with an error when the leader changes."""
+        began = time.monotonic()
+        while not self._replica.leading and await self._connect() is None:
+            await self._pause(began, _NO_LEADER)
+        stream = (
+            self._local.watch(wanted) if self._replica.leading else self._remote("watch", wanted)
+        )
+        async with contextlib.aclosing(stream) as events:
+            async for event in events:
+                yield event
+
+    async def _call(self, name: str, *arguments: Any) -> Any:
+        idempotent = all(spec.key for spec in arguments[0]) if name == "submit" else name != "retry"
+        began = None
+        while True:
+            try:
+                if self._replica.leading:
+                    value = await getattr(self._local, name)(*arguments)
+                else:
+                    async with contextlib.aclosing(self._remote(name, *arguments)) as replies:
+                        value = await anext(replies)
+            except Refused as refused:
+                refusal = refused.refusal
+                is_lost = refusal.reason is ErrorReason.STORE_UNAVAILABLE
+                if refusal.reason not in _NOT_EXECUTED and not (is_lost and idempotent):
+                    raise
+                began = began or time.monotonic()
+                await self._pause(began, refusal)
+            else:
+                if self._has_warned:
+                    self._has_warned = False
+                    log.warning("connected to %s", self._path)
+                return value
+
+    async def _pause(self, began: float, cause: Refusal) -> None:
+        """Waits before the next try, or raises `Refused` when there is to be none."""
+        waited = time.monotonic() - began
+        text = f"cannot reach {self._path}: {cause.message}"
+        if self._replica.stopping:
+            raise Refused(STOPPING if cause is _NO_LEADER else cause)
+        if waited >= LEADER_WAIT_S:
+            hint = "the leader must run on this host, as this user, with the same `forward`"
+            raise Refused(Refusal(cause.reason, f"{text}; {hint}"))
+        if waited >= WARN_AFTER_S and not self._has_warned:
+            self._has_warned = True
+            log.warning("%s; retrying", text)
+        await asyncio.sleep(RETRY_S)
+
+    async def _remote(self, name: str, *arguments: Any) -> AsyncGenerator[Any, None]:
+        channel = await self._connect()
+        if channel is None:
+            raise Refused(_NO_LEADER)
+        call: Any = channel.unary_stream(f"/{_SERVICE}/{name}")(msgpack.encode(arguments))
+        try:
+            while (reply := await call.read()) is not grpc.aio.EOF:
+                refusal, value = msgpack.decode(reply, type=_types(name)[1])
+                if refusal is not None:
+                    raise Refused(refusal)
+                yield value
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNKNOWN:
+                raise Refused(Refusal(ErrorReason.INTERNAL, str(error.details()))) from error
+        except asyncio.CancelledError:
+            # Closing a channel cancels its calls too.
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+        finally:
+            call.cancel()
+        raise Refused(_LEADER_LOST)
+
+    async def _connect(self) -> grpc.aio.Channel | None:
+        """The channel to the current leader, if it is connected."""
+        try:
+            found = self._path.stat()
+        except OSError:
+            return None
+        # A deposed leader that is frozen keeps its connections open; a new socket reveals it.
+        if (socket_id := (found.st_ino, found.st_mtime_ns)) != self._socket_id:
+            self._socket_id = socket_id
+            await self._disconnect()
+        if self._is_closed:
+            return None
+        if self._channel is None:
+            self._channel = grpc.aio.insecure_channel(f"unix:{quote(str(self._path))}", _OPTIONS)
+        state = self._channel.get_state(try_to_connect=True)
+        return self._channel if state is grpc.ChannelConnectivity.READY else None
+
+    async def _disconnect(self) -> None:
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()
+
+    async def close(self) -> None:
+        """Ends the forwarded calls of this process."""
+        self._is_closed = True
+        await self._disconnect()
