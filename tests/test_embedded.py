@@ -87,7 +87,7 @@ async def test_failures_are_what_they_are_for_workers() -> None:
             ("broken", Status.DEAD_LETTERED, "LookupError: no such thing"),
             ("permanent", Status.FAILED, "never"),
             ("cancel", Status.CANCELLED, ""),
-            ("strange", Status.FAILED, "output: "),
+            ("strange", Status.FAILED, "output not encodable"),
         ):
             with pytest.raises(TaskFailed) as caught:
                 await scheduler.result(await scheduler.submit(wish))
@@ -142,11 +142,11 @@ async def wishes_nonsense() -> None:
         (leaves_later, "SystemExit: 3"),
         (finds_nothing, "StopIteration"),
         (says_nothing, "Unspeakable"),
-        (wishes_nonsense, "later"),
+        (wishes_nonsense, ("TypeError", "ValueError")),
     ],
 )
 async def test_whatever_a_function_does_its_attempt_ends(
-    handler: Callable[[], object], message: str
+    handler: Callable[[], object], message: str | tuple[str, ...]
 ) -> None:
     """Nothing that it raises or returns keeps its slot, has it run for ever, or ends others."""
     async with Scheduler(pools=[Pool("default", handler, options=QUICK)]) as scheduler:

@@ -9,9 +9,8 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from cronoq._embedding import Handler, Stop
-
 import cronoq
+from cronoq._embedding import Handler, Stop
 
 Function: TypeAlias = Callable[..., Any]
 

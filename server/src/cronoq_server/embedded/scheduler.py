@@ -17,9 +17,9 @@ from types import TracebackType
 from typing import Any, Final, Self, Unpack, cast
 
 import msgspec
-from cronoq._embedding import seconds
 
 import cronoq
+from cronoq._embedding import seconds
 from cronoq.errors import OutputUnavailableError
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2

@@ -7,10 +7,10 @@ from datetime import datetime
 from typing import Any, Final, TypedDict, TypeVar, cast
 
 import msgspec
-from cronoq._embedding import fill_spec
 
 import cronoq
 from cronoq import Seconds
+from cronoq._embedding import fill_spec
 from cronoq_server._proto import task_pb2
 from cronoq_server.embedded.errors import InvalidArgument, InvalidPayload
 from cronoq_server.engine import Result, Status, StatusEvent, TaskFilter, TaskRef, TaskView
@@ -86,7 +86,11 @@ def reference_of(target: object) -> TaskRef:
         return target.task_id
     if isinstance(target, int) and not isinstance(target, bool) and 0 <= target < 1 << 63:
         return target
-    if isinstance(target, str) and "\0" not in target and target.encode(errors="ignore").decode() == target:
+    if (
+        isinstance(target, str)
+        and "\0" not in target
+        and target.encode(errors="ignore").decode() == target
+    ):
         return target
     raise InvalidArgument(f"target: must be a task's id or key, not {target!r}")
 

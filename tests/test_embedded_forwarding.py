@@ -1,0 +1,97 @@
+"""Several embedded schedulers on one store: with `forward`, every one of them takes calls."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+
+from cronoq import errors
+from cronoq_server import Pool, Scheduler, SqliteStore
+from cronoq_server.engine import Status
+from cronoq_server.runtime import WatchFilter
+
+FAST = {"lock_poll_s": 0.02, "lease_ttl_s": 2, "lease_renew_s": 0.2, "busy_timeout_s": 0.5}
+LEADER = f"""
+import asyncio, sys
+from cronoq_server import Pool, Scheduler, SqliteStore
+
+async def main():
+    store = SqliteStore(sys.argv[1], {FAST})
+    async with Scheduler(pools=[Pool("default")], store=store, forward=True):
+        print("leading", flush=True)
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+
+async def test_a_standby_takes_every_call(tmp_path: Path) -> None:
+    """Results and errors are those of the leader."""
+    pools, store = [Pool("default", str.upper)], SqliteStore(tmp_path / "q.db")
+    async with (
+        Scheduler(pools=pools, store=store, forward=True),
+        Scheduler(pools=pools, store=store, forward=True) as standby,
+    ):
+        assert not standby.is_leading
+        ids = await asyncio.gather(*(standby.submit(f"a{n}") for n in range(50)))
+        assert await asyncio.gather(*map(standby.result, ids)) == [f"A{n}" for n in range(50)]
+        [late] = await standby.submit_batch(
+            [("x", {"delay": 3600, "deps": ids[:1], "retry": {"max_attempts": 2}})]
+        )
+        with pytest.raises(errors.WaitTimeoutError):
+            await standby.wait(late, 0)
+        assert [await call(late) for call in (standby.cancel, standby.retry, standby.cancel)] == [
+            True
+        ] * 3
+        async with aclosing(standby.watch(WatchFilter(ids=(late,)))) as events:
+            assert (await anext(events)).status is Status.CANCELLED
+        assert [view.task_id async for view in standby.list()] == sorted([*ids, late])
+        assert await standby.delete(late)
+        with pytest.raises(errors.TaskUnknownError):
+            await standby.get(late)
+        await standby.put_schedule("s", "@yearly", "x")
+        assert await standby.remove_schedule("s")
+
+
+async def test_calls_survive_the_death_of_the_leader(tmp_path: Path) -> None:
+    """A forwarded wait ends with the result that the new leader produces."""
+    path = tmp_path / "q.db"
+    leader = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", LEADER, path, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        assert leader.stdout is not None
+        assert await leader.stdout.readline() == b"leading\n"
+        pools = [Pool("default", str.upper)]
+        async with Scheduler(pools=pools, store=SqliteStore(path, FAST), forward=True) as standby:
+            task = await standby.submit("x")
+            waiting = asyncio.create_task(standby.result(task))
+            await standby.get(task)
+            leader.kill()
+            await leader.wait()
+            assert await standby.result(await standby.submit("y", key="k")) == "Y"
+            assert await waiting == "X"
+    finally:
+        if leader.returncode is None:
+            leader.kill()
+        await leader.communicate()
+
+
+async def test_an_unreachable_leader_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A leader without `forward` takes no calls from standbys."""
+    monkeypatch.setattr("cronoq_server.embedded.forwarding.LEADER_WAIT_S", 0)
+    pools, store = [Pool("default")], SqliteStore(tmp_path / "q.db")
+    async with (
+        Scheduler(pools=pools, store=store),
+        Scheduler(pools=pools, store=store, forward=True) as standby,
+    ):
+        with pytest.raises(errors.NotLeaderError, match="same `forward`"):
+            await standby.submit()
+    with pytest.raises(ValueError, match="not a socket"):
+        Scheduler(pools=pools, store=store, forward=sys.executable)

@@ -1,0 +1,168 @@
+"""The embedded scheduler treats handlers, values and errors as the Python SDK does."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from datetime import date, timedelta
+from pathlib import Path
+from typing import Any
+
+import pydantic
+import pytest
+
+import cronoq
+import cronoq_server
+from cronoq import errors
+from cronoq_server import Pool, Scheduler, SchedulerError, SqliteStore
+from cronoq_server.engine import Status
+from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.testing import Fault, FaultyStore, ManualClock
+
+
+class Order(pydantic.BaseModel):
+    """A payload with an alias and a default."""
+
+    count: int = pydantic.Field(1, alias="itemCount")
+
+
+async def test_a_workers_handler_runs_unchanged() -> None:
+    """Type hints, the attempt in any position, progress, and the SDK's exceptions."""
+
+    def ship(attempt: cronoq.Attempt, order: Order) -> Order:
+        if order.count == 0:
+            raise cronoq.Permanent("empty")
+        if attempt.last_progress is None:
+            attempt.progress("packed")
+            raise cronoq.Retryable(retry_after=timedelta(hours=1))
+        return order
+
+    assert cronoq_server.Permanent is cronoq.Permanent
+    clock = ManualClock()
+    async with Scheduler(pools=[Pool("default", ship)], clock=clock) as scheduler:
+        task = await scheduler.submit(Order(itemCount=5))
+        await clock.advance(minutes=59)
+        assert (await scheduler.get(task)).status is Status.RETRYING
+        await clock.advance(minutes=2)
+        assert await scheduler.result(task, as_type=Order) == Order(itemCount=5)
+        for payload in ({"itemCount": 0}, "no order"):
+            with pytest.raises(cronoq.TaskFailedError) as caught:
+                await scheduler.result(await scheduler.submit(payload))
+            assert caught.value.status == cronoq.TaskStatus.FAILED
+
+
+@pytest.mark.parametrize("manual", [False, True])
+async def test_a_join_sees_its_parents(manual: bool) -> None:
+    """In a thread, and on the event loop under a manual clock."""
+
+    def part(number: int) -> int:
+        return number
+
+    def join(attempt: cronoq.Attempt) -> list[Any]:
+        statuses = [attempt.parent_result_blocking(one).status.name for one in attempt.parents]
+        return [*statuses, attempt.output_blocking(attempt.parents[0])]
+
+    pools = [Pool("default", {"part": part, "join": join})]
+    async with Scheduler(pools=pools, clock=ManualClock() if manual else None) as scheduler:
+        parts = [await scheduler.submit(value, kind="part") for value in (7, "x")]
+        deps = [cronoq.Dep(one, cronoq.EdgeCond.ON_COMPLETE) for one in parts]
+        task = await scheduler.submit(kind="join", deps=deps)
+        assert await scheduler.result(task) == ["SUCCEEDED", "FAILED", 7]
+
+
+async def test_misuse_is_refused_by_name() -> None:
+    """Errors are the SDK's classes, and a bad call leaves the scheduler working."""
+    wrong: dict[str, Any] = {
+        "deps": "build", "retry": 3, "tags": {"n": 5}, "timeout": 0, "delay": 10**400,
+        "not_before": date(2030, 1, 1), "colour": "red",
+    }  # fmt: skip
+    targets: list[Any] = [-1, 2**64, None, [1], "\ud800"]
+    async with Scheduler(pools=[Pool("default")]) as scheduler:
+        for name, value in wrong.items():
+            with pytest.raises(errors.InvalidFieldError, match=name):
+                await scheduler.submit(**{name: value})
+        for target in targets:
+            with pytest.raises(errors.InvalidFieldError, match="target"):
+                await scheduler.result(target)
+        with pytest.raises(errors.PayloadError):
+            await scheduler.submit(float("nan"))
+        with pytest.raises(errors.InvalidFieldError, match="overlap"):
+            await scheduler.put_schedule("s", "@hourly", overlap="never")
+        with pytest.raises(errors.TaskUnknownError) as caught:
+            await scheduler.get("none")
+        assert caught.value.reason == cronoq.ErrorReason.TASK_UNKNOWN
+        task = await scheduler.submit(tags={"a": "b"})
+        wanted = cronoq.TaskFilter(tags={"a": "b"}, statuses=[cronoq.TaskStatus.READY])
+        assert [view.task_id async for view in scheduler.list(wanted)] == [task]
+
+
+async def test_a_handlers_bug_fails_a_test_with_a_manual_clock(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The failure is logged, and a wait that depends on its retry names it."""
+    monkeypatch.setattr("cronoq_server.embedded.scheduler.STALLED_CLOCK_S", 0.01)
+    async with Scheduler(pools=[Pool("default", lambda: 1 / 0)], clock=ManualClock()) as scheduler:
+        child = await scheduler.submit(deps=[await scheduler.submit()])
+        with pytest.raises(SchedulerError, match="ZeroDivisionError"):
+            await scheduler.result(child)
+    assert "ZeroDivisionError" in caplog.text
+
+
+async def test_restarts_use_no_attempts(tmp_path: Path) -> None:
+    """A task with one attempt survives stops; statuses from SQLite are enum members."""
+    began = asyncio.Event()
+
+    async def endless() -> None:
+        began.set()
+        await asyncio.Event().wait()
+
+    store, settings = SqliteStore(tmp_path / "q.db"), {"server": {"shutdown_grace_s": 0}}
+    for wait in (False, True, True):
+        began.clear()
+        async with Scheduler(
+            pools=[Pool("default", endless)], store=store, settings=settings
+        ) as one:
+            await one.submit("x", key="k", retry=cronoq.RetryPolicy(max_attempts=1))
+            if wait:
+                await asyncio.wait_for(began.wait(), 20)
+    for _ in range(2):
+        async with Scheduler(pools=[Pool("default", str.upper)], store=store) as one:
+            assert (await one.wait("k")).status is Status.SUCCEEDED
+            assert (await one.get("k")).status is Status.SUCCEEDED
+            assert [type(view.status) async for view in one.list()] == [Status]
+
+
+async def test_a_cancelled_thread_keeps_its_permit() -> None:
+    """The next holder starts only when the thread has returned."""
+    began, release = threading.Event(), threading.Event()
+
+    def hold() -> None:
+        began.set()
+        release.wait()
+
+    settings = {"resources": [{"name": "db", "permits": 1}]}
+    async with Scheduler(pools=[Pool("default", hold, slots=2)], settings=settings) as scheduler:
+        try:
+            first, second = [await scheduler.submit(resources={"db": 1}) for _ in range(2)]
+            await asyncio.to_thread(began.wait)
+            await scheduler.cancel(first)
+            assert (await scheduler.get(second)).status is Status.READY
+        finally:
+            release.set()
+        await scheduler.result(second)
+
+
+async def test_leading_again_returns_only_when_it_leads() -> None:
+    """Also right after the loss; a stopped scheduler raises instead of waiting."""
+    disk = MemoryDisk()
+    store = FaultyStore(MemoryStore(disk, remembers=True))
+    async with Scheduler(pools=[Pool("default")], store=store) as scheduler:
+        store.add_faults(Fault.FENCED)
+        disk.lapsed = True
+        with pytest.raises(SchedulerError):
+            await scheduler.submit()
+        await scheduler.leading_again()
+        assert scheduler.is_leading
+        assert await scheduler.submit()
+    with pytest.raises(errors.StoppingError):
+        await scheduler.leading_again()
