@@ -27,6 +27,16 @@ permits = 3
 """
 
 
+def stdin_of(text: str, *, pipe: bool = False) -> io.TextIOWrapper:
+    """Standard input as a redirected file or a pipe gives it."""
+
+    class Source(io.BytesIO):
+        def seekable(self) -> bool:
+            return not pipe
+
+    return io.TextIOWrapper(io.BufferedReader(Source(text.encode())))
+
+
 class Terminal:
     """A server, and a person who types.
 
@@ -123,15 +133,88 @@ async def test_many_tasks_come_as_lines(
         {"kind": "c", "deps": ["key:1"], "retry": {"max_attempts": 2}},
     ]
     text = "\n".join(json.dumps(line) for line in lines) + "\n\n"
-    monkeypatch.setattr(sys, "stdin", io.StringIO(text))
+    monkeypatch.setattr(sys, "stdin", stdin_of(text))
     said = await terminal.type("submit", "-")
     assert said.strip() == "2 submitted, 1 refused"
     assert terminal.code == cli.FAILED
     assert "nowhere" in terminal.errors
-    monkeypatch.setattr(sys, "stdin", io.StringIO('{"kind": "a"}\n{"kind": 7, "no": 1}\n'))
+    monkeypatch.setattr(sys, "stdin", stdin_of('{"kind": "a"}\n{"kind": 7, "no": 1}\n'))
     await terminal.type("submit", "-")
     assert terminal.code == cli.WRONG
     assert "line 2" in terminal.errors
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1252"])
+async def test_files_are_decoded_or_refused(
+    terminal: Terminal, tmp_path: Path, encoding: str
+) -> None:
+    """Unicode encodings are detected; others must be named."""
+    file = tmp_path / "input"
+    for key, text, words in (
+        ("text", "Grüße €", ["x", "--key", "text"]),
+        ("json", '"Grüße €"\r\n', ["x", "--key", "json"]),
+        ("line", '\r\n{"key": "line", "payload": "Grüße €"}\r\n', ["-"]),
+    ):
+        file.write_bytes(text.encode(encoding))
+        await terminal.type("submit", *words, "--file", str(file))
+        if encoding == "cp1252":
+            assert (terminal.code, "--encoding" in terminal.errors) == (cli.WRONG, True)
+            await terminal.type("submit", *words, "--file", str(file), "--encoding", encoding)
+        assert (await terminal.ask("get", f"key:{key}", "--detail"))["spec"]["payload"] == "Grüße €"
+
+
+async def test_numbers_keep_their_digits(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In arguments, in lines and in what is shown; NaN is refused."""
+    value = '{"id": 123456789012345678901234567890, "sum": 12345678901234567.890}'
+    await terminal.type("submit", "x", value, "--key", "a")
+    monkeypatch.setattr(sys, "stdin", stdin_of(f'{{"key": "b", "payload": {value}}}'))
+    await terminal.type("submit", "-")
+    for key in ("key:a", "key:b"):
+        assert value in await terminal.type("get", key, "--detail", "--json")
+    await terminal.type("submit", "x", "[NaN]")
+    assert (terminal.code, "NaN" in terminal.errors) == (cli.WRONG, True)
+
+
+async def test_a_late_bad_line_reports_what_was_sent(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing of a file, and whole batches of a pipe."""
+    text = '{"kind": "a"}\n' * 1199 + '{"not_before": "tomorrow"}\n'
+    for pipe, said, count in ((False, "nothing was submitted", 0), (True, "lines 1 to 1000", 1000)):
+        monkeypatch.setattr(sys, "stdin", stdin_of(text, pipe=pipe))
+        await terminal.type("submit", "-")
+        assert terminal.code == cli.WRONG
+        assert said in terminal.errors
+        assert "line 1200: not_before" in terminal.errors
+        assert len((await terminal.type("list", "--limit", "0")).splitlines()) == count + 1
+
+
+async def test_options_are_defaults_for_lines(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A line wins, maps are merged, instants are read, and --wait waits."""
+    due = "2024-01-01T09:00:00+01:00"
+    line = {"key": "k", "priority": "low", "tags": {"a": "1"}, "not_before": due}
+    monkeypatch.setattr(sys, "stdin", stdin_of(json.dumps(line)))
+    options = ["--priority", "high", "--tag", "b=2", "--attempts", "7", "--wait"]
+    said, _ = await asyncio.gather(terminal.type("submit", "-", *options), terminal.finish(b"1"))
+    assert "1 succeeded" in said
+    spec = (await terminal.ask("get", "key:k", "--detail"))["spec"]
+    assert (spec["priority"], spec["tags"]) == ("low", {"a": "1", "b": "2"})
+    assert (spec["retry"]["max_attempts"], spec["not_before"]) == (7, "2024-01-01T08:00:00+00:00")
+    await terminal.type("submit", "-", "--key", "k")
+    assert terminal.code == cli.WRONG
+
+
+def test_tables_in_a_pipe_have_one_unpadded_line_per_row(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """One long cell is neither cut nor a reason to pad other rows."""
+    long = "x" * 3000
+    Output(as_json=False).table(("key", "message"), [("a", ""), (long, "b\nc")])
+    assert capsys.readouterr().out == f"key  message\na\n{long}  b\\nc\n"
 
 
 async def test_listings_filter_and_page(terminal: Terminal) -> None:
@@ -152,7 +235,7 @@ async def test_bulk_changes_ask_first(terminal: Terminal, monkeypatch: pytest.Mo
     """Without a person to ask, `--yes` has to say it."""
     for _ in range(3):
         await terminal.ask("submit", "old")
-    monkeypatch.setattr(sys, "stdin", io.StringIO(""))
+    monkeypatch.setattr(sys, "stdin", stdin_of(""))
     await terminal.type("cancel", "--kind", "old")
     assert terminal.code == cli.WRONG
     assert "3 tasks were found" in terminal.errors

@@ -22,6 +22,13 @@ async def greet(name: str) -> str:
     return f"hello {name}"
 """
 
+STUCK = """
+import atexit, threading
+
+atexit.register(threading.Event().wait)
+atexit.register(print, "stuck", flush=True)
+"""
+
 
 def free_port() -> int:
     """A port that was free a moment ago."""
@@ -37,10 +44,10 @@ def accepts(port: int) -> bool:
         return caller.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_server_and_worker_end_with_the_command(tmp_path: Path, number: int) -> None:
+@pytest.mark.parametrize(("number", "twice"), [(signal.SIGTERM, False), (signal.SIGINT, True)])
+def test_server_and_worker_end_with_the_command(tmp_path: Path, number: int, twice: bool) -> None:
     """Whoever ends it, nothing stays behind; and the endpoint that was named is the server's."""
-    (tmp_path / "hello.py").write_text(MODULE)
+    (tmp_path / "hello.py").write_text(MODULE + (STUCK if twice else ""))
     port = free_port()
     command = [sys.executable, "-m", "cronoq.cli", "--endpoint", f"127.0.0.1:{port}"]
     with subprocess.Popen(
@@ -55,11 +62,14 @@ def test_server_and_worker_end_with_the_command(tmp_path: Path, number: int) -> 
         said = []
         for line in running.stdout:
             said.append(line)
-            if "connected" in line:
+            if "connected to" in line:
                 break
         assert accepts(port), said
         running.send_signal(number)
+        if twice:
+            assert "stuck\n" in running.stdout
+            running.send_signal(number)
         # Children that stayed would keep the pipe open, and this would not end.
         said += running.stdout.readlines()
-        assert running.wait() == 0, said
+        assert running.wait() == (130 if twice else 0), said
     assert not accepts(port)

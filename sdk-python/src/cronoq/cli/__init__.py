@@ -23,6 +23,7 @@ def main() -> None:
     except ModuleNotFoundError as error:
         if error.name not in ("typer", "rich", "textual", "click"):
             raise
-        print(f"cronoq: {error.name} is missing: pip install 'cronoq[cli]'", file=sys.stderr)
+        hint = "in a clone of cronoq, run pip install './sdk-python[cli]'"
+        print(f"cronoq: {error.name} is missing: {hint}", file=sys.stderr)
         sys.exit(2)
     sys.exit(run())

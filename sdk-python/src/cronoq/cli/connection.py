@@ -11,6 +11,7 @@ a table of the configuration file, chosen by `--profile` or `CRONOQ_PROFILE`:
 
 from __future__ import annotations
 
+import json
 import os
 import tomllib
 from collections.abc import Mapping
@@ -101,7 +102,8 @@ def _profile(path: Path, name: str | None, environment: Mapping[str, str]) -> di
             return {}
         raise Misconfigured(f"there is no {path}, so there is no profile {name!r}")
     try:
-        document: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
+        source = path.read_bytes()
+        document: dict[str, Any] = tomllib.loads(source.decode(json.detect_encoding(source)))
     except (OSError, ValueError, RecursionError) as error:  # of TOML, of UTF-8, of endless numbers
         raise Misconfigured(f"{path} can't be read: {error}") from error
     profiles = document.get("profiles", {})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
@@ -13,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from .app import WRONG, app, session
+from .app import INTERRUPTED, WRONG, app, session
 from .connection import ENDPOINT
 
 LOOK_EVERY_S = 0.5
@@ -43,16 +44,32 @@ def stamps(folder: Path) -> dict[Path, int]:
     return found
 
 
-def stop(process: subprocess.Popen[bytes] | None) -> None:
-    """Ends a process in order, or else by force."""
-    if process is None or process.poll() is not None:
-        return
-    process.send_signal(signal.SIGTERM)
-    try:
-        process.wait(STOP_S)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
+class Children:
+    """The processes of `dev`. Signals are only counted, so that none interrupts the cleanup."""
+
+    def __init__(self) -> None:
+        self.signals = 0
+        for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"):
+            number = getattr(signal, name, None)
+            is_nohup = name == "SIGHUP" and number and signal.getsignal(number) is signal.SIG_IGN
+            if number is not None and not is_nohup:
+                signal.signal(number, self._count)
+
+    def _count(self, *_: object) -> None:
+        self.signals += 1
+
+    def stop(self, process: subprocess.Popen[bytes] | None) -> None:
+        """Stops a process gracefully; kills its group after `STOP_S` or a second signal."""
+        if process is None:
+            return
+        process.terminate()
+        deadline = time.monotonic() + STOP_S
+        while process.poll() is None and self.signals < 2 and time.monotonic() < deadline:
+            time.sleep(0.02)
+        if process.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
 
 
 @app.command()
@@ -69,22 +86,25 @@ def dev(
     CRONOQ_ENDPOINT, as an `App` does; a `Worker` goes where its module says.
     """
     here = session(context)
-    # Whoever asks for an end, it is in order: first the worker, then its server.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    children = Children()
+    seen = stamps(Path.cwd())
     endpoint = here.target.endpoint
     serving: subprocess.Popen[bytes] | None = None
     working: subprocess.Popen[bytes] | None = None
     if server:
-        command = shutil.which("cronoq-server")
+        command = shutil.which("cronoq-server") or shutil.which(
+            "cronoq-server", path=Path(sys.executable).parent
+        )
         if command is None:
-            here.output.errors.print("cronoq-server is not installed: pip install cronoq-server")
+            here.output.errors.print(
+                "cronoq-server is not installed: in a clone of cronoq, run pip install ./server"
+            )
             raise typer.Exit(WRONG)
         listen = [] if endpoint == ENDPOINT else ["--grpc-addr", endpoint.rpartition("/")[2]]
         # A process group of its own: Ctrl-C is for this command to pass on.
         serving = subprocess.Popen([command, "--store", store, *listen], process_group=0)
-    seen = stamps(Path.cwd())
     try:
-        while True:
+        while not children.signals:
             if working is None:
                 working = subprocess.Popen(
                     [sys.executable, "-c", RUN, worker],
@@ -98,22 +118,12 @@ def dev(
             if now != seen:
                 seen = now
                 here.output.say("code has changed: starting the worker again")
-                stop(working)
+                children.stop(working)
                 working = None
-            elif working.poll() is not None:
-                if not reload:
-                    raise typer.Exit(working.returncode)
-                seen = _changed(seen)
-                working = None
-    except KeyboardInterrupt:
-        raise typer.Exit(0) from None
+            elif working.poll() is not None and not reload:
+                raise typer.Exit(working.returncode)
+        here.output.warn("stopping; press Ctrl-C again to kill the worker and the server")
     finally:
-        stop(working)
-        stop(serving)
-
-
-def _changed(seen: dict[Path, int]) -> dict[Path, int]:
-    """Waits until a file has changed: a worker that ended by itself would end again."""
-    while (now := stamps(Path.cwd())) == seen:
-        time.sleep(LOOK_EVERY_S)
-    return now
+        children.stop(working)
+        children.stop(serving)
+    raise typer.Exit(INTERRUPTED if children.signals > 1 else 0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -13,8 +12,8 @@ from cronoq.operations import PoolSnapshot, ResourceInfo
 from cronoq.spec import NO_PAYLOAD, CatchUp, Fold, Gap, Overlap, ScheduleSpec, TaskSpec
 
 from .app import FAILED, app, session
+from .inputs import Encoding, instant, payload_of, words
 from .show import duration
-from .tasks import payload_of, words
 
 schedules = typer.Typer(help="Schedules: what is created again and again.", no_args_is_help=True)
 pools = typer.Typer(help="Pools: groups of workers and their queues.", no_args_is_help=True)
@@ -27,15 +26,6 @@ Name = Annotated[str, typer.Argument(help="Its name.")]
 InPool = Annotated[
     str | None, typer.Option("--pool", help="Tells apart schedules of one name in two shards.")
 ]
-
-
-def instant(text: str, option: str) -> datetime:
-    """An instant in ISO 8601; without a zone it is UTC."""
-    try:
-        found = datetime.fromisoformat(text)
-    except ValueError:
-        raise typer.BadParameter(f"{option}: must be in ISO 8601, not {text!r}") from None
-    return found if found.tzinfo is not None else found.replace(tzinfo=UTC)
 
 
 @schedules.command("list")
@@ -82,6 +72,7 @@ def put_schedule(
     kind: Annotated[str, typer.Argument(help="Handler of each occurrence.")],
     payload: Annotated[str | None, typer.Argument(help="JSON, or else a text.")] = None,
     file: Annotated[Path | None, typer.Option(help="File with the payload.")] = None,
+    encoding: Encoding = None,
     tz: Annotated[str, typer.Option(help="IANA time zone.")] = "UTC",
     pool: Annotated[str, typer.Option()] = "",
     overlap: Annotated[str, typer.Option(help="skip, allow, queue, queue_on_success.")] = "skip",
@@ -92,7 +83,7 @@ def put_schedule(
 ) -> None:
     """Put a schedule, new or in place of the one of its name."""
     here = session(context)
-    value, content_type = payload_of(payload, file, raw=False)
+    value, content_type = payload_of(payload, file, encoding=encoding)
     template = TaskSpec(
         kind=kind, payload=value, content_type=content_type, pool=pool
     ) if value is not NO_PAYLOAD else TaskSpec(kind=kind, pool=pool)  # fmt: skip

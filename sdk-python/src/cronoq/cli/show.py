@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import base64
 import enum
-import json
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
+from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -18,8 +18,12 @@ from rich.text import Text
 from cronoq.spec import TaskStatus
 from cronoq.views import TaskInfo
 
-WIDE = 1000
-"""Columns of output that goes into a file or a pipe: nothing is cut there."""
+PAD_MAX = 40
+"""In a file or a pipe, a longer cell is written whole but does not widen its column."""
+
+# Decimals stay unparsed, so that they keep every digit.
+_READER = msgspec.json.Decoder(float_hook=msgspec.Raw)
+_CONTROLS = {code: repr(chr(code))[1:-1] for code in (*range(0x20), *range(0x7F, 0xA0))}
 
 STYLES = {
     TaskStatus.SUCCEEDED: "green",
@@ -46,8 +50,7 @@ class Output:
     def __init__(self, *, as_json: bool) -> None:
         self.as_json = as_json
         # Texts of users are never read as markup, and no output is cut for a file or a pipe.
-        wide = None if sys.stdout.isatty() else WIDE
-        self.console = Console(markup=False, highlight=False, soft_wrap=True, width=wide)
+        self.console = Console(markup=False, highlight=False, soft_wrap=True)
         self.errors = Console(stderr=True, markup=False, highlight=False, soft_wrap=True)
 
     def value(self, value: Any) -> None:
@@ -69,23 +72,47 @@ class Output:
             self.warn(f"not included, because they don't answer: {', '.join(names)}")
 
     def table(self, head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-        """A table for people."""
+        """A table for people; in a file or a pipe, one line per row."""
+        if not sys.stdout.isatty():
+            self._columns([head, *rows])
+            return
         table = Table(box=None, pad_edge=False, header_style="bold")
         for name in head:
             table.add_column(name, no_wrap=name in ("id", "pool", "status", "state"))
         for row in rows:
-            table.add_row(*(cell if isinstance(cell, Text) else Text(plain(cell)) for cell in row))
+            table.add_row(*map(_styled, row))
         self.console.print(table)
 
     def fields(self, pairs: Iterable[tuple[str, Any]]) -> None:
         """Names and values for people; what is empty is left out."""
+        rows = [(name, value) for name, value in pairs if value not in (None, "", (), [], {})]
+        if not sys.stdout.isatty():
+            self._columns(rows)
+            return
         table = Table(box=None, show_header=False, pad_edge=False)
-        for name, value in pairs:
-            if value in (None, "", (), [], {}):
-                continue
-            shown = value if isinstance(value, Text) else Text(plain(value))
-            table.add_row(Text(name, style="dim"), shown)
+        for name, value in rows:
+            table.add_row(Text(name, style="dim"), _styled(value))
         self.console.print(table)
+
+    def _columns(self, rows: Iterable[Sequence[Any]]) -> None:
+        texts = [[plain(cell).translate(_CONTROLS) for cell in row] for row in rows]
+        widths = [
+            max((size for size in map(cell_len, column) if size <= PAD_MAX), default=0)
+            for column in zip(*texts, strict=True)
+        ]
+        for row in texts:
+            cells = zip(row, widths, strict=True)
+            print(
+                "  ".join(cell + " " * (width - cell_len(cell)) for cell, width in cells).rstrip()
+            )
+        sys.stdout.flush()
+
+
+def _styled(cell: Any) -> Text:
+    """A cell for a terminal, without the escape sequences that a task's text may contain."""
+    if isinstance(cell, Text):
+        return cell
+    return Text("\n".join(line.translate(_CONTROLS) for line in plain(cell).split("\n")))
 
 
 def status(of: TaskStatus) -> Text:
@@ -135,7 +162,7 @@ def duration(seconds: float) -> str:
 
 def dumped(value: Any) -> str:
     """A value as JSON: ids as texts, instants in ISO 8601, bytes as text or base64."""
-    return json.dumps(_jsonable(value), ensure_ascii=False)
+    return msgspec.json.format(msgspec.json.encode(_jsonable(value)), indent=0).decode()
 
 
 def _jsonable(value: Any, name: str = "") -> Any:
@@ -153,7 +180,7 @@ def _jsonable(value: Any, name: str = "") -> Any:
         return [_jsonable(one, name) for one in value]
     if isinstance(value, int) and not isinstance(value, bool) and name in IDS:
         return str(value)
-    if value is None or isinstance(value, (str, int, float, bool)):
+    if value is None or isinstance(value, (str, int, float, bool, msgspec.Raw)):
         return value
     return None  # a marker of the SDK for what was not given
 
@@ -168,8 +195,8 @@ def content(raw: bytes) -> Any:
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(raw).decode()}
     try:
-        return json.loads(text)
-    except ValueError:
+        return _READER.decode(raw)
+    except (msgspec.DecodeError, RecursionError):
         return text
 
 

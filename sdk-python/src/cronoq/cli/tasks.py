@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
-from itertools import islice
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import typer
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from cronoq.client import Client, TaskHandle
+from cronoq.client import Client
 from cronoq.errors import WaitTimeoutError
 from cronoq.spec import (
     NO_PAYLOAD,
@@ -29,78 +24,15 @@ from cronoq.spec import (
 from cronoq.views import TaskInfo, TaskResult
 
 from .app import FAILED, UNAVAILABLE, WRONG, Session, app, session
+from .inputs import Encoding, amounts, pairs, payload_of, target, words
+from .ndjson import open_lines, submit_lines
 from .show import TASK_HEAD, Output, content, dumped, status, task_rows
 
-LINES_AT_ONCE = 1000
+PAGE_SIZE = 1000
 GOOD = TaskStatus.SUCCEEDED
 
 TaskName = Annotated[str, typer.Argument(help="Id, or key:KEY, of the task.")]
 Pairs = Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE")]
-
-
-def target(text: str) -> int | str:
-    """The task that an argument means: digits are an id, `key:` comes before a key."""
-    if text.startswith("key:"):
-        return text[4:]
-    if text.isascii() and text.isdecimal() and len(text) <= 20:
-        return int(text)
-    raise typer.BadParameter(f"must be an id, or key: and a key, not {text!r}")
-
-
-def pairs(given: list[str] | None, option: str) -> dict[str, str]:
-    """`name=value` options as a mapping."""
-    found: dict[str, str] = {}
-    for text in given or ():
-        name, equals, value = text.partition("=")
-        if not name or not equals:
-            raise typer.BadParameter(f"{option}: must be NAME=VALUE, not {text!r}")
-        found[name] = value
-    return found
-
-
-def amounts(given: list[str] | None) -> dict[str, int]:
-    """`--resource name=amount` options; without an amount it is one."""
-    found: dict[str, int] = {}
-    for text in given or ():
-        name, _, amount = text.partition("=")
-        if not name or not (amount or "1").isdecimal() or len(amount) > 20:
-            raise typer.BadParameter(f"--resource: must be NAME or NAME=AMOUNT, not {text!r}")
-        found[name] = int(amount or 1)
-    return found
-
-
-def words(enum: type[Any], given: str, option: str) -> Any:
-    """The member of an enumeration that a word names."""
-    try:
-        return enum[given.upper()]
-    except KeyError:
-        known = ", ".join(member.name.lower() for member in enum)
-        raise typer.BadParameter(f"{option}: must be one of {known}, not {given!r}") from None
-
-
-def payload_of(value: str | None, file: Path | None, raw: bool) -> tuple[Any, str]:
-    """A task's payload and its content type; `-` reads standard input."""
-    if value is not None and file is not None:
-        raise typer.BadParameter("a payload and --file exclude each other")
-    if value is None and file is None:
-        return NO_PAYLOAD, ""
-    source: bytes
-    if value == "-" or (file is not None and str(file) == "-"):
-        source = sys.stdin.buffer.read()
-    elif file is not None:
-        try:
-            source = file.read_bytes()
-        except OSError as error:
-            raise typer.BadParameter(f"--file: {error}") from error
-    else:
-        assert value is not None
-        source = value.encode()
-    if raw:
-        return source, "application/octet-stream"
-    try:
-        return json.loads(source), ""
-    except ValueError:
-        return source.decode(errors="replace"), ""
 
 
 @app.command()
@@ -110,7 +42,10 @@ def submit(
     payload: Annotated[
         str | None, typer.Argument(help="JSON, or else a text; '-' reads standard input.")
     ] = None,
-    file: Annotated[Path | None, typer.Option(help="File with the payload.")] = None,
+    file: Annotated[
+        Path | None, typer.Option(help="File with the payload, or with the NDJSON.")
+    ] = None,
+    encoding: Encoding = None,
     raw: Annotated[bool, typer.Option(help="Send the bytes as they are.")] = False,
     pool: Annotated[str, typer.Option()] = "",
     key: Annotated[str, typer.Option(help="Idempotency key.")] = "",
@@ -125,13 +60,24 @@ def submit(
     attempts: Annotated[int | None, typer.Option(help="Attempts in all.")] = None,
     wait: Annotated[bool, typer.Option(help="Wait for its end and show the output.")] = False,
 ) -> None:
-    """Submit a task, or many: `cronoq submit - < tasks.ndjson`."""
+    """Submit a task, or many: `cronoq submit - < tasks.ndjson`.
+
+    Each line is an object with the fields of `TaskSpec`: durations in seconds, instants in ISO 8601
+    (UTC without an offset). Options are defaults for every line; tags, labels, resources and
+    dependencies are merged. A file with a malformed line submits nothing. A pipe is sent 1000 tasks
+    at a time, and a malformed line stops it with a report of what was sent.
+    """
     here = session(context)
-    if kind == "-":
-        raise typer.Exit(here.run(lambda client: submit_lines(client, here.output, sys.stdin)))
-    value, content_type = payload_of(payload, file, raw)
+    is_many = kind == "-"
+    if is_many and (key or raw or payload is not None):
+        raise typer.BadParameter(
+            "a payload, --key and --raw do not go with '-': each line has its own"
+        )
+    value, content_type = (
+        (NO_PAYLOAD, "") if is_many else payload_of(payload, file, raw=raw, encoding=encoding)
+    )
     spec = TaskSpec(
-        kind=kind, payload=value, content_type=content_type, pool=pool, key=key,
+        kind="" if is_many else kind, payload=value, content_type=content_type, pool=pool, key=key,
         priority=words(Priority, priority, "--priority"), tags=pairs(tag, "--tag"),
         labels=pairs(label, "--label"), resources=amounts(resource),
         deps=[target(one) for one in after or ()], tenant=tenant, delay=delay, timeout=timeout,
@@ -139,6 +85,10 @@ def submit(
     )  # fmt: skip
 
     async def work(client: Client) -> int:
+        if is_many:
+            with open_lines(file, encoding) as lines:
+                is_good = await submit_lines(client, here.output, lines, spec, wait=wait)
+            return 0 if is_good else FAILED
         handle = await client.submit(spec)
         if not wait:
             if here.output.as_json:
@@ -149,53 +99,6 @@ def submit(
         return ended(here.output, await client.wait(handle.id))
 
     raise typer.Exit(here.run(work))
-
-
-def read_lines(lines: Iterable[str]) -> Iterator[TaskSpec]:
-    """Tasks from NDJSON: objects with the fields of `TaskSpec`, in seconds and names."""
-    for number, line in enumerate(lines, 1):
-        if not line.strip():
-            continue
-        try:
-            fields = json.loads(line)
-            if not isinstance(fields, dict):
-                raise ValueError("must be an object")
-            if "priority" in fields:
-                fields["priority"] = words(Priority, str(fields["priority"]), "priority")
-            if "retry" in fields:
-                fields["retry"] = RetryPolicy(**fields["retry"])
-            if isinstance(fields.get("deps"), list):
-                fields["deps"] = [target(str(one)) for one in fields["deps"]]
-            yield TaskSpec(**fields)
-        except (ValueError, TypeError, typer.BadParameter) as error:
-            raise typer.BadParameter(f"line {number}: {error}") from error
-
-
-async def submit_lines(client: Client, output: Output, lines: Iterable[str]) -> int:
-    """Submits what lines describe, a thousand at a time; 1 if some were refused."""
-    specs = read_lines(lines)
-    columns = (TextColumn("submitting"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    shows = sys.stderr.isatty() and not output.as_json
-    bar = Progress(*columns, console=output.errors) if shows else None
-    done = refused = 0
-    with bar if bar is not None else nullcontext():
-        work = bar.add_task("", total=None) if bar is not None else None
-        while some := list(islice(specs, LINES_AT_ONCE)):
-            for spec, outcome in zip(some, await client.submit_many(some), strict=True):
-                if isinstance(outcome, TaskHandle):
-                    done += 1
-                    if output.as_json:
-                        output.value({"id": outcome.id, "duplicate": outcome.duplicate})
-                else:
-                    refused += 1
-                    output.warn(f"{spec.kind} {spec.key}: {outcome}")
-                    if output.as_json:
-                        output.value({"error": str(outcome)})
-            if bar is not None and work is not None:
-                bar.update(work, completed=done + refused)
-    if not output.as_json:
-        output.say(f"{done} submitted, {refused} refused")
-    return FAILED if refused else 0
 
 
 def ended(output: Output, result: TaskResult) -> int:
@@ -215,7 +118,7 @@ def write_output(output: Output, result: TaskResult) -> None:
     raw = result.output or b""
     if sys.stdout.isatty() or "json" in result.content_type:
         value = content(raw) if raw else ""
-        text = value if isinstance(value, str) else dumped(value)
+        text = value if isinstance(value, str) else dumped(raw)
         output.console.out(text, highlight=False)
     else:
         sys.stdout.buffer.write(raw)
@@ -354,7 +257,7 @@ def list_tasks(
     chosen = wanted(pool, of, kind, key, tag, tenant, schedule)
 
     async def work(client: Client) -> None:
-        size = min(limit or LINES_AT_ONCE, LINES_AT_ONCE)
+        size = min(limit or PAGE_SIZE, PAGE_SIZE)
         pages = client.list(chosen, page_size=size, newest_first=not oldest)
         found: list[TaskInfo] = []
         count = 0

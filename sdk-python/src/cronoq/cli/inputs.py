@@ -1,0 +1,132 @@
+"""Reads what users pass to commands: option values, instants, encoded text and payloads."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from cronoq._payload import BYTES_TYPE, JSON_TYPE
+from cronoq.spec import NO_PAYLOAD
+
+Encoding = Annotated[
+    str | None, typer.Option(help="Encoding of the input, unless it is UTF-8, UTF-16 or UTF-32.")
+]
+ENCODING_HINT = "name its encoding, such as --encoding windows-1252"
+
+
+def encoding_of(start: bytes, given: str | None) -> str:
+    """The encoding of input that begins with `start`; a byte order mark overrides the option."""
+    detected = json.detect_encoding(start)
+    if given is None or detected in ("utf-8-sig", "utf-16", "utf-32"):
+        return detected
+    try:
+        "a".encode(given)
+    except LookupError:
+        raise typer.BadParameter(f"--encoding: {given!r} is not a text encoding") from None
+    return given
+
+
+def compact(document: str | bytes) -> bytes:
+    """JSON without whitespace; numbers keep every digit."""
+    return msgspec.json.format(
+        document.encode() if isinstance(document, str) else document, indent=-1
+    )
+
+
+def payload_of(
+    value: str | None, file: Path | None, *, raw: bool = False, encoding: str | None = None
+) -> tuple[Any, str]:
+    """A task's payload and its content type; `-` reads standard input."""
+    if value is not None and file is not None:
+        raise typer.BadParameter("a payload and --file exclude each other")
+    if value == "-" or str(file) == "-":
+        source, name = sys.stdin.buffer.read(), "standard input"
+    elif file is not None:
+        try:
+            source, name = file.read_bytes(), str(file)
+        except OSError as error:
+            raise typer.BadParameter(f"--file: {error}") from error
+    elif value is not None:
+        source, name = value.encode(errors="surrogateescape"), "the payload"
+    else:
+        return NO_PAYLOAD, ""
+    if raw:
+        return source, BYTES_TYPE
+    encoding = encoding_of(source, encoding)
+    try:
+        return _json_or_text(source.decode(encoding), name)
+    except UnicodeDecodeError as error:
+        text = f"{name} is not {encoding} at byte {error.start}: {ENCODING_HINT}, or send the bytes with --raw"
+        raise typer.BadParameter(text) from None
+    except RecursionError:
+        raise typer.BadParameter(f"{name} is nested too deeply") from None
+
+
+def _json_or_text(text: str, name: str) -> tuple[Any, str]:
+    def refuse(constant: str) -> None:
+        raise typer.BadParameter(f"{name} contains {constant}, which JSON cannot represent")
+
+    try:
+        return compact(text), JSON_TYPE
+    except msgspec.DecodeError as error:
+        if text.lstrip().startswith(("{", "[")):
+            with contextlib.suppress(ValueError):
+                json.loads(text, parse_constant=refuse)
+            print(f"cronoq: {name} is sent as text: {error}", file=sys.stderr)
+        return text, ""
+
+
+def target(text: str) -> int | str:
+    """The task that an argument means: digits are an id, `key:` comes before a key."""
+    if text.startswith("key:"):
+        return text[4:]
+    if text.isascii() and text.isdecimal() and len(text) <= 20 and int(text) < 1 << 64:
+        return int(text)
+    raise typer.BadParameter(f"must be an id, or key: and a key, not {text!r}")
+
+
+def pairs(given: list[str] | None, option: str) -> dict[str, str]:
+    """`name=value` options as a mapping."""
+    found: dict[str, str] = {}
+    for text in given or ():
+        name, equals, value = text.partition("=")
+        if not name or not equals:
+            raise typer.BadParameter(f"{option}: must be NAME=VALUE, not {text!r}")
+        found[name] = value
+    return found
+
+
+def amounts(given: list[str] | None) -> dict[str, int]:
+    """`--resource name=amount` options; without an amount it is one."""
+    found: dict[str, int] = {}
+    for text in given or ():
+        name, _, amount = text.partition("=")
+        if not name or not (amount or "1").isdecimal() or len(amount) > 20:
+            raise typer.BadParameter(f"--resource: must be NAME or NAME=AMOUNT, not {text!r}")
+        found[name] = int(amount or 1)
+    return found
+
+
+def words(enum: type[Any], given: str, option: str) -> Any:
+    """The member of an enumeration that a word names."""
+    try:
+        return enum[given.upper().replace("-", "_")]
+    except KeyError:
+        known = ", ".join(member.name.lower() for member in enum)
+        raise typer.BadParameter(f"{option}: must be one of {known}, not {given!r}") from None
+
+
+def instant(text: str, option: str) -> datetime:
+    """An instant in ISO 8601; without a zone it is UTC."""
+    try:
+        found = datetime.fromisoformat(text)
+    except ValueError:
+        raise typer.BadParameter(f"{option}: must be in ISO 8601, not {text!r}") from None
+    return found if found.tzinfo is not None else found.replace(tzinfo=UTC)

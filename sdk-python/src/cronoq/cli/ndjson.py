@@ -1,0 +1,174 @@
+"""`cronoq submit -`: submits one task per line of NDJSON.
+
+A file is checked completely before anything is sent. A pipe may be endless, so it is checked and
+sent in batches. Whatever ends the command early, it reports which lines were sent.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import io
+import sys
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any, TextIO
+
+import msgspec
+import typer
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+from cronoq._convert import fill_spec
+from cronoq._payload import JSON_TYPE, JsonCodec
+from cronoq._proto import task_pb2
+from cronoq.client import Client, TaskHandle
+from cronoq.errors import CronoqError
+from cronoq.spec import Dep, EdgeCond, MissPolicy, Priority, RetryPolicy, TaskSpec, TaskStatus
+
+from .inputs import ENCODING_HINT, compact, encoding_of, instant, target, words
+from .show import Output
+
+BATCH_SIZE = 1000
+_CODEC = JsonCodec()
+
+
+@contextlib.contextmanager
+def open_lines(file: Path | None, encoding: str | None) -> Iterator[TextIO]:
+    """The file or standard input as text; undecodable bytes are reported with their line."""
+    with contextlib.ExitStack() as stack:
+        is_stdin = file is None or str(file) == "-"
+        source: Any = sys.stdin.buffer if is_stdin else stack.enter_context(open(str(file), "rb"))
+        text = io.TextIOWrapper(source, encoding_of(source.peek(4), encoding), "surrogateescape")
+        stack.callback(text.detach)
+        yield text
+
+
+def read_lines(lines: Iterable[str], defaults: TaskSpec) -> Iterator[tuple[int, TaskSpec]]:
+    """Checked tasks with their line numbers; `defaults` fills in what a line leaves out."""
+    number = 0
+    try:
+        for number, line in enumerate(lines, 1):
+            # Concatenated files have a byte order mark in the middle.
+            if text := line.lstrip("\ufeff").strip():
+                yield number, _spec(text.encode(), defaults)
+    except UnicodeEncodeError:
+        raise typer.BadParameter(f"line {number} cannot be decoded: {ENCODING_HINT}") from None
+    except UnicodeError as error:
+        raise typer.BadParameter(f"after line {number}: {error}") from None
+    except (
+        msgspec.DecodeError,
+        ValueError,
+        TypeError,
+        RecursionError,
+        CronoqError,
+        typer.BadParameter,
+    ) as error:
+        raise typer.BadParameter(f"line {number}: {error}") from error
+
+
+def _spec(line: bytes, defaults: TaskSpec) -> TaskSpec:
+    if not (line.startswith(b"{") and line.endswith(b"}")):
+        raise ValueError("must be one complete JSON object")
+    fields: dict[str, Any] = {}
+    for name, raw in msgspec.json.decode(line, type=dict[str, msgspec.Raw]).items():
+        if name not in TaskSpec.__struct_fields__:
+            raise ValueError(f"unknown field {name!r}")
+        if name == "payload":
+            fields[name] = compact(bytes(raw))
+        elif (value := msgspec.json.decode(raw)) is not None:
+            try:
+                fields[name] = _field(name, value, getattr(defaults, name))
+            except (TypeError, msgspec.ValidationError) as error:
+                raise ValueError(f"{name}: {error}") from error
+    if "payload" in fields and not fields.get("content_type"):
+        fields["content_type"] = JSON_TYPE
+    spec = msgspec.structs.replace(defaults, **fields)
+    fill_spec(task_pb2.TaskSpec(), spec, _CODEC)
+    return spec
+
+
+def _field(name: str, value: Any, default: Any) -> Any:
+    match name:
+        case "priority":
+            return words(Priority, str(value), name)
+        case "on_miss" if isinstance(value, str):
+            return words(MissPolicy, value, name)
+        case "deadline_at" | "start_at" | "not_before":
+            return instant(msgspec.convert(value, str), name)
+        case "retry":
+            return msgspec.structs.replace(default or RetryPolicy(), **msgspec.convert(value, dict))
+        case "deps":
+            return [*default, *map(_dependency, msgspec.convert(value, list))]
+        case "tags" | "labels" | "resources":
+            return {**(default or {}), **msgspec.convert(value, dict)}
+        case _:
+            return value
+
+
+def _dependency(value: Any) -> Dep | int | str:
+    if not isinstance(value, dict):
+        return target(str(value))
+    cond = words(EdgeCond, str(value.pop("cond", "on_success")), "deps.cond")
+    return Dep(target(str(Dep(**value).target)), cond)
+
+
+async def submit_lines(
+    client: Client, output: Output, lines: TextIO, defaults: TaskSpec, *, wait: bool
+) -> bool:
+    """Submits the tasks; returns whether all were admitted and, with `wait`, succeeded."""
+    columns = (TextColumn("submitting"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    bar = Progress(*columns, console=output.errors)
+    ids: list[int] = []
+    done = refused = sent = 0
+    total = None
+    try:
+        if lines.seekable():
+            start = lines.tell()
+            total = sum(1 for _ in read_lines(lines, defaults))
+            lines.seek(start)
+        tasks = read_lines(lines, defaults)
+        work = bar.add_task("", total=total)
+        with bar if sys.stderr.isatty() and not output.as_json else contextlib.nullcontext():
+            while batch := list(islice(tasks, BATCH_SIZE)):
+                sent = batch[-1][0]
+                outcomes = await client.submit_many(spec for _, spec in batch)
+                for (number, _), outcome in zip(batch, outcomes, strict=True):
+                    if isinstance(outcome, TaskHandle):
+                        done += 1
+                        ids += [outcome.id] if wait else []
+                    else:
+                        refused += 1
+                    _show(output, number, outcome)
+                bar.update(work, completed=done + refused)
+    except BaseException:
+        output.warn(
+            f"stopped: lines 1 to {sent} were sent ({done} submitted, {refused} refused), the rest was not"
+            if sent
+            else "nothing was submitted"
+        )
+        raise
+    if not output.as_json:
+        output.say(f"{done} submitted, {refused} refused")
+    return (not ids or await _wait(client, output, ids)) and not refused
+
+
+def _show(output: Output, number: int, outcome: TaskHandle | CronoqError) -> None:
+    if isinstance(outcome, CronoqError):
+        output.warn(f"line {number}: {outcome}")
+        if output.as_json:
+            output.value({"error": str(outcome)})
+    elif output.as_json:
+        output.value({"id": outcome.id, "duplicate": outcome.duplicate})
+
+
+async def _wait(client: Client, output: Output, ids: list[int]) -> bool:
+    counts: collections.Counter[TaskStatus] = collections.Counter()
+    for first in range(0, len(ids), BATCH_SIZE):
+        for result in await client.wait_many(ids[first : first + BATCH_SIZE]):
+            counts[result.status] += 1
+            if result.status is not TaskStatus.SUCCEEDED:
+                output.warn(f"{result.id} {result.status.name.lower()}: {result.message}")
+    if not output.as_json:
+        output.say(", ".join(f"{count} {of.name.lower()}" for of, count in sorted(counts.items())))
+    return counts[TaskStatus.SUCCEEDED] == len(ids)
