@@ -73,7 +73,7 @@ async def test_a_join_sees_its_parents(manual: bool) -> None:
 async def test_misuse_is_refused_by_name() -> None:
     """Errors are the SDK's classes, and a bad call leaves the scheduler working."""
     wrong: dict[str, Any] = {
-        "deps": "build", "retry": 3, "tags": {"n": 5}, "timeout": 0, "delay": 10**400,
+        "deps": [None], "retry": 3, "tags": {"n": 5}, "timeout": 0, "delay": 10**400,
         "not_before": date(2030, 1, 1), "colour": "red",
     }  # fmt: skip
     targets: list[Any] = [-1, 2**64, None, [1], "\ud800"]

@@ -63,7 +63,7 @@ def payload_of(
     try:
         return _json_or_text(source.decode(encoding), name)
     except UnicodeDecodeError as error:
-        text = f"{name} is not {encoding} at byte {error.start}: {ENCODING_HINT}, or send the bytes with --raw"
+        text = f"{name} is not {encoding} at byte {error.start}: {ENCODING_HINT}, or --raw"
         raise typer.BadParameter(text) from None
     except RecursionError:
         raise typer.BadParameter(f"{name} is nested too deeply") from None

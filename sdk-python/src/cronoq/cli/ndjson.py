@@ -143,7 +143,7 @@ async def submit_lines(
                 bar.update(work, completed=done + refused)
     except BaseException:
         output.warn(
-            f"stopped: lines 1 to {sent} were sent ({done} submitted, {refused} refused), the rest was not"
+            f"stopped: only lines 1 to {sent} were sent ({done} submitted, {refused} refused)"
             if sent
             else "nothing was submitted"
         )

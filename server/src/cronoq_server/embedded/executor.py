@@ -51,7 +51,7 @@ log = logging.getLogger("cronoq.worker")
 class _Job:
     """An attempt that waits for a slot or runs."""
 
-    run: sdk.Run
+    run: sdk.RunningAttempt
     session: Session
     task: asyncio.Task[None] | None = None
     is_cancellable: bool = False
@@ -197,7 +197,7 @@ class Executor:
 
     def _accept(self, session: Session, dispatch: Dispatch, ttl: int) -> None:
         for message in frames.single_leases(dispatch.leases, ttl):
-            job = _Job(sdk.Run(cast(Any, message.lease), 0.0, ttl / SECOND), session)
+            job = _Job(sdk.RunningAttempt(cast(Any, message.lease), 0.0, ttl / SECOND), session)
             self._last_lease = max(self._last_lease, job.run.lease)
             self._leases[job.run.lease] = job
             self._backlog.append(job)
@@ -299,7 +299,9 @@ class Executor:
             result = await self._service.get_output(ANONYMOUS, lease, operator.index(task_id))
         return cast("sdk.workers_pb2.Output", convert.output_response(result))
 
-    async def _prefetch(self, run: sdk.Run, parent: int) -> sdk.workers_pb2.Output | SchedulerError:
+    async def _prefetch(
+        self, run: sdk.RunningAttempt, parent: int
+    ) -> sdk.workers_pb2.Output | SchedulerError:
         try:
             return await self.fetch_output(run.lease, parent)
         except SchedulerError as error:
