@@ -84,7 +84,7 @@ def reference_of(target: object) -> TaskRef:
     """Checks an id or key before it reaches the engine, which all callers share."""
     if isinstance(target, Result | StatusEvent | TaskView):
         return target.task_id
-    if isinstance(target, int) and not isinstance(target, bool) and 0 <= target < 1 << 63:
+    if isinstance(target, int) and not isinstance(target, bool) and 0 <= target < 1 << 64:
         return target
     if (
         isinstance(target, str)
