@@ -4,11 +4,13 @@ Building and trying the packages is `./justw release-check`; here is what takes 
 """
 
 import json
+import re
 
 import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
+from tools.check_text import tracked_files
 from tools.quickstart import ROOT
 from tools.release.bill import bill, page, refused
 from tools.release.components import Component, npm, python
@@ -101,3 +103,12 @@ def test_install_commands_name_the_current_version(package: str) -> None:
     from_git, from_file = commands(package)
     assert "$REPO" in from_git
     assert f"-{version()}" in from_file
+
+
+def test_nothing_says_to_install_by_name_alone() -> None:
+    """The registries have other projects' packages under these names, or none."""
+    by_name = re.compile(
+        rb"(pip install|npm install|cargo add) ['\"]?cronoq(?!\S* (@|--git|--path) )"
+        rb"|go get github\.com/cronoq"
+    )
+    assert [path for path in tracked_files() if by_name.search(path.read_bytes())] == []
