@@ -20,7 +20,7 @@ import { Priority as WirePriority } from "./gen/cronoq/v1/task.js";
 import type { Output } from "./gen/cronoq/v1/workers.js";
 import type { Logger } from "./logger.js";
 import { type Codec, decodeWith, type Parser } from "./payload.js";
-import type { Run } from "./run.js";
+import type { RunningAttempt } from "./running-attempt.js";
 import { Priority, type TaskStatus } from "./spec.js";
 import { textOf } from "./thrown.js";
 import type { Progress } from "./views.js";
@@ -101,7 +101,7 @@ export interface Host {
   readonly codec: Codec;
   readonly logger: Logger;
   /** An attempt has new progress. */
-  noteProgress(run: Run): void;
+  noteProgress(run: RunningAttempt): void;
   /** Fetches a parent's output. */
   fetchOutput(lease: bigint, taskId: bigint): Promise<Output>;
 }
@@ -124,7 +124,7 @@ export interface ParentResult<T = unknown> {
 }
 
 /** Tells what is behind an attempt; for this package alone. */
-export let insideOf: (attempt: Attempt) => { readonly run: Run; readonly host: Host };
+export let insideOf: (attempt: Attempt) => { readonly run: RunningAttempt; readonly host: Host };
 
 /**
  * One try of one task, while its handler runs.
@@ -137,11 +137,11 @@ export class Attempt {
     insideOf = (attempt) => ({ run: attempt.#run, host: attempt.#host });
   }
 
-  readonly #run: Run;
+  readonly #run: RunningAttempt;
   readonly #host: Host;
 
   /** Attempts are made by workers, and by `cronoq/testing`. */
-  constructor(run: Run, host: Host) {
+  constructor(run: RunningAttempt, host: Host) {
     this.#run = run;
     this.#host = host;
   }

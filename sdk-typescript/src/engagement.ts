@@ -16,7 +16,7 @@ import { Link, type Listener } from "./link.js";
 import type { WorkerSettings } from "./options.js";
 import { failed, failedForGood, nacked, type Outcome } from "./outcome.js";
 import { ReconnectPolicy } from "./reconnect.js";
-import { type Run, Stop } from "./run.js";
+import { type RunningAttempt, Stop } from "./running-attempt.js";
 import { type Ended, PROTOCOL_VERSION, Session } from "./session.js";
 import { textOf } from "./thrown.js";
 import { Dialer } from "./transport.js";
@@ -39,8 +39,8 @@ export class Engagement implements Listener, Host {
   readonly session: Session;
   readonly codec: WorkerSettings["codec"];
   readonly logger: WorkerSettings["logger"];
-  readonly #backlog: Run[] = [];
-  readonly #running = new Set<Run>();
+  readonly #backlog: RunningAttempt[] = [];
+  readonly #running = new Set<RunningAttempt>();
   #ended: Ended[] = [];
   #isFlushing = false;
   #isStarting = false;
@@ -85,12 +85,12 @@ export class Engagement implements Listener, Host {
 
   // --- what the link says -----------------------------------------------------------------------
 
-  begin(runs: readonly Run[]): void {
+  begin(runs: readonly RunningAttempt[]): void {
     this.#backlog.push(...runs);
     this.#startWaiting();
   }
 
-  stopRuns(runs: readonly Run[]): void {
+  stopAttempts(runs: readonly RunningAttempt[]): void {
     for (const run of runs) {
       const place = this.#backlog.indexOf(run);
       if (place >= 0) {
@@ -185,7 +185,7 @@ export class Engagement implements Listener, Host {
     }
   }
 
-  #start(run: Run): void {
+  #start(run: RunningAttempt): void {
     const handler = this.#handlers.find(run.message.kind);
     if (handler === undefined) {
       this.#end(run, this.#unknownKind(run));
@@ -198,7 +198,7 @@ export class Engagement implements Listener, Host {
   }
 
   /** WP-13: given back the first time, since another worker may know it; permanent the second. */
-  #unknownKind(run: Run): Outcome {
+  #unknownKind(run: RunningAttempt): Outcome {
     const text = `no handler for kind '${run.message.kind}'`;
     if (this.#unknown.has(run.taskId)) {
       return failedForGood(text);
@@ -211,7 +211,7 @@ export class Engagement implements Listener, Host {
     return nacked(text);
   }
 
-  #end(run: Run, outcome: Outcome): void {
+  #end(run: RunningAttempt, outcome: Outcome): void {
     this.#ended.push([run, outcome]);
     if (!this.#isFlushing) {
       this.#isFlushing = true;
@@ -319,10 +319,10 @@ export class Engagement implements Listener, Host {
 
   /** WP-42: time is up: handlers are told, and what does not end is reported without them. */
   async #stopRest(): Promise<void> {
-    this.stopRuns(this.session.stopRuns(Stop.STOPPED));
+    this.stopAttempts(this.session.stopAttempts(Stop.STOPPED));
     this.#drainEndsAt = monotonicMs() + STOP_GRACE_MS;
     await this.#untilDrained(() => this.#hasNothingToRun());
-    const rest = this.session.openRuns();
+    const rest = this.session.openAttempts();
     if (rest.length > 0) {
       const tasks = rest.map((run) => run.taskId).join(", ");
       this.logger.warn(`handlers of tasks ${tasks} do not end`);

@@ -9,7 +9,7 @@ import { type Attempt, endOf, type Interceptor, kindOfEnd, type Retryable } from
 import type { Logger } from "./logger.js";
 import { type Completed, failed, failedForGood, nacked, type Outcome } from "./outcome.js";
 import { type Codec, decodeWith, encodeWith, type Parser } from "./payload.js";
-import { type Run, Stop, StopError } from "./run.js";
+import { type RunningAttempt, Stop, StopError } from "./running-attempt.js";
 import { describe, describeCauses, textOf, traceOf } from "./thrown.js";
 
 const ASCII = /^[\x00-\x7f]*$/;
@@ -48,7 +48,7 @@ export class Handler {
   }
 
   /** Runs the handler to its end; never rejects. */
-  async run(attempt: Attempt, run: Run): Promise<Outcome> {
+  async run(attempt: Attempt, run: RunningAttempt): Promise<Outcome> {
     let value: unknown;
     try {
       value = RUNS_ELSEWHERE in this.#function ? undefined : this.#payloadOf(run);
@@ -67,7 +67,7 @@ export class Handler {
     return value instanceof Decided ? value.outcome : this.#completed(value);
   }
 
-  #payloadOf(run: Run): unknown {
+  #payloadOf(run: RunningAttempt): unknown {
     const { contentType, payload } = run.message;
     return decodeWith(this.#codec, payload, contentType, this.#wanted);
   }
@@ -100,7 +100,7 @@ export class Handler {
     }
   }
 
-  #outcomeOf(thrown: unknown, run: Run): Outcome {
+  #outcomeOf(thrown: unknown, run: RunningAttempt): Outcome {
     if (run.stop === Stop.EXPIRED) {
       // WP-24: the task may be another worker's by now; only success counts.
       return failed(run.stop);

@@ -20,7 +20,7 @@ import {
 import type { Logger } from "./logger.js";
 import { NO_ANSWER_MS, OutageLog } from "./outage.js";
 import type { Decision, ReconnectEvent, ReconnectPolicy } from "./reconnect.js";
-import type { Run } from "./run.js";
+import type { RunningAttempt } from "./running-attempt.js";
 import type { Session } from "./session.js";
 import { callError, codeOf, isConnectFailure, SHARD_ENDPOINT_KEY } from "./status.js";
 import type { Channel, Dialer } from "./transport.js";
@@ -32,9 +32,9 @@ const OUTPUT_PAUSES_MS = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
 /** Who hears what happens on the link. */
 export interface Listener {
   /** Leases arrived. */
-  begin(runs: readonly Run[]): void;
+  begin(runs: readonly RunningAttempt[]): void;
   /** These handlers must stop. */
-  stopRuns(runs: readonly Run[]): void;
+  stopAttempts(runs: readonly RunningAttempt[]): void;
   /** The server accepted the worker. */
   connected(endpoint: string): void;
   /** A stream that had been accepted ended. */
@@ -262,7 +262,7 @@ export class Link {
     this.#arm();
     this.#listener.connected(endpoint);
     if (lost.length > 0) {
-      this.#listener.stopRuns(lost);
+      this.#listener.stopAttempts(lost);
     }
     if (this.#isClosing) {
       this.#listener.changed();
@@ -278,7 +278,7 @@ export class Link {
       this.#listener.begin(received.begun);
     }
     if (received.stopped.length > 0) {
-      this.#listener.stopRuns(received.stopped);
+      this.#listener.stopAttempts(received.stopped);
     }
     if (received.shutdown !== undefined) {
       this.#logger.info(`server is shutting down: ${received.shutdown.reason}`);
@@ -337,12 +337,12 @@ export class Link {
     }
     const expired = this.#session.pulse(now);
     if (expired.length > 0) {
-      this.#listener.stopRuns(expired);
+      this.#listener.stopAttempts(expired);
     }
     this.#arm();
   }
 
-  /** Some run has new progress; it goes out with a heartbeat soon. */
+  /** Some attempt has new progress; it goes out with a heartbeat soon. */
   noteProgress(): void {
     if (this.#session.noteProgress()) {
       this.#arm();

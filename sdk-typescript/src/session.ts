@@ -23,7 +23,7 @@ import type {
 import { MESSAGE_ROOM } from "./options.js";
 import { failed, failedForGood, nacked, type Outcome } from "./outcome.js";
 import { reportOf, roomOf, singleOf } from "./report.js";
-import { Run, Stop } from "./run.js";
+import { RunningAttempt, Stop } from "./running-attempt.js";
 
 export const PROTOCOL_VERSION = 4;
 export const RECEIPTS_SINCE = 4; // Older servers know no batches, receipts or resume.
@@ -37,13 +37,13 @@ const REPORT_SIZE_MIN = 256 * 1024;
 const LEASE_ROOM = 10;
 const PROGRESS_ROOM = 64;
 
-/** A run and how it ended. */
-export type Ended = readonly [Run, Outcome];
+/** An attempt and how it ended. */
+export type Ended = readonly [RunningAttempt, Outcome];
 
 /** What one message of the server means for the worker. */
 export interface Received {
-  readonly begun: Run[];
-  readonly stopped: Run[];
+  readonly begun: RunningAttempt[];
+  readonly stopped: RunningAttempt[];
   shutdown: Shutdown | undefined;
 }
 
@@ -62,7 +62,7 @@ export class Session {
   #version = PROTOCOL_VERSION;
   #ttlMs = LEASE_TTL_MS;
   #maxMessageBytes: number;
-  readonly #runs = new Map<bigint, Run>();
+  readonly #attempts = new Map<bigint, RunningAttempt>();
   /** Leases that were reported, oldest first. */
   readonly #recent = new Set<bigint>();
   readonly #sent = new Map<bigint, Sent>();
@@ -97,7 +97,7 @@ export class Session {
   opening(now: number): WorkerMessage {
     this.#openedAt = now;
     this.sawNotLeader = false;
-    const leases = [...this.#runs.keys()];
+    const leases = [...this.#attempts.keys()];
     for (const { tasks } of this.#sent.values()) {
       leases.push(...tasks.keys());
     }
@@ -105,8 +105,8 @@ export class Session {
     return { message: { $case: "register", value: { ...this.#register, resume } } };
   }
 
-  /** Takes the server's acceptance and returns the runs that it did not adopt. */
-  registered(answer: Registered, write: (message: WorkerMessage) => void, now: number): Run[] {
+  /** Takes the server's acceptance and returns the attempts that it did not adopt. */
+  registered(answer: Registered, write: (message: WorkerMessage) => void, now: number): RunningAttempt[] {
     this.#version = answer.protocolVersion === 0 ? 1 : answer.protocolVersion;
     this.#token = answer.sessionToken;
     this.#ttlMs = answer.leaseTtlS === undefined ? LEASE_TTL_MS : answer.leaseTtlS * 1000;
@@ -132,13 +132,13 @@ export class Session {
   }
 
   /** WP-32: what the server does not adopt is no longer ours; told are those that run on. */
-  #loseUnadopted(adopted: ReadonlySet<bigint>): Run[] {
-    const lost = [...this.#runs.values()].filter((run) => !adopted.has(run.lease));
+  #loseUnadopted(adopted: ReadonlySet<bigint>): RunningAttempt[] {
+    const lost = [...this.#attempts.values()].filter((run) => !adopted.has(run.lease));
     const running = lost.filter((run) => run.stop === undefined);
     for (const run of lost) {
       run.tell(Stop.LOST);
       // Its id may come again, from a server that counts anew.
-      this.#runs.delete(run.lease);
+      this.#attempts.delete(run.lease);
     }
     return running;
   }
@@ -210,14 +210,14 @@ export class Session {
     const late: Ended[] = [];
     for (const message of leases) {
       const { lease } = message;
-      if (this.#runs.has(lease) || this.#recent.has(lease)) {
+      if (this.#attempts.has(lease) || this.#recent.has(lease)) {
         continue; // WP-12
       }
       if (lease > this.#lastLease) {
         this.#lastLease = lease;
       }
-      const run = new Run(message, now, this.#ttlMs);
-      this.#runs.set(lease, run);
+      const run = new RunningAttempt(message, now, this.#ttlMs);
+      this.#attempts.set(lease, run);
       if (this.#isDraining) {
         late.push([run, nacked("worker is stopping")]); // WP-41
       } else {
@@ -229,7 +229,7 @@ export class Session {
 
   #abort(aborts: readonly Abort[], received: Received): void {
     for (const abort of aborts) {
-      const run = this.#runs.get(abort.lease);
+      const run = this.#attempts.get(abort.lease);
       if (run !== undefined && run.stop !== Stop.ABORTED) {
         run.tell(Stop.ABORTED, abort.reason); // WP-15
         received.stopped.push(run);
@@ -258,7 +258,7 @@ export class Session {
 
   // --- reports ----------------------------------------------------------------------------------
 
-  /** Reports how runs ended, in as few messages as fit (WP-20, WP-21). */
+  /** Reports how attempts ended, in as few messages as fit (WP-20, WP-21). */
   report(ended: readonly Ended[], now: number): void {
     // WP-25: the last progress goes out before the report, in as many as it takes.
     while (
@@ -277,10 +277,10 @@ export class Session {
     let tasks = new Map<bigint, bigint>();
     let left = room;
     for (const [run, told] of ended) {
-      if (this.#runs.get(run.lease) !== run) {
+      if (this.#attempts.get(run.lease) !== run) {
         continue; // Lost, or reported already by a stop that could not wait for it.
       }
-      this.#runs.delete(run.lease);
+      this.#attempts.delete(run.lease);
       this.#remember(run.lease);
       const outcome = this.#sendable(run, told);
       const size = roomOf(outcome);
@@ -304,7 +304,7 @@ export class Session {
     return Math.max(REPORT_SIZE_MIN, this.#maxMessageBytes) - MESSAGE_ROOM / 2;
   }
 
-  #sendable(run: Run, outcome: Outcome): Outcome {
+  #sendable(run: RunningAttempt, outcome: Outcome): Outcome {
     if (run.stop === Stop.ABORTED) {
       return { type: "cancelled", reason: "" }; // WP-16: whatever it came to.
     }
@@ -345,7 +345,7 @@ export class Session {
 
   // --- time -------------------------------------------------------------------------------------
 
-  /** Takes note that some run has new progress; true if the next pulse is due sooner for it. */
+  /** Takes note that some attempt has new progress; true if the next pulse is due sooner for it. */
   noteProgress(): boolean {
     const isNews = !this.#hasProgress;
     this.#hasProgress = true;
@@ -360,7 +360,7 @@ export class Session {
   /** When the first lease runs out whose handler was not told to stop; `Infinity` if there is none. */
   get nextExpiry(): number {
     let due = Infinity;
-    for (const run of this.#runs.values()) {
+    for (const run of this.#attempts.values()) {
       if (run.stop === undefined) {
         due = Math.min(due, this.#expiresAt(run));
       }
@@ -368,9 +368,9 @@ export class Session {
     return due;
   }
 
-  /** Sends the heartbeat that is due and returns the runs whose lease ran out (WP-24). */
-  pulse(now: number): Run[] {
-    const expired = [...this.#runs.values()].filter(
+  /** Sends the heartbeat that is due and returns the attempts whose lease ran out (WP-24). */
+  pulse(now: number): RunningAttempt[] {
+    const expired = [...this.#attempts.values()].filter(
       (run) => run.stop === undefined && this.#expiresAt(run) <= now,
     );
     for (const run of expired) {
@@ -391,13 +391,13 @@ export class Session {
   /** Time between heartbeats: a third of the shortest lease. */
   get beatIntervalMs(): number {
     let ttlMs = this.#ttlMs;
-    for (const run of this.#runs.values()) {
+    for (const run of this.#attempts.values()) {
       ttlMs = Math.min(ttlMs, run.ttlMs);
     }
     return ttlMs / BEATS_PER_TTL;
   }
 
-  #expiresAt(run: Run): number {
+  #expiresAt(run: RunningAttempt): number {
     // Our clock alone: the server granted no more than this.
     return Math.max(run.arrivedAt, this.#confirmedAt) + run.ttlMs;
   }
@@ -409,7 +409,7 @@ export class Session {
     if (write === undefined) {
       return;
     }
-    const named = [...this.#runs.values()];
+    const named = [...this.#attempts.values()];
     if (this.#version < RECEIPTS_SINCE) {
       this.#hasProgress = false;
       for (const { lease } of named) {
@@ -451,18 +451,18 @@ export class Session {
     this.#write?.({ message: { $case: "setSlots", value: { slots } } });
   }
 
-  /** Marks every run that was not told to stop yet, and returns them. */
-  stopRuns(reason: Stop): Run[] {
-    const stopped = [...this.#runs.values()].filter((run) => run.stop === undefined);
+  /** Marks every attempt that was not told to stop yet, and returns them. */
+  stopAttempts(reason: Stop): RunningAttempt[] {
+    const stopped = [...this.#attempts.values()].filter((run) => run.stop === undefined);
     for (const run of stopped) {
       run.tell(reason);
     }
     return stopped;
   }
 
-  /** Returns the runs without a report. */
-  openRuns(): Run[] {
-    return [...this.#runs.values()];
+  /** Returns the attempts without a report. */
+  openAttempts(): RunningAttempt[] {
+    return [...this.#attempts.values()];
   }
 
   /** Returns the tasks whose report has no receipt yet. */
@@ -472,12 +472,12 @@ export class Session {
 
   /** True when nothing runs and every report has its receipt. */
   get isSettled(): boolean {
-    return this.#runs.size === 0 && this.#sent.size === 0;
+    return this.#attempts.size === 0 && this.#sent.size === 0;
   }
 }
 
 /** The progress that the server has not heard of, as much as fits beside the leases. */
-function newProgress(named: readonly Run[], room: number): LeaseProgress[] {
+function newProgress(named: readonly RunningAttempt[], room: number): LeaseProgress[] {
   const news: LeaseProgress[] = [];
   let left = room - named.length * LEASE_ROOM;
   for (const run of named) {

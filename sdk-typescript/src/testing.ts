@@ -20,7 +20,7 @@ import { CONSOLE, type Logger } from "./logger.js";
 import { clientSettings } from "./options.js";
 import type { Outcome } from "./outcome.js";
 import { type Codec, decodeWith, encodeWith, JsonCodec, type Parser } from "./payload.js";
-import { Run, Stop } from "./run.js";
+import { RunningAttempt, Stop } from "./running-attempt.js";
 import type { Instant, Priority, TaskStatus } from "./spec.js";
 import { TEST_CLOCKS, TestClock } from "./test-clock.js";
 import { type Channel, Dialer } from "./transport.js";
@@ -113,7 +113,7 @@ export async function runHandler<T = unknown>(
   fake: FakeAttempt<T> = {},
 ): Promise<HandlerOutcome> {
   const codec = fake.codec ?? new JsonCodec();
-  const run = new Run(leaseOf(payload, fake, codec), 0, Infinity);
+  const run = new RunningAttempt(leaseOf(payload, fake, codec), 0, Infinity);
   const onAbort = (): void => {
     run.tell(Stop.ABORTED);
   };
@@ -160,7 +160,7 @@ class FakeHost<T> implements Host {
     readonly fake: FakeAttempt<T>,
   ) {}
 
-  noteProgress(run: Run): void {
+  noteProgress(run: RunningAttempt): void {
     if (run.progress !== undefined) {
       this.fake.onProgress?.(run.progress);
     }

@@ -20,7 +20,7 @@ import { Decided, Handler, type HandlerFunction, RUNS_ELSEWHERE } from "./handle
 import { CONSOLE, type Logger } from "./logger.js";
 import type { Outcome } from "./outcome.js";
 import { type Codec, JsonCodec, type Parser } from "./payload.js";
-import { Run, Stop } from "./run.js";
+import { RunningAttempt, Stop } from "./running-attempt.js";
 import { describeCauses, textOf, traceOf } from "./thrown.js";
 import type { Progress } from "./views.js";
 
@@ -290,7 +290,7 @@ function alone(lease: Lease): Lease {
   };
 }
 
-async function fetchFor(host: Host, run: Run, taskId: bigint): Promise<Answer> {
+async function fetchFor(host: Host, run: RunningAttempt, taskId: bigint): Promise<Answer> {
   try {
     return { output: await host.fetchOutput(run.lease, taskId) };
   } catch (error) {
@@ -328,11 +328,11 @@ export function serveThread<T = unknown>(
     port.postMessage(word);
   };
   const host = new ThreadHost(codec, say);
-  let current: Run | undefined;
+  let current: RunningAttempt | undefined;
   port.on("message", (order: Order) => {
     switch (order.type) {
       case "run": {
-        const run = new ThreadRun(order.lease, order.flag);
+        const run = new ThreadAttempt(order.lease, order.flag);
         current = run;
         void called.run(new Attempt(run, host), run).then((outcome) => {
           current = undefined;
@@ -351,8 +351,8 @@ export function serveThread<T = unknown>(
   });
 }
 
-/** A run whose stop can be seen without the event loop. */
-class ThreadRun extends Run {
+/** An attempt whose stop can be seen without the event loop. */
+class ThreadAttempt extends RunningAttempt {
   readonly #flag: Int32Array;
 
   constructor(lease: Lease, flag: SharedArrayBuffer) {
@@ -382,7 +382,7 @@ class ThreadHost implements Host {
     this.#say = say;
   }
 
-  noteProgress(run: Run): void {
+  noteProgress(run: RunningAttempt): void {
     if (run.progress !== undefined) {
       this.#say({ type: "progress", progress: run.progress });
     }

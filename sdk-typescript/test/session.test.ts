@@ -11,7 +11,7 @@ import {
   WorkerMessage,
 } from "../src/gen/cronoq/v1/workers.js";
 import { cleanMessage, failed, MESSAGE_BYTES_MAX, type Outcome } from "../src/outcome.js";
-import { type Run, Stop } from "../src/run.js";
+import { type RunningAttempt, Stop } from "../src/running-attempt.js";
 import { Session } from "../src/session.js";
 import { makeLease } from "./scripted-server.js";
 
@@ -27,7 +27,7 @@ beforeEach(() => {
   register();
 });
 
-function register(fields: Partial<Registered> = {}): Run[] {
+function register(fields: Partial<Registered> = {}): RunningAttempt[] {
   written = [];
   session.opening(now);
   const answer = {
@@ -41,12 +41,12 @@ function register(fields: Partial<Registered> = {}): Run[] {
   return session.registered(answer, (message) => written.push(message), now);
 }
 
-function lease(...numbers: number[]): Run[] {
+function lease(...numbers: number[]): RunningAttempt[] {
   const leases = numbers.map((number) => makeLease(number));
   return session.receive({ message: { $case: "leases", value: { leases } } }, now).begun;
 }
 
-function abort(number: number): Run[] {
+function abort(number: number): RunningAttempt[] {
   const aborts = [{ lease: BigInt(number), reason: "asked" }];
   return session.receive({ message: { $case: "aborts", value: { aborts } } }, now).stopped;
 }
@@ -60,7 +60,7 @@ function completed(size = 1): Outcome {
   return { type: "completed", output: Buffer.alloc(size), contentType: "" };
 }
 
-function finish(runs: readonly Run[], outcome = completed()): void {
+function finish(runs: readonly RunningAttempt[], outcome = completed()): void {
   session.report(
     runs.map((run) => [run, outcome]),
     now,

@@ -22,7 +22,7 @@ export class StopError extends Error {
 }
 
 /** One lease in this process, from its arrival until its report is written. */
-export class Run {
+export class RunningAttempt {
   readonly message: Lease;
   readonly lease: bigint;
   readonly taskId: bigint;
