@@ -1,6 +1,6 @@
 /** Decides what a worker offers to a program: handlers by kind, start, readiness, stop. */
 
-import { Engagement } from "./engagement.js";
+import { WorkerRun } from "./worker-run.js";
 import { ClosedError } from "./errors.js";
 import { checkFields } from "./fields.js";
 import { Handler, type HandlerFunction, Handlers } from "./handlers.js";
@@ -27,7 +27,7 @@ export interface SignalOptions {
 export class Worker implements AsyncDisposable {
   readonly #settings: WorkerSettings;
   readonly #handlers = new Handlers();
-  #engagement: Engagement | undefined;
+  #workerRun: WorkerRun | undefined;
 
   /**
    * Makes a worker; nothing is sent before it is started.
@@ -79,7 +79,7 @@ export class Worker implements AsyncDisposable {
 
   /** The server sends only the kinds that the worker declared at its start (WP-01). */
   #warnIfStarted(handler: string): void {
-    if (this.#engagement !== undefined && this.#handlers.declaredKinds().length > 0) {
+    if (this.#workerRun !== undefined && this.#handlers.declaredKinds().length > 0) {
       this.#settings.logger.warn(
         `${handler} was added after start() and gets no tasks until the next start`,
       );
@@ -108,7 +108,7 @@ export class Worker implements AsyncDisposable {
 
   /** True while this worker receives work: connected, accepted, neither side stopping (WP-03). */
   get isReady(): boolean {
-    return this.#engagement?.session.isServing ?? false;
+    return this.#workerRun?.session.isServing ?? false;
   }
 
   /**
@@ -121,11 +121,11 @@ export class Worker implements AsyncDisposable {
     if (this.#handlers.isEmpty) {
       throw new RangeError("the worker has no handler");
     }
-    if (this.#engagement !== undefined) {
+    if (this.#workerRun !== undefined) {
       throw new ClosedError("the worker was started already");
     }
-    this.#engagement = new Engagement(this.#settings, this.#handlers);
-    this.#engagement.start();
+    this.#workerRun = new WorkerRun(this.#settings, this.#handlers);
+    this.#workerRun.start();
   }
 
   /**
@@ -136,8 +136,8 @@ export class Worker implements AsyncDisposable {
    */
   async waitReady(options: SignalOptions = {}): Promise<void> {
     checkFields(options, { signal: "signal" }, RangeError);
-    const engagement = this.#current();
-    await engagement.until(() => engagement.session.isServing, options.signal);
+    const workerRun = this.#current();
+    await workerRun.until(() => workerRun.session.isServing, options.signal);
   }
 
   /** Takes no more work, lets handlers finish, reports, disconnects. May be called again. */
@@ -146,13 +146,13 @@ export class Worker implements AsyncDisposable {
     if (typeof options !== "string") {
       checkFields(options, { drainTimeoutMs: "number" }, RangeError);
     }
-    const engagement = this.#engagement;
-    if (engagement === undefined) {
+    const workerRun = this.#workerRun;
+    if (workerRun === undefined) {
       return;
     }
-    await engagement.stop(options.drainTimeoutMs ?? this.#settings.drainTimeoutMs);
-    if (this.#engagement === engagement) {
-      this.#engagement = undefined;
+    await workerRun.stop(options.drainTimeoutMs ?? this.#settings.drainTimeoutMs);
+    if (this.#workerRun === workerRun) {
+      this.#workerRun = undefined;
     }
   }
 
@@ -164,10 +164,10 @@ export class Worker implements AsyncDisposable {
   async run(options: SignalOptions = {}): Promise<void> {
     checkFields(options, { signal: "signal" }, RangeError);
     this.start();
-    const engagement = this.#current();
+    const workerRun = this.#current();
     const { signal } = options;
     try {
-      await engagement.until(() => engagement.isStopped || (signal?.aborted ?? false), signal);
+      await workerRun.until(() => workerRun.isStopped || (signal?.aborted ?? false), signal);
     } finally {
       await this.stop();
     }
@@ -199,10 +199,10 @@ export class Worker implements AsyncDisposable {
     await this.stop();
   }
 
-  #current(): Engagement {
-    if (this.#engagement === undefined) {
+  #current(): WorkerRun {
+    if (this.#workerRun === undefined) {
       throw new ClosedError("the worker is not running");
     }
-    return this.#engagement;
+    return this.#workerRun;
   }
 }

@@ -32,7 +32,7 @@ const END_MS = 2_000;
 const TURN_MS = 20;
 
 /** One start of a worker, up to its stop. */
-export class Engagement implements Listener, Host {
+export class WorkerRun implements Listener, Host {
   readonly #settings: WorkerSettings;
   readonly #handlers: Handlers;
   readonly #link: Link;
