@@ -1,5 +1,5 @@
 /**
- * Decides how a started worker runs what the link brings, and how it stops.
+ * Decides how a started worker runs what the connection brings, and how it stops.
  *
  * One object per start. What ends in one turn of the event loop is reported together. A handler
  * cannot be killed, so its slot is taken until it has really ended.
@@ -12,7 +12,7 @@ import type { Endpoint } from "./endpoint.js";
 import { ClosedError, type CronoqError, GaveUpError } from "./errors.js";
 import type { Output } from "./gen/cronoq/v1/workers.js";
 import type { Handlers } from "./handlers.js";
-import { Link, type Listener } from "./link.js";
+import { WorkerConnection, type Listener } from "./worker-connection.js";
 import type { WorkerSettings } from "./options.js";
 import { failed, failedForGood, nacked, type Outcome } from "./outcome.js";
 import { ReconnectPolicy } from "./reconnect.js";
@@ -35,7 +35,7 @@ const TURN_MS = 20;
 export class WorkerRun implements Listener, Host {
   readonly #settings: WorkerSettings;
   readonly #handlers: Handlers;
-  readonly #link: Link;
+  readonly #connection: WorkerConnection;
   readonly session: Session;
   readonly codec: WorkerSettings["codec"];
   readonly logger: WorkerSettings["logger"];
@@ -67,7 +67,7 @@ export class WorkerRun implements Listener, Host {
       kinds: handlers.declaredKinds(),
     };
     this.session = new Session(register, settings.maxMessageBytes);
-    this.#link = new Link(
+    this.#connection = new WorkerConnection(
       this.session,
       new ReconnectPolicy(policySettings(settings, settings.endpoint), Math.random),
       new Dialer(settings),
@@ -80,10 +80,10 @@ export class WorkerRun implements Listener, Host {
 
   /** Starts connecting; returns at once. */
   start(): void {
-    void this.#link.run();
+    void this.#connection.run();
   }
 
-  // --- what the link says -----------------------------------------------------------------------
+  // --- what the connection says -----------------------------------------------------------------
 
   begin(runs: readonly RunningAttempt[]): void {
     this.#backlog.push(...runs);
@@ -153,11 +153,11 @@ export class WorkerRun implements Listener, Host {
   // --- what attempts want -----------------------------------------------------------------------
 
   noteProgress(): void {
-    this.#link.noteProgress();
+    this.#connection.noteProgress();
   }
 
   fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {
-    return this.#link.fetchOutput(lease, taskId);
+    return this.#connection.fetchOutput(lease, taskId);
   }
 
   // --- running ----------------------------------------------------------------------------------
@@ -279,11 +279,11 @@ export class WorkerRun implements Listener, Host {
       await this.#stopRest();
     }
     this.#drainEndsAt = Math.max(this.#drainEndsAt, monotonicMs() + STOP_GRACE_MS);
-    this.#link.close();
+    this.#connection.close();
     // Leases may be on their way already; they go back unused only after SetSlots(0).
-    await this.#briefly(() => !this.#link.isRegistering);
-    await this.#untilDrained(() => this.session.isSettled || this.#link.isOver); // WP-43
-    await this.#closeLink();
+    await this.#briefly(() => !this.#connection.isRegistering);
+    await this.#untilDrained(() => this.session.isSettled || this.#connection.isOver); // WP-43
+    await this.#closeConnection();
     this.isStopped = true;
     this.changed();
   }
@@ -335,17 +335,17 @@ export class WorkerRun implements Listener, Host {
   }
 
   /** WP-44. */
-  async #closeLink(): Promise<void> {
+  async #closeConnection(): Promise<void> {
     const unconfirmed = this.session.unconfirmedTasks();
     if (unconfirmed.length > 0) {
       const tasks = unconfirmed.join(", ");
       this.logger.warn(`stopped before the server confirmed tasks ${tasks}`);
     }
-    this.#link.halfClose();
-    await this.#briefly(() => this.#link.isEnded);
-    if (!this.#link.isEnded) {
-      this.#link.abandon();
-      await this.#briefly(() => this.#link.isEnded);
+    this.#connection.halfClose();
+    await this.#briefly(() => this.#connection.isEnded);
+    if (!this.#connection.isEnded) {
+      this.#connection.abandon();
+      await this.#briefly(() => this.#connection.isEnded);
     }
   }
 

@@ -2,7 +2,7 @@
  * Decides nothing itself: carries a session over streams, as the reconnect policy says.
  *
  * It lives on the event loop like everything else, so a handler that blocks the loop starves its
- * heartbeats (WP-26 needs threads: see cronoq/thread); the link notices and says so.
+ * heartbeats (WP-26 needs threads: see cronoq/thread); the connection notices and says so.
  */
 
 import type { ClientDuplexStream, Metadata, StatusObject } from "@grpc/grpc-js";
@@ -29,7 +29,7 @@ const OUTPUT_TIMEOUT_MS = 30_000;
 // Pauses between tries to fetch a parent's output, about 20 s together.
 const OUTPUT_PAUSES_MS = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
 
-/** Who hears what happens on the link. */
+/** Who hears what happens on the connection. */
 export interface Listener {
   /** Leases arrived. */
   begin(runs: readonly RunningAttempt[]): void;
@@ -50,7 +50,7 @@ export interface Listener {
 type WorkStream = ClientDuplexStream<WorkerMessage, ServerMessage>;
 
 /** One worker's way to its servers. */
-export class Link {
+export class WorkerConnection {
   readonly #session: Session;
   readonly #policy: ReconnectPolicy;
   readonly #dialer: Dialer;
@@ -67,7 +67,7 @@ export class Link {
   #beatIntervalMs = 0;
   #wake: () => void = () => undefined;
 
-  /** True when the link will not connect again. */
+  /** True when the connection will not connect again. */
   isOver = false;
   /** True when there is nothing left of it. */
   isEnded = false;
@@ -351,7 +351,7 @@ export class Link {
 
   // --- stopping ---------------------------------------------------------------------------------
 
-  /** Lets the link end once the session owes the server nothing; returns at once. */
+  /** Lets the connection end once the session owes the server nothing; returns at once. */
   close(): void {
     this.#isClosing = true;
     this.#wake();
