@@ -345,15 +345,15 @@ export class Session {
 
   // --- time -------------------------------------------------------------------------------------
 
-  /** Takes note that some attempt has new progress; true if the next pulse is due sooner for it. */
+  /** Takes note that some attempt has new progress; true if the next tick is due sooner for it. */
   noteProgress(): boolean {
     const isNews = !this.#hasProgress;
     this.#hasProgress = true;
     return isNews;
   }
 
-  /** Returns when `pulse` is to be called next. */
-  nextPulse(now: number): number {
+  /** Returns when `tick` is to be called next. */
+  nextTick(now: number): number {
     return Math.max(Math.min(this.#beatDue(), this.nextExpiry), now);
   }
 
@@ -369,7 +369,7 @@ export class Session {
   }
 
   /** Sends the heartbeat that is due and returns the attempts whose lease ran out (WP-24). */
-  pulse(now: number): RunningAttempt[] {
+  tick(now: number): RunningAttempt[] {
     const expired = [...this.#attempts.values()].filter(
       (run) => run.stop === undefined && this.#expiresAt(run) <= now,
     );

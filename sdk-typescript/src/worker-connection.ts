@@ -62,8 +62,8 @@ export class WorkerConnection {
   #isClosing = false;
   #stream: WorkStream | undefined;
   #channel: Channel | undefined;
-  #pulse: NodeJS.Timeout | undefined;
-  #pulseAt = 0;
+  #heartbeatTimer: NodeJS.Timeout | undefined;
+  #tickAt = 0;
   #beatIntervalMs = 0;
   #wake: () => void = () => undefined;
 
@@ -306,28 +306,28 @@ export class WorkerConnection {
   // --- time -------------------------------------------------------------------------------------
 
   #arm(): void {
-    clearTimeout(this.#pulse);
+    clearTimeout(this.#heartbeatTimer);
     const now = monotonicMs();
     // No server is left to hear heartbeats, but leases still run out (WP-24).
-    this.#pulseAt = this.isEnded ? this.#session.nextExpiry : this.#session.nextPulse(now);
-    if (this.#pulseAt === Infinity) {
+    this.#tickAt = this.isEnded ? this.#session.nextExpiry : this.#session.nextTick(now);
+    if (this.#tickAt === Infinity) {
       return;
     }
     this.#beatIntervalMs = this.#session.beatIntervalMs;
-    this.#pulse = setTimeout(
+    this.#heartbeatTimer = setTimeout(
       () => {
-        this.#onPulse();
+        this.#onTick();
       },
-      clamped(Math.ceil(this.#pulseAt - now)),
+      clamped(Math.ceil(this.#tickAt - now)),
     );
     if (this.isEnded) {
-      this.#pulse.unref(); // Who still runs keeps the program alive, if anybody does.
+      this.#heartbeatTimer.unref(); // Who still runs keeps the program alive, if anybody does.
     }
   }
 
-  #onPulse(): void {
+  #onTick(): void {
     const now = monotonicMs();
-    const lateMs = now - this.#pulseAt;
+    const lateMs = now - this.#tickAt;
     if (lateMs > this.#beatIntervalMs) {
       const seconds = (lateMs / 1000).toFixed(1);
       this.#logger.warn(
@@ -335,7 +335,7 @@ export class WorkerConnection {
           "run handlers that compute in threads (cronoq/thread)",
       );
     }
-    const expired = this.#session.pulse(now);
+    const expired = this.#session.tick(now);
     if (expired.length > 0) {
       this.#listener.stopAttempts(expired);
     }

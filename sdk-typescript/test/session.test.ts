@@ -164,12 +164,12 @@ describe("leases", () => {
   it("end one TTL after the last confirmed heartbeat (WP-24)", () => {
     const runs = lease(1);
     now = 10_000;
-    session.pulse(now);
+    session.tick(now);
     receipt(0, 1);
     now = 20_000;
-    session.pulse(now);
-    assert.deepEqual(session.pulse(39_999), []);
-    assert.deepEqual(session.pulse(40_000), runs);
+    session.tick(now);
+    assert.deepEqual(session.tick(39_999), []);
+    assert.deepEqual(session.tick(40_000), runs);
     assert.equal(runs[0]?.stop, Stop.EXPIRED);
   });
 
@@ -177,9 +177,9 @@ describe("leases", () => {
     now = 5_000;
     const runs = lease(1);
     session.broken();
-    assert.equal(session.nextPulse(34_000), 34_000);
-    assert.deepEqual(session.pulse(34_999), []);
-    assert.deepEqual(session.pulse(35_000), runs);
+    assert.equal(session.nextTick(34_000), 34_000);
+    assert.deepEqual(session.tick(34_999), []);
+    assert.deepEqual(session.tick(35_000), runs);
   });
 
   it("that are adopted have a full TTL from the registration (WP-31)", () => {
@@ -187,8 +187,8 @@ describe("leases", () => {
     session.broken();
     now = 20_000;
     assert.deepEqual(register({ adopted: [1n] }), []);
-    assert.deepEqual(session.pulse(49_999), []);
-    assert.equal(session.pulse(50_000).length, 1);
+    assert.deepEqual(session.tick(49_999), []);
+    assert.equal(session.tick(50_000).length, 1);
   });
 
   it("that are not adopted are lost, and nothing is reported for them (WP-32)", () => {
@@ -203,7 +203,7 @@ describe("leases", () => {
   it("may have a TTL of their own, which heartbeats heed", () => {
     const leases = [makeLease(1, { leaseTtlS: 3 })];
     session.receive({ message: { $case: "leases", value: { leases } } }, now);
-    assert.equal(session.nextPulse(0), 1_000);
+    assert.equal(session.nextTick(0), 1_000);
   });
 
   it("begin anew at a server that has begun anew (WP-34)", () => {
@@ -215,7 +215,7 @@ describe("leases", () => {
     assert.deepEqual(reports(), []);
     assert.deepEqual(session.unconfirmedTasks(), []);
     assert.equal(lease(5).length, 1);
-    session.pulse(10_000);
+    session.tick(10_000);
     assert.equal(beats()[0]?.lastLease, 5n);
   });
 });
@@ -226,16 +226,16 @@ describe("heartbeats", () => {
     abort(2);
     assert.ok(first !== undefined);
     finish([first]);
-    session.pulse(10_000);
+    session.tick(10_000);
     assert.deepEqual(beats()[0], { leases: [2n, 3n], progress: [], number: 1n, lastLease: 3n });
   });
 
   it("of an idle worker are one", () => {
     const runs = lease(1);
-    session.pulse(10_000);
+    session.tick(10_000);
     finish(runs);
-    session.pulse(20_000);
-    session.pulse(30_000);
+    session.tick(20_000);
+    session.tick(30_000);
     assert.deepEqual(
       beats().map(({ leases }) => leases),
       [[1n], []],
@@ -249,8 +249,8 @@ describe("heartbeats", () => {
     }
     session.noteProgress();
     now = 1_000;
-    session.pulse(now);
-    assert.equal(session.nextPulse(now), 2_000);
+    session.tick(now);
+    assert.equal(session.nextTick(now), 2_000);
     session.report(
       runs.map((run) => [run, completed()]),
       now,
@@ -273,8 +273,8 @@ describe("heartbeats", () => {
       run.setProgress({ data: Buffer.from(word), fraction: 0.5 });
       session.noteProgress();
     }
-    assert.equal(session.nextPulse(0), 1_000);
-    session.pulse(1_000);
+    assert.equal(session.nextTick(0), 1_000);
+    session.tick(1_000);
     run.setProgress({ data: Buffer.from("c"), fraction: undefined });
     session.noteProgress();
     finish([run]);
@@ -310,7 +310,7 @@ describe("a session", () => {
     session.broken();
     register({ protocolVersion: 3, sessionToken: new Uint8Array(0) });
     const runs = lease(1, 2);
-    session.pulse(10_000);
+    session.tick(10_000);
     finish(runs, failed("no"));
     const kinds = written.map(({ message }) => message?.$case);
     assert.deepEqual(kinds, ["heartbeat", "heartbeat", "fail", "fail"]);
