@@ -41,7 +41,7 @@ const PARKED_MAX = 64;
 // With less time left the answer may come too late, and a known refusal would become unknown.
 const PARK_MIN_MS = 150;
 // Pools beyond which those are forgotten for which nothing is under way.
-const LANES_KEPT = 64;
+const BATCHERS_KEPT = 64;
 // What a field of a message takes beside its bytes.
 const FIELD_ROOM = 6;
 const TASKS_TAG = 10; // Field 1, with a length.
@@ -64,7 +64,7 @@ export class Member {
   #reject!: (error: unknown) => void;
 
   constructor(
-    readonly lane: Lane,
+    readonly batcher: PoolBatcher,
     /** The encoded task. */
     readonly bytes: Uint8Array,
     readonly isKeyed: boolean,
@@ -139,7 +139,7 @@ function joinTasks(members: readonly Member[]): Buffer {
 }
 
 /** Joins the submits of one client to one pool into requests. */
-class Lane {
+class PoolBatcher {
   readonly #caller: Caller;
   readonly #countMax: number;
   readonly #sizeMax: number;
@@ -450,7 +450,7 @@ class Lane {
 /** Joins the submits of one client into requests, those to each pool by themselves. */
 export class SubmitCoalescer {
   readonly #caller: Caller;
-  readonly #lanes = new Map<string, Lane>();
+  readonly #batchers = new Map<string, PoolBatcher>();
   #roomWaiters: (() => void)[] = [];
 
   constructor(caller: Caller) {
@@ -460,8 +460,8 @@ export class SubmitCoalescer {
   /** Requests that wait to be sent. */
   get queued(): number {
     let queued = 0;
-    for (const lane of this.#lanes.values()) {
-      queued += lane.queued;
+    for (const batcher of this.#batchers.values()) {
+      queued += batcher.queued;
     }
     return queued;
   }
@@ -479,39 +479,39 @@ export class SubmitCoalescer {
    * @throws {TooLargeError} The task is larger than a message may be.
    */
   enqueue(spec: TaskSpec, endsAt: number): Member {
-    return this.#laneOf(spec.pool ?? "").enqueue(spec, endsAt);
+    return this.#batcherOf(spec.pool ?? "").enqueue(spec, endsAt);
   }
 
-  #laneOf(pool: string): Lane {
-    const found = this.#lanes.get(pool);
+  #batcherOf(pool: string): PoolBatcher {
+    const found = this.#batchers.get(pool);
     if (found !== undefined) {
       return found;
     }
-    if (this.#lanes.size >= LANES_KEPT) {
-      for (const [name, lane] of this.#lanes) {
-        if (lane.isIdle) {
-          this.#lanes.delete(name);
+    if (this.#batchers.size >= BATCHERS_KEPT) {
+      for (const [name, batcher] of this.#batchers) {
+        if (batcher.isIdle) {
+          this.#batchers.delete(name);
         }
       }
     }
-    const lane = new Lane(this.#caller, () => {
+    const batcher = new PoolBatcher(this.#caller, () => {
       for (const wake of this.#roomWaiters.splice(0)) {
         wake();
       }
     });
-    this.#lanes.set(pool, lane);
-    return lane;
+    this.#batchers.set(pool, batcher);
+    return batcher;
   }
 
   /** Ends one caller's wait. */
   forget(member: Member, reason: unknown): void {
-    member.lane.forget(member, reason);
+    member.batcher.forget(member, reason);
   }
 
   /** Ends all that is under way. */
   close(reason: unknown): void {
-    for (const lane of this.#lanes.values()) {
-      lane.close(reason);
+    for (const batcher of this.#batchers.values()) {
+      batcher.close(reason);
     }
   }
 }
