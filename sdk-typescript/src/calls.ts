@@ -143,7 +143,7 @@ export class Caller {
     const { endsAt, idempotent, signal } = plan;
     const prepared = serializedOnce(method, request);
     const backoff = new BackoffSeries(this.settings);
-    let trouble: CronoqError | undefined;
+    let lastError: CronoqError | undefined;
     let left = endsAt - monotonicMs();
     while (left > 0) {
       try {
@@ -151,20 +151,20 @@ export class Caller {
         return await this.connection.unary(prepared, request, bounds);
       } catch (thrown) {
         const error = cronoqErrorOf(thrown);
-        if (error instanceof DeadlineError && trouble !== undefined) {
-          throw outOfTime(method, trouble);
+        if (error instanceof DeadlineError && lastError !== undefined) {
+          throw outOfTime(method, lastError);
         }
         left = endsAt - monotonicMs();
         if (!mayRepeat(error, idempotent) || left < LAST_TRY_MS) {
           throw error;
         }
-        trouble = error;
+        lastError = error;
       }
       // Near its end the delays shrink, so that the deadline is used up.
-      await this.pause(Math.min(backoff.nextDelay(trouble), left / 2), signal);
+      await this.pause(Math.min(backoff.nextDelay(lastError), left / 2), signal);
       left = endsAt - monotonicMs();
     }
-    throw outOfTime(method, trouble);
+    throw outOfTime(method, lastError);
   }
 }
 
@@ -184,12 +184,12 @@ function serializedOnce<Request, Response>(
 /** What to say when the deadline passes: what stood in the way, if anything did. */
 function outOfTime(
   method: { readonly path: string },
-  trouble: CronoqError | undefined,
+  lastError: CronoqError | undefined,
 ): CronoqError {
   const name = method.path.slice(method.path.lastIndexOf("/") + 1);
-  if (trouble === undefined) {
+  if (lastError === undefined) {
     return new DeadlineError(`${name}: the deadline passed`);
   }
-  const text = `${name}: no server answered before the deadline: ${trouble.message}`;
-  return new UnavailableError(text, { reason: trouble.reason, cause: trouble });
+  const text = `${name}: no server answered before the deadline: ${lastError.message}`;
+  return new UnavailableError(text, { reason: lastError.reason, cause: lastError });
 }

@@ -151,7 +151,7 @@ class PoolBatcher {
   readonly #parked: Member[] = [];
   #parkedCount = 0;
   #knowsMany = true;
-  #trouble: CronoqError | undefined;
+  #lastError: CronoqError | undefined;
   readonly #waiting = new Set<Member>();
   #expiry: NodeJS.Timeout | undefined;
   #expiresAt = Infinity;
@@ -184,7 +184,7 @@ class PoolBatcher {
     }
     const member = new Member(this, bytes, (spec.key ?? "") !== "", endsAt);
     if (this.#waiting.size === 0) {
-      this.#trouble = undefined; // It belongs to submits that have ended.
+      this.#lastError = undefined; // It belongs to submits that have ended.
     }
     const batch = this.#batchFor(bytes.length);
     batch.members.push(member);
@@ -250,12 +250,12 @@ class PoolBatcher {
   }
 
   #expired(): CronoqError {
-    const trouble = this.#trouble;
-    if (trouble === undefined) {
+    const lastError = this.#lastError;
+    if (lastError === undefined) {
       return new DeadlineError("submit: the deadline passed, outcome unknown");
     }
-    const text = `submit: no server answered before the deadline: ${trouble.message}`;
-    return new UnavailableError(text, { reason: trouble.reason, cause: trouble });
+    const text = `submit: no server answered before the deadline: ${lastError.message}`;
+    return new UnavailableError(text, { reason: lastError.reason, cause: lastError });
   }
 
   /** Ends one caller's wait. */
@@ -306,7 +306,7 @@ class PoolBatcher {
         }
         const needsPause = await this.#try(batch);
         if (needsPause && batch.members.length > 0) {
-          await this.#caller.pause(backoff.nextDelay(this.#trouble));
+          await this.#caller.pause(backoff.nextDelay(this.#lastError));
         }
       }
     } catch (error) {
@@ -358,11 +358,11 @@ class PoolBatcher {
         }
         return false;
       }
-      this.#trouble = error instanceof UnavailableError ? error : undefined;
+      this.#lastError = error instanceof UnavailableError ? error : undefined;
       batch.members = batch.members.filter((member) => this.#keeps(member, error));
       return true;
     }
-    this.#trouble = undefined;
+    this.#lastError = undefined;
     this.#settle(batch, response);
     return true;
   }

@@ -45,7 +45,7 @@ class Stream {
 /** How reading one stream went: whether the next shall wait a moment, and what went wrong. */
 interface Reading {
   readonly needsPause: boolean;
-  readonly trouble?: CronoqError;
+  readonly lastError?: CronoqError;
 }
 
 /** Joins the waits of one client into streams. */
@@ -171,9 +171,9 @@ export class SharedWaits {
     const backoff = new BackoffSeries(this.#caller.settings);
     try {
       while (this.#isOwed(stream)) {
-        const { needsPause, trouble } = await this.#readOnce(stream, backoff);
+        const { needsPause, lastError } = await this.#readOnce(stream, backoff);
         if (needsPause && this.#isOwed(stream)) {
-          await this.#caller.pause(backoff.nextDelay(trouble));
+          await this.#caller.pause(backoff.nextDelay(lastError));
         }
       }
     } catch (error) {
@@ -214,7 +214,7 @@ export class SharedWaits {
         return { needsPause: false };
       }
       if (stream.isReplaced || error instanceof DeadlineError || isUnavailable(error)) {
-        return { needsPause: true, trouble: error };
+        return { needsPause: true, lastError: error };
       }
       throw error;
     }

@@ -33,7 +33,7 @@ export async function* watchEvents(
   const place: Place = { cursor: request.afterCursor };
   let read: Reader = readBatches;
   for (;;) {
-    let trouble: CronoqError | undefined;
+    let lastError: CronoqError | undefined;
     try {
       for await (const event of read(caller, request, place, signal)) {
         backoff.reset();
@@ -50,10 +50,10 @@ export async function* watchEvents(
       if (!isUnavailable(error) && !isResumable) {
         throw error;
       }
-      trouble = error;
+      lastError = error;
     }
     // A stream that ends without an error ends for its server's reasons: go on likewise.
-    await caller.pause(backoff.nextDelay(trouble), signal);
+    await caller.pause(backoff.nextDelay(lastError), signal);
   }
 }
 
