@@ -18,7 +18,7 @@ const ASCII = /^[\x00-\x7f]*$/;
 export type HandlerFunction<T = unknown> = (payload: T, attempt: Attempt) => unknown;
 
 /** What a handler returns that has encoded its output itself: one that runs elsewhere. */
-export class Decided {
+export class EncodedOutput {
   constructor(readonly outcome: Completed) {}
 }
 
@@ -64,7 +64,7 @@ export class Handler {
         return failed(describe(thrown)); // One of its getters threw.
       }
     }
-    return value instanceof Decided ? value.outcome : this.#completed(value);
+    return value instanceof EncodedOutput ? value.outcome : this.#completed(value);
   }
 
   #payloadOf(run: RunningAttempt): unknown {

@@ -16,7 +16,7 @@ import { clamped, monotonicMs } from "./clock.js";
 import { CronoqError, errorFor, type ErrorReason, UnavailableError } from "./errors.js";
 import { checkFields, type Shape } from "./fields.js";
 import type { Lease, Output } from "./gen/cronoq/v1/workers.js";
-import { Decided, Handler, type HandlerFunction, RUNS_ELSEWHERE } from "./handlers.js";
+import { EncodedOutput, Handler, type HandlerFunction, RUNS_ELSEWHERE } from "./handlers.js";
 import { CONSOLE, type Logger } from "./logger.js";
 import type { Outcome } from "./outcome.js";
 import { type Codec, JsonCodec, type Parser } from "./payload.js";
@@ -80,7 +80,7 @@ export function threadHandler(file: string | URL, options: ThreadOptions = {}): 
     throw new RangeError(`threads: a whole number of at least 1, not ${threads}`);
   }
   const pool = new ThreadPool(file, threads, options);
-  const handler = async (_payload: unknown, attempt: Attempt): Promise<Decided> =>
+  const handler = async (_payload: unknown, attempt: Attempt): Promise<EncodedOutput> =>
     await pool.run(attempt);
   return Object.assign(handler, { [RUNS_ELSEWHERE]: true });
 }
@@ -108,13 +108,13 @@ class ThreadPool {
     this.#options = options;
   }
 
-  async run(attempt: Attempt): Promise<Decided> {
+  async run(attempt: Attempt): Promise<EncodedOutput> {
     this.#logger = insideOf(attempt).host.logger;
     const thread = await this.#take();
     thread.ref();
     let isAlive = true;
     try {
-      return decided(await runIn(thread, attempt, this.#options.terminateAfterMs));
+      return outputOrThrow(await runIn(thread, attempt, this.#options.terminateAfterMs));
     } catch (error) {
       isAlive = !(error instanceof ThreadEndedError);
       throw error;
@@ -196,10 +196,10 @@ class ThreadEndedError extends Error {
 }
 
 /** What a thread came to, as a handler says it. */
-function decided(outcome: Outcome): Decided {
+function outputOrThrow(outcome: Outcome): EncodedOutput {
   switch (outcome.type) {
     case "completed":
-      return new Decided(outcome);
+      return new EncodedOutput(outcome);
     case "failed":
       throw outcome.permanent
         ? new Permanent(outcome.message)
