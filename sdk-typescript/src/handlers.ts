@@ -7,7 +7,7 @@
 
 import { type Attempt, endOf, type Interceptor, kindOfEnd, type Retryable } from "./attempt.js";
 import type { Logger } from "./logger.js";
-import { type Completed, failed, failedForGood, nacked, type Outcome } from "./outcome.js";
+import { type Completed, failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
 import { type Codec, decodeWith, encodeWith, type Parser } from "./payload.js";
 import { type RunningAttempt, Stop, StopError } from "./running-attempt.js";
 import { describe, describeCauses, textOf, traceOf } from "./thrown.js";
@@ -53,7 +53,7 @@ export class Handler {
     try {
       value = RUNS_ELSEWHERE in this.#function ? undefined : this.#payloadOf(run);
     } catch (error) {
-      return failedForGood(textOf(error)); // WP-14
+      return failedPermanently(textOf(error)); // WP-14
     }
     try {
       value = await this.#call(0, value, attempt);
@@ -86,7 +86,7 @@ export class Handler {
       const { contentType, payload } = encodeWith(this.#codec, value);
       if (!ASCII.test(contentType)) {
         // One bad report would take the whole message with it.
-        return failedForGood("output not encodable: its content type is not ASCII");
+        return failedPermanently("output not encodable: its content type is not ASCII");
       }
       // The report is sent later, maybe twice; by then the handler may have reused its buffer.
       const isBorrowed = payload === value || payload.buffer === value;
@@ -96,7 +96,7 @@ export class Handler {
         contentType,
       };
     } catch (error) {
-      return failedForGood(`output not encodable: ${textOf(error)}`);
+      return failedPermanently(`output not encodable: ${textOf(error)}`);
     }
   }
 
@@ -114,7 +114,7 @@ export class Handler {
           return failed(text, Number.isFinite(retryAfterMs) ? retryAfterMs : undefined);
         }
         case "permanent":
-          return failedForGood(text);
+          return failedPermanently(text);
         case "reject":
           return nacked(text);
         case "cancel":

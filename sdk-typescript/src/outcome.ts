@@ -42,7 +42,7 @@ export function failed(message: string, retryAfterMs?: number): Failed {
 }
 
 /** Returns a failure that ends the task. */
-export function failedForGood(message: string): Failed {
+export function failedPermanently(message: string): Failed {
   return { type: "failed", message, permanent: true };
 }
 

@@ -21,7 +21,7 @@ import type {
   WorkerMessage,
 } from "./gen/cronoq/v1/workers.js";
 import { MESSAGE_ROOM } from "./options.js";
-import { failed, failedForGood, nacked, type Outcome } from "./outcome.js";
+import { failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
 import { reportOf, roomOf, singleOf } from "./report.js";
 import { RunningAttempt, Stop } from "./running-attempt.js";
 
@@ -315,7 +315,7 @@ export class Session {
     if (outcome.type === "completed") {
       const limit = this.#maxMessageBytes - MESSAGE_ROOM;
       if (outcome.output.length > limit) {
-        return failedForGood(`output too large (${outcome.output.length} > ${limit})`); // WP-18
+        return failedPermanently(`output too large (${outcome.output.length} > ${limit})`); // WP-18
       }
     }
     return outcome;

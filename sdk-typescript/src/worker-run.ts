@@ -14,7 +14,7 @@ import type { Output } from "./gen/cronoq/v1/workers.js";
 import type { Handlers } from "./handlers.js";
 import { WorkerConnection, type Listener } from "./worker-connection.js";
 import type { WorkerSettings } from "./options.js";
-import { failed, failedForGood, nacked, type Outcome } from "./outcome.js";
+import { failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
 import { ReconnectPolicy } from "./reconnect.js";
 import { type RunningAttempt, Stop } from "./running-attempt.js";
 import { type Ended, PROTOCOL_VERSION, Session } from "./session.js";
@@ -201,7 +201,7 @@ export class WorkerRun implements Listener, Host {
   #unknownKind(run: RunningAttempt): Outcome {
     const text = `no handler for kind '${run.message.kind}'`;
     if (this.#unknown.has(run.taskId)) {
-      return failedForGood(text);
+      return failedPermanently(text);
     }
     this.#unknown.add(run.taskId);
     if (this.#unknown.size > UNKNOWN_MAX) {
