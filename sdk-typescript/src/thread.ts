@@ -27,7 +27,7 @@ import type { Progress } from "./views.js";
 const STOPPED = 1;
 
 /** What the worker tells a thread. */
-type Order =
+type ToThread =
   | { readonly type: "run"; readonly lease: Lease; readonly flag: SharedArrayBuffer }
   | { readonly type: "stop"; readonly lease: bigint; readonly stop: Stop; readonly reason: string }
   | { readonly type: "output"; readonly request: number; readonly answer: Answer };
@@ -42,7 +42,7 @@ type Answer =
     };
 
 /** What a thread tells the worker. */
-type Word =
+type FromThread =
   | { readonly type: "progress"; readonly progress: Progress }
   | { readonly type: "fetch"; readonly request: number; readonly taskId: bigint }
   | { readonly type: "ended"; readonly outcome: Outcome };
@@ -218,15 +218,15 @@ function runIn(
 ): Promise<Outcome> {
   const { host, run } = insideOf(attempt);
   const flag = new SharedArrayBuffer(4);
-  const tell = (order: Order): void => {
-    thread.postMessage(order);
+  const tell = (message: ToThread): void => {
+    thread.postMessage(message);
   };
   return new Promise((resolve, reject) => {
     let termination: NodeJS.Timeout | undefined;
     const end = (): void => {
       clearTimeout(termination);
       run.signal.removeEventListener("abort", onStop);
-      thread.off("message", onWord);
+      thread.off("message", onMessage);
       thread.off("error", onError);
       thread.off("exit", onExit);
     };
@@ -245,20 +245,20 @@ function runIn(
         termination = setTimeout(() => void thread.terminate(), clamped(terminateAfterMs));
       }
     };
-    const onWord = (word: Word): void => {
-      switch (word.type) {
+    const onMessage = (message: FromThread): void => {
+      switch (message.type) {
         case "progress":
-          run.setProgress(word.progress);
+          run.setProgress(message.progress);
           host.noteProgress(run);
           break;
         case "fetch":
-          void fetchFor(host, run, word.taskId).then((answer) => {
-            tell({ type: "output", request: word.request, answer });
+          void fetchFor(host, run, message.taskId).then((answer) => {
+            tell({ type: "output", request: message.request, answer });
           });
           break;
         case "ended":
           end();
-          resolve(word.outcome);
+          resolve(message.outcome);
       }
     };
     const onError = (error: unknown): void => {
@@ -269,7 +269,7 @@ function runIn(
       end();
       reject(new ThreadEndedError(run.isStopped() ? "ended when told to stop" : "it exited"));
     };
-    thread.on("message", onWord);
+    thread.on("message", onMessage);
     thread.on("error", onError);
     thread.on("exit", onExit);
     run.signal.addEventListener("abort", onStop, { once: true });
@@ -324,15 +324,15 @@ export function serveThread<T = unknown>(
   }
   const codec = options.codec ?? new JsonCodec();
   const called = new Handler(options.payload, handler, codec, [], CONSOLE);
-  const say = (word: Word): void => {
-    port.postMessage(word);
+  const say = (message: FromThread): void => {
+    port.postMessage(message);
   };
   const host = new ThreadHost(codec, say);
   let current: RunningAttempt | undefined;
-  port.on("message", (order: Order) => {
-    switch (order.type) {
+  port.on("message", (message: ToThread) => {
+    switch (message.type) {
       case "run": {
-        const run = new ThreadAttempt(order.lease, order.flag);
+        const run = new ThreadAttempt(message.lease, message.flag);
         current = run;
         void called.run(new Attempt(run, host), run).then((outcome) => {
           current = undefined;
@@ -341,12 +341,12 @@ export function serveThread<T = unknown>(
         break;
       }
       case "stop":
-        if (current?.lease === order.lease) {
-          current.tell(order.stop, order.reason);
+        if (current?.lease === message.lease) {
+          current.tell(message.stop, message.reason);
         }
         break;
       case "output":
-        host.answer(order.request, order.answer);
+        host.answer(message.request, message.answer);
     }
   });
 }
@@ -373,11 +373,11 @@ class ThreadAttempt extends RunningAttempt {
 class ThreadHost implements Host {
   readonly codec: Codec;
   readonly logger = CONSOLE;
-  readonly #say: (word: Word) => void;
+  readonly #say: (message: FromThread) => void;
   #requests = 0;
   readonly #asked = new Map<number, (answer: Answer) => void>();
 
-  constructor(codec: Codec, say: (word: Word) => void) {
+  constructor(codec: Codec, say: (message: FromThread) => void) {
     this.codec = codec;
     this.#say = say;
   }
