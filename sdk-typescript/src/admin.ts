@@ -37,7 +37,7 @@ import {
   readSnapshot,
   readWorker,
   writeSchedule,
-} from "./readings.js";
+} from "./admin-convert.js";
 import type { Instant, ScheduleSpec } from "./spec.js";
 import type { Method } from "./transport.js";
 

@@ -13,7 +13,7 @@ import { types } from "node:util";
 import { deflateSync, inflateSync } from "node:zlib";
 
 import { PayloadError } from "./errors.js";
-import { isTextUtf8 } from "./text.js";
+import { isTextUtf8 } from "./msgpack-utf8.js";
 import { textOf } from "./thrown.js";
 import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
 
