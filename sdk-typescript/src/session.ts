@@ -106,7 +106,11 @@ export class Session {
   }
 
   /** Takes the server's acceptance and returns the attempts that it did not adopt. */
-  registered(answer: Registered, write: (message: WorkerMessage) => void, now: number): RunningAttempt[] {
+  registered(
+    answer: Registered,
+    write: (message: WorkerMessage) => void,
+    now: number,
+  ): RunningAttempt[] {
     this.#version = answer.protocolVersion === 0 ? 1 : answer.protocolVersion;
     this.#token = answer.sessionToken;
     this.#ttlMs = answer.leaseTtlS === undefined ? LEASE_TTL_MS : answer.leaseTtlS * 1000;
