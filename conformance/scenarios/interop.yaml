@@ -82,13 +82,13 @@
             trace_context: {traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01}
           output: {output: 7}
         - name: zeros
-          task: {kind: work, payload: 0, delay: 0, retry: {max_attempts: 0}}
+          task: {kind: work, payload: 0, delay: 0, retry: {max_attempts: 0, jitter: false}}
           sent:
             kind: work
             payload: "0"
             content_type: application/json
             delay_s: 0.0
-            retry: {jitter: true, inherit_jitter: true}
+            retry: {jitter: false}
           output: {output: 0}
 
 - name: old-worker
