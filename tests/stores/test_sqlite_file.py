@@ -22,7 +22,7 @@ from cronoq_server.stores import sqlite_file
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.sqlite import SqliteStore
 from cronoq_server.stores.sqlite_file import SqliteSettings, connect, file_system_of
-from cronoq_server.stores.sqlite_lane import Lane, transaction
+from cronoq_server.stores.sqlite_lane import DbThread, transaction
 from cronoq_server.stores.sqlite_reads import LIVE
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, output
 from cronoq_server.testing.store_suite import acquire, finished, ids, lead, recovered
@@ -309,8 +309,8 @@ async def test_a_cancelled_commit_has_ended_when_it_returns(tmp_path: Path) -> N
 
 
 async def test_work_cancelled_while_it_waits_its_turn_is_not_begun(tmp_path: Path) -> None:
-    """A lane forgets what nobody wants any more."""
-    lane = Lane("test", lambda: sqlite3.connect(tmp_path / "x.db", isolation_level=None))
+    """A thread forgets what nobody wants any more."""
+    thread = DbThread("test", lambda: sqlite3.connect(tmp_path / "x.db", isolation_level=None))
     gate = asyncio.Event()
     loop = asyncio.get_running_loop()
     done: list[str] = []
@@ -319,17 +319,17 @@ async def test_work_cancelled_while_it_waits_its_turn_is_not_begun(tmp_path: Pat
         asyncio.run_coroutine_threadsafe(gate.wait(), loop).result()
         done.append("first")
 
-    running = asyncio.ensure_future(lane.run(first))
-    waiting = asyncio.ensure_future(lane.run(lambda _: done.append("second")))
+    running = asyncio.ensure_future(thread.run(first))
+    waiting = asyncio.ensure_future(thread.run(lambda _: done.append("second")))
     await asyncio.sleep(0)
     waiting.cancel()
     await asyncio.gather(waiting, return_exceptions=True)
     gate.set()
     await running
-    await lane.close()
+    await thread.close()
     assert done == ["first"]
     with pytest.raises(Unavailable, match="closed"):
-        await lane.run(lambda _: None)
+        await thread.run(lambda _: None)
 
 
 def test_an_error_inside_a_transaction_takes_everything_back() -> None:

@@ -48,7 +48,7 @@ from cronoq_server.stores.sqlite_file import (
     schema_version,
 )
 from cronoq_server.stores.sqlite_guard import FileGuard, FileMoved, JournalLost
-from cronoq_server.stores.sqlite_lane import Lane, transaction
+from cronoq_server.stores.sqlite_lane import DbThread, transaction
 from cronoq_server.stores.sqlite_lease import (
     LeaseClock,
     LeaseRow,
@@ -112,8 +112,8 @@ class SqliteStore:
         self._clock = clock or SystemLeaseClock()
         self._guard = FileGuard(settings)
         self._has_worked = False
-        self._writer = Lane("cronoq-sqlite-writer", self._guard.connect_writer)
-        self._reader = Lane("cronoq-sqlite-reader", self._guard.connect_reader)
+        self._writer = DbThread("cronoq-sqlite-writer", self._guard.connect_writer)
+        self._reader = DbThread("cronoq-sqlite-reader", self._guard.connect_reader)
         self._watch = Watch(settings.lease_ttl, settings.lock_poll)
         self._cache = OutputCache(cache_bytes)
         self._base = 0

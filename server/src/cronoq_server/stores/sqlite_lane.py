@@ -25,11 +25,11 @@ T = TypeVar("T")
 Work = Callable[[sqlite3.Connection], T]
 
 
-class Lane:
+class DbThread:
     """A thread and its connection."""
 
     def __init__(self, name: str, connect: Callable[[], sqlite3.Connection]) -> None:
-        """Makes a lane; the connection is opened by the first work."""
+        """Creates the thread; the connection is opened by the first work."""
         self._connect = connect
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=name)
         self._lock = threading.Lock()
@@ -38,10 +38,10 @@ class Lane:
         self._closed = False
 
     async def run(self, work: Work[T]) -> T:
-        """Has work done on the lane's thread.
+        """Has work done on the thread.
 
         Raises:
-            Unavailable: The database could not do it now, or the lane was closed.
+            Unavailable: The database could not do it now, or the thread was closed.
         """
         if self._closed:
             raise Unavailable("this store was closed")
