@@ -273,18 +273,18 @@ def as_store_error(error: Exception) -> StoreError:
     return Unavailable(text)
 
 
-class Line:
+class ManagedConnection:
     """One connection, opened when it is needed, for one piece of work at a time.
 
     Attributes:
-        is_proven: Whether any work was ever done over it.
+        has_worked: Whether any work was ever done over it.
     """
 
     def __init__(self, open_connection: Callable[[], Awaitable[Connection]]) -> None:
         self._open = open_connection
         self._lock = asyncio.Lock()
         self._connection: Connection | None = None
-        self.is_proven = False
+        self.has_worked = False
         self._closed = False
 
     @property
@@ -307,7 +307,7 @@ class Line:
                 except ConnectionLost:
                     return await self._attempt(work)
             except Unusable as error:
-                if self.is_proven:
+                if self.has_worked:
                     raise Unavailable(str(error)) from error
                 raise
 
@@ -319,7 +319,7 @@ class Line:
         is_clean = False
         try:
             result = await work(self._connection)
-            is_clean = self.is_proven = True
+            is_clean = self.has_worked = True
             return result
         except (*FAULTS, UnicodeError, OverflowError) as error:
             raise as_store_error(error) from error
@@ -339,39 +339,39 @@ class Line:
         self.drop()
 
 
-class Lines:
+class ConnectionPool:
     """Several connections for work that may go side by side; opened as they are needed."""
 
     def __init__(self, open_connection: Callable[[], Awaitable[Connection]], count: int) -> None:
         assert count > 0, count
-        self._lines = [Line(open_connection) for _ in range(count)]
+        self._connections = [ManagedConnection(open_connection) for _ in range(count)]
         self._turn = 0
 
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Has work done by the first that is free, or, if none is, by each in turn.
 
-        Raises as `Line.run` does.
+        Raises as `ManagedConnection.run` does.
         """
         try:
-            for line in self._lines:
-                if not line.is_busy:
-                    return await line.run(work)
-            self._turn = (self._turn + 1) % len(self._lines)
-            return await self._lines[self._turn].run(work)
+            for connection in self._connections:
+                if not connection.is_busy:
+                    return await connection.run(work)
+            self._turn = (self._turn + 1) % len(self._connections)
+            return await self._connections[self._turn].run(work)
         except Unusable as error:
-            if any(line.is_proven for line in self._lines):
+            if any(connection.has_worked for connection in self._connections):
                 raise Unavailable(str(error)) from error
             raise
 
     def drop(self) -> None:
         """Closes all, whatever they are doing; the next work opens others."""
-        for line in self._lines:
-            line.drop()
+        for connection in self._connections:
+            connection.drop()
 
     def close(self) -> None:
         """Closes all for good."""
-        for line in self._lines:
-            line.close()
+        for connection in self._connections:
+            connection.close()
 
 
 @asynccontextmanager

@@ -65,8 +65,8 @@ from cronoq_server.stores.pg_quarantine import set_aside_schedules, set_aside_ta
 from cronoq_server.stores.pg_rows import Plan, Setting, write_setting
 from cronoq_server.stores.pg_session import (
     Connection,
-    Line,
-    Lines,
+    ConnectionPool,
+    ManagedConnection,
     Pooled,
     PostgresSettings,
     commit,
@@ -126,8 +126,8 @@ class PostgresStore:
         self._settings = settings
         self._url = settings.url
         self._session = LockSession(settings)
-        self._writer = Line(self._connect)
-        self._reader = Lines(self._connect, settings.connections_max - 2)
+        self._writer = ManagedConnection(self._connect)
+        self._reader = ConnectionPool(self._connect, settings.connections_max - 2)
         self._cache = OutputCache(cache_bytes)
         self._term: PostgresLeadership | None = None
         self._segments: Segments | None = None
