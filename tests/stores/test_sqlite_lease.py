@@ -12,9 +12,9 @@ import pytest
 
 from cronoq_server.engine.model import MILLISECOND, SECOND
 from cronoq_server.stores.sqlite_lease import (
+    LeaseObserver,
     LeaseRow,
     Process,
-    Watch,
     _started,
     is_gone,
     this_process,
@@ -36,66 +36,66 @@ def held(*, expires_at: int, renewals: int = 1, process: Process | None = None) 
 
 def test_a_released_lease_is_free_at_once() -> None:
     """Nobody has to be waited for."""
-    assert Watch(TTL, POLL).may_take(LeaseRow(1, None, 0, 1, None), NOW, 0)
+    assert LeaseObserver(TTL, POLL).may_take(LeaseRow(1, None, 0, 1, None), NOW, 0)
 
 
 def test_a_lease_that_looks_expired_at_first_is_watched() -> None:
     """The standby's clock may be ahead."""
-    watch, row = Watch(TTL, POLL), held(expires_at=NOW, process=this_process())
-    assert not watch.may_take(row, NOW + TTL, 0)
-    assert watch.may_take(row, NOW + 2 * TTL, TTL)
+    observer, row = LeaseObserver(TTL, POLL), held(expires_at=NOW, process=this_process())
+    assert not observer.may_take(row, NOW + TTL, 0)
+    assert observer.may_take(row, NOW + 2 * TTL, TTL)
 
 
 @linux_only
 def test_an_expired_lease_from_before_a_reboot_is_free_at_once() -> None:
     """A restart of the host does not wait."""
     row = held(expires_at=NOW, process=Process("earlier boot", "", 1, 1))
-    assert Watch(TTL, POLL).may_take(row, NOW, 0)
+    assert LeaseObserver(TTL, POLL).may_take(row, NOW, 0)
 
 
 @pytest.mark.parametrize("recorded", [TTL, None])
 def test_the_holders_lease_length_counts(recorded: int | None) -> None:
     """Also that of an older server, which records only the expiry."""
-    watch, row = Watch(SECOND, POLL), LeaseRow(1, "other", NOW + TTL, 1, None, recorded)
-    assert not watch.may_take(row, NOW, 0)
-    assert not watch.may_take(row, NOW + TTL - 1, TTL - 1)
-    assert watch.may_take(row, NOW + TTL, TTL)
+    observer, row = LeaseObserver(SECOND, POLL), LeaseRow(1, "other", NOW + TTL, 1, None, recorded)
+    assert not observer.may_take(row, NOW, 0)
+    assert not observer.may_take(row, NOW + TTL - 1, TTL - 1)
+    assert observer.may_take(row, NOW + TTL, TTL)
 
 
 def test_a_lease_that_expires_while_one_watches_takes_a_whole_lease_of_silence() -> None:
     """The wall clock may have jumped: only one's own clock counts."""
-    watch = Watch(TTL, POLL)
+    observer = LeaseObserver(TTL, POLL)
     row = held(expires_at=NOW + 1)
-    assert not watch.may_take(row, NOW, 0)
-    assert not watch.may_take(row, NOW + 3600 * SECOND, TTL - 1)
-    assert watch.may_take(row, NOW + 3600 * SECOND, TTL)
+    assert not observer.may_take(row, NOW, 0)
+    assert not observer.may_take(row, NOW + 3600 * SECOND, TTL - 1)
+    assert observer.may_take(row, NOW + 3600 * SECOND, TTL)
 
 
 def test_a_renewal_begins_the_silence_anew() -> None:
     """Even if it is only the count that changed."""
-    watch = Watch(TTL, POLL)
-    assert not watch.may_take(held(expires_at=NOW + 1), NOW, 0)
+    observer = LeaseObserver(TTL, POLL)
+    assert not observer.may_take(held(expires_at=NOW + 1), NOW, 0)
     renewed = held(expires_at=NOW + 1, renewals=2)
-    assert not watch.may_take(renewed, NOW + TTL, TTL)
-    assert not watch.may_take(renewed, NOW + 2 * TTL, 2 * TTL - 1)
-    assert watch.may_take(renewed, NOW + 2 * TTL, 2 * TTL)
+    assert not observer.may_take(renewed, NOW + TTL, TTL)
+    assert not observer.may_take(renewed, NOW + 2 * TTL, 2 * TTL - 1)
+    assert observer.may_take(renewed, NOW + 2 * TTL, 2 * TTL)
 
 
 def test_silence_counts_whatever_the_wall_clock_says() -> None:
     """A lease that seems to last for years, of a holder whose clock was wrong."""
-    watch = Watch(TTL, POLL)
+    observer = LeaseObserver(TTL, POLL)
     row = held(expires_at=NOW + 10**18)
-    assert not watch.may_take(row, NOW, 0)
-    assert not watch.may_take(row, NOW, TTL + POLL - 1)
-    assert watch.may_take(row, NOW, TTL + POLL)
+    assert not observer.may_take(row, NOW, 0)
+    assert not observer.may_take(row, NOW, TTL + POLL - 1)
+    assert observer.may_take(row, NOW, TTL + POLL)
 
 
 def test_a_watch_that_was_ended_sees_its_first_look_again() -> None:
     """After a term of one's own, what was seen before means nothing."""
-    watch = Watch(TTL, POLL)
-    assert not watch.may_take(held(expires_at=NOW + 1), NOW, 0)
-    watch.forget()
-    assert not watch.may_take(held(expires_at=NOW + 1), NOW + TTL, TTL)
+    observer = LeaseObserver(TTL, POLL)
+    assert not observer.may_take(held(expires_at=NOW + 1), NOW, 0)
+    observer.forget()
+    assert not observer.may_take(held(expires_at=NOW + 1), NOW + TTL, TTL)
 
 
 @linux_only
@@ -108,7 +108,7 @@ def test_the_lease_of_a_process_that_is_gone_is_free_at_once() -> None:
     assert is_gone(msgspec.structs.replace(here, pid=ended.pid))
     assert is_gone(msgspec.structs.replace(here, started=here.started - 1))
     row = held(expires_at=NOW + TTL, process=msgspec.structs.replace(here, pid=ended.pid))
-    assert Watch(TTL, POLL).may_take(row, NOW, 0)
+    assert LeaseObserver(TTL, POLL).may_take(row, NOW, 0)
 
 
 BROODING = """
@@ -175,4 +175,6 @@ def test_any_doubt_about_a_process_means_that_it_lives() -> None:
         None,
     ):
         assert not is_gone(process)
-        assert not Watch(TTL, POLL).may_take(held(expires_at=NOW + 1, process=process), NOW, 0)
+        assert not LeaseObserver(TTL, POLL).may_take(
+            held(expires_at=NOW + 1, process=process), NOW, 0
+        )

@@ -43,7 +43,7 @@ from cronoq_server.stores.pg_session import transaction as pg_transaction
 from cronoq_server.stores.sqlite import read_lease
 from cronoq_server.stores.sqlite_file import SqliteSettings, connect
 from cronoq_server.stores.sqlite_lane import transaction
-from cronoq_server.stores.sqlite_lease import LeaseRow, Watch
+from cronoq_server.stores.sqlite_lease import LeaseObserver, LeaseRow
 
 TERMS: Final = 4096
 """Terms that may have begun since the back-up: one every two minutes for five days."""
@@ -120,8 +120,8 @@ async def _raise_file(settings: SqliteSettings, above: int) -> tuple[Marks, Mark
 
 async def _abandoned_lease(db: sqlite3.Connection, settings: SqliteSettings) -> LeaseRow:
     """Returns the lease once a standby could take it: one that looks expired is watched first."""
-    watch, lease = Watch(settings.lease_ttl, settings.lock_poll), read_lease(db)
-    while not watch.may_take(lease, time.time_ns(), time.monotonic_ns()):
+    observer, lease = LeaseObserver(settings.lease_ttl, settings.lock_poll), read_lease(db)
+    while not observer.may_take(lease, time.time_ns(), time.monotonic_ns()):
         if lease.expires_at > time.time_ns() or read_lease(db) != lease:
             raise Unavailable(_LED)
         await asyncio.sleep(settings.lock_poll / SECOND)

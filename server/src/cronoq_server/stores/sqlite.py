@@ -51,9 +51,9 @@ from cronoq_server.stores.sqlite_guard import FileGuard, FileMoved, JournalLost
 from cronoq_server.stores.sqlite_lane import DbThread, transaction
 from cronoq_server.stores.sqlite_lease import (
     LeaseClock,
+    LeaseObserver,
     LeaseRow,
     SystemLeaseClock,
-    Watch,
     decode_holder,
     encode_holder,
 )
@@ -114,7 +114,7 @@ class SqliteStore:
         self._has_worked = False
         self._writer = DbThread("cronoq-sqlite-writer", self._guard.connect_writer)
         self._reader = DbThread("cronoq-sqlite-reader", self._guard.connect_reader)
-        self._watch = Watch(settings.lease_ttl, settings.lock_poll)
+        self._observer = LeaseObserver(settings.lease_ttl, settings.lock_poll)
         self._cache = OutputCache(cache_bytes)
         self._base = 0
 
@@ -140,14 +140,14 @@ class SqliteStore:
         if term is not None:
             self._base = base
             self._cache.clear()
-            self._watch.forget()
+            self._observer.forget()
         return term
 
     def _acquire(self, db: sqlite3.Connection, holder: str, since: Instant) -> Leadership | None:
         settings, clock = self._settings, self._clock
         self._guard.verify()
         seen = read_lease(db)
-        if not self._watch.may_take(seen, clock.wall(), clock.mono()):
+        if not self._observer.may_take(seen, clock.wall(), clock.mono()):
             try:
                 _check_compatible(db, settings.shard)
             except Unusable as error:  # ends a running standby only when its turn comes

@@ -164,7 +164,7 @@ def _is_of_another_boot(holder: Process | None) -> bool:
     return holder is not None and here is not None and holder.boot != here.boot
 
 
-class Watch:
+class LeaseObserver:
     """What one process has seen of the lease so far."""
 
     def __init__(self, ttl: Duration, poll: Duration) -> None:
