@@ -1,4 +1,4 @@
-"""What a leader knows by heart of its PostgreSQL tables: where rows are, and which tasks live.
+"""What a leader keeps in memory of its PostgreSQL tables: where rows are, and which tasks live.
 
 Tasks lie in segments, tables that are filled one after the other and dropped as a whole. Which of
 them live is kept as bitmaps over blocks of ids, so that a new leader goes straight to the live rows
@@ -19,7 +19,7 @@ BLOCK = 1 << _BITS
 
 _MASK = BLOCK - 1
 
-ASIDE = 0
+STRAGGLERS = 0
 """The segment of stragglers."""
 
 
@@ -85,7 +85,7 @@ class Segments:
     """Which segment each (unsigned) id is in.
 
     Attributes:
-        aside: Ids whose rows were moved to the segment of stragglers.
+        stragglers: Ids whose rows were moved to the segment of stragglers.
         filters: Which keys segments may hold, as far as that is known.
         unread: Segments whose filters are stored and were not read yet.
     """
@@ -93,12 +93,12 @@ class Segments:
     def __init__(
         self,
         rows: Iterable[tuple[int, int]] = (),
-        aside: Iterable[int] = (),
+        stragglers: Iterable[int] = (),
         unread: Iterable[int] = (),
     ) -> None:
-        """Takes (first id, segment) pairs, ids set aside, and segments whose filters are stored."""
+        """Takes (first id, segment) pairs, stragglers' ids, and segments whose filters are stored."""
         self._firsts = sorted(rows)
-        self.aside = set(aside)
+        self.stragglers = set(stragglers)
         self.filters: dict[int, KeyFilter] = {}
         self.unread = dict.fromkeys(unread)
 
@@ -109,14 +109,14 @@ class Segments:
     @property
     def newest(self) -> int:
         """The segment that is being filled; 0 = there is none yet."""
-        return self._firsts[-1][1] if self._firsts else ASIDE
+        return self._firsts[-1][1] if self._firsts else STRAGGLERS
 
     def of(self, task_id: int) -> int:
         """The segment that holds the rows of a task, if it is anywhere."""
-        if task_id in self.aside:
-            return ASIDE
+        if task_id in self.stragglers:
+            return STRAGGLERS
         index = bisect_right(self._firsts, (task_id, 1 << 62))
-        return self._firsts[index - 1][1] if index else ASIDE
+        return self._firsts[index - 1][1] if index else STRAGGLERS
 
     def by_segment(self, ids: Iterable[int]) -> dict[int, list[int]]:
         """The same ids by the segment that holds their rows."""
@@ -127,7 +127,7 @@ class Segments:
 
     def that_may_hold(self, keys: Iterable[str]) -> tuple[list[int], list[str]]:
         """Pairs of a segment and a key that it may hold, side by side."""
-        known = [ASIDE, *(segment for _, segment in self._firsts)]
+        known = [STRAGGLERS, *(segment for _, segment in self._firsts)]
         return that_may_hold(keys, [(segment, self.filters.get(segment)) for segment in known])
 
     def begin(self, segment: int, first_id: int, keys: KeyFilter) -> None:

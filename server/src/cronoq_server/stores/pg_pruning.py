@@ -14,7 +14,7 @@ import asyncpg
 
 from cronoq_server.engine.mutations import TasksPruned
 from cronoq_server.stores.codec import signed, unsigned
-from cronoq_server.stores.pg_ledger import ASIDE, Ledger
+from cronoq_server.stores.pg_ledger import STRAGGLERS, Ledger
 from cronoq_server.stores.pg_session import Connection
 
 MOVED_MAX = 1000
@@ -46,7 +46,7 @@ class Pruned:
     Attributes:
         gone: Ids that are no longer seen.
         mark: The new mark, or None.
-        moved: Ids that were set aside.
+        moved: Ids that became stragglers.
         left: Ids that were among the stragglers and have gone.
         dropped: Segments that are no more.
     """
@@ -62,8 +62,8 @@ class Pruned:
         """Takes over what was committed."""
         if self.mark is not None:
             ledger.pruned = self.mark
-        ledger.segments.aside.difference_update(self.left)
-        ledger.segments.aside.update(self.moved)
+        ledger.segments.stragglers.difference_update(self.left)
+        ledger.segments.stragglers.update(self.moved)
         for segment in self.dropped:
             ledger.segments.drop(segment)
 
@@ -71,7 +71,7 @@ class Pruned:
 async def prune(
     connection: Connection, ledger: Ledger, mark: tuple[int, int], wanted: TasksPruned
 ) -> Pruned:
-    """Moves the mark over at most `limit` old ends; what must stay is set aside."""
+    """Moves the mark over at most `limit` old ends; what must stay joins the stragglers."""
     done = Pruned()
     keep = {signed(i) for i in wanted.keep}
     oldest = await connection.fetch(OLDEST, *mark, wanted.limit)
@@ -85,8 +85,8 @@ async def prune(
         done.gone = [unsigned(end["id"]) for end in victims if end["id"] not in keep]
         spared = [unsigned(end["id"]) for end in victims if end["id"] in keep]
         for segment, ids in ledger.segments.by_segment(spared).items():
-            if segment != ASIDE:
-                await _set_aside(connection, segment, ids)
+            if segment != STRAGGLERS:
+                await _move_to_stragglers(connection, segment, ids)
                 done.moved += ids
     done.left = await _leave(connection, mark, keep, wanted.limit)
     done.gone += done.left
@@ -98,14 +98,14 @@ async def _leave(
 ) -> list[int]:
     """Removes the stragglers behind the mark that nobody needs any more; returns their ids."""
     rows = await connection.fetch(
-        f"SELECT id FROM cronoq_ends_{ASIDE} WHERE (position, id) <= ($1, $2) "
+        f"SELECT id FROM cronoq_ends_{STRAGGLERS} WHERE (position, id) <= ($1, $2) "
         "AND NOT id = ANY($3) ORDER BY position, id LIMIT $4",
         *mark,
         list(keep),
         limit,
     )
     left = [unsigned(number) for (number,) in rows]
-    await _delete(connection, left, ASIDE)
+    await _delete(connection, left, STRAGGLERS)
     return left
 
 
@@ -119,7 +119,7 @@ async def delete(connection: Connection, ledger: Ledger, task_id: int) -> Pruned
     if there is not None:
         await _delete(connection, [task_id], segment)
         done.gone = [task_id]
-        done.left = [task_id] if segment == ASIDE else []
+        done.left = [task_id] if segment == STRAGGLERS else []
     return done
 
 
@@ -138,19 +138,19 @@ async def drop_oldest(connection: Connection, ledger: Ledger, mark: tuple[int, i
     for segment, first, end in ledger.segments.full_ones()[:_LOOKED_AT]:
         if await connection.fetchval(LATER.format(segment=segment), *mark) is not None:
             continue
-        aside = ledger.segments.aside
-        living = [i for i in ledger.blocks.ids(first, end) if i not in aside]
+        stragglers = ledger.segments.stragglers
+        living = [i for i in ledger.blocks.ids(first, end) if i not in stragglers]
         if len(living) > MOVED_MAX and len(living) * _WORTH > end - first:
             continue
         done.moved = list(islice(living, MOVED_MAX))
-        await _set_aside(connection, segment, done.moved)
+        await _move_to_stragglers(connection, segment, done.moved)
         if len(done.moved) == len(living) and await _drop(connection, segment):
             done.dropped.append(segment)
         break
     return done
 
 
-async def _set_aside(connection: Connection, segment: int, ids: list[int]) -> None:
+async def _move_to_stragglers(connection: Connection, segment: int, ids: list[int]) -> None:
     """Copies tasks, with their ends if they have ended, among the stragglers."""
     if not ids:
         return

@@ -1,4 +1,4 @@
-"""What becomes of rows that a new leader cannot read: they are set aside, under its own epoch."""
+"""What becomes of rows that a new leader cannot read: they are quarantined, under its own epoch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cronoq_server.stores.pg_rows import write_blocks
 from cronoq_server.stores.pg_session import Connection, transaction
 
 
-async def set_aside_tasks(
+async def quarantine_tasks(
     db: Connection, epoch: int, holder: str, ledger: Ledger, ids: Sequence[int]
 ) -> dict[int, int]:
     """Live tasks end as failed; returns the blocks of the living that changed.
@@ -38,7 +38,7 @@ async def set_aside_tasks(
     return altered
 
 
-async def set_aside_schedules(
+async def quarantine_schedules(
     db: Connection, epoch: int, holder: str, names: Sequence[str]
 ) -> None:
     """Schedules are left out from now on, until they are put again.

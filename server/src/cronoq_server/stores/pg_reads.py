@@ -31,7 +31,7 @@ from cronoq_server.stores.codec import (
 )
 from cronoq_server.stores.pages import conditions, cut, fit, page_until
 from cronoq_server.stores.pg_keys import KeyFilter
-from cronoq_server.stores.pg_ledger import ASIDE, Blocks, Ledger, Segments
+from cronoq_server.stores.pg_ledger import STRAGGLERS, Blocks, Ledger, Segments
 from cronoq_server.stores.pg_session import Connection, transaction
 from cronoq_server.stores.timebase import shift_schedule, shift_task
 
@@ -66,8 +66,8 @@ _TASK = """CROSS JOIN LATERAL (
 _TASK_OF_END = _TASK.replace("w.", "e.")
 _ENDS = "SELECT e.segment, e.id, e.position, e.at, e.status, e.change"
 _KEPT = "(e.position, e.id) > (l.pruned_position, l.pruned_id)"
-_SPARED = f"({_KEPT} OR w.segment = {ASIDE})"
-"""By name what was set aside is found whatever the mark says; pages leave it out."""
+_SPARED = f"({_KEPT} OR w.segment = {STRAGGLERS})"
+"""By name a straggler is found whatever the mark says; pages leave it out."""
 _IDS = "unnest($1::integer[], $2::bigint[]) AS w (segment, id)"
 _NAMED = f"{_IDS} {_END} CROSS JOIN cronoq_leader l"
 
@@ -179,13 +179,13 @@ WHERE t.id = ANY($1)"""
 
 
 async def ledger(db: Connection) -> Ledger:
-    """Everything a leader knows by heart, in one state of the database."""
+    """Everything a leader keeps in memory, in one state of the database."""
     async with transaction(db, ONE_STATE):
         leader = leader_row.required(await db.fetchrow("SELECT * FROM cronoq_leader"))
         segments = await db.fetch(
             "SELECT first_id, segment, keys IS NOT NULL FROM cronoq_segments ORDER BY segment"
         )
-        aside = await db.fetch(f"SELECT id FROM cronoq_tasks_{ASIDE}")
+        stragglers = await db.fetch(f"SELECT id FROM cronoq_tasks_{STRAGGLERS}")
         blocks = await db.fetch("SELECT block, alive FROM cronoq_blocks")
     highest = leader["high_water"]
     return Ledger(
@@ -195,7 +195,7 @@ async def ledger(db: Connection) -> Ledger:
         (leader["pruned_position"], leader["pruned_id"]),
         Segments(
             ((unsigned(first), segment) for first, segment, _ in segments),
-            (unsigned(number) for (number,) in aside),
+            (unsigned(number) for (number,) in stragglers),
             (segment for _, segment, is_known in segments if is_known),
         ),
         Blocks((block, bits) for block, bits in blocks),

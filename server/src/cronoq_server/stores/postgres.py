@@ -61,7 +61,7 @@ from cronoq_server.stores.pg_leader import (
 from cronoq_server.stores.pg_ledger import Ledger, Segments
 from cronoq_server.stores.pg_preflight import check_privileges, check_same_database, check_writable
 from cronoq_server.stores.pg_pruning import Pruned, delete, drop_oldest, prune
-from cronoq_server.stores.pg_quarantine import set_aside_schedules, set_aside_tasks
+from cronoq_server.stores.pg_quarantine import quarantine_schedules, quarantine_tasks
 from cronoq_server.stores.pg_rows import Plan, Setting, write_setting
 from cronoq_server.stores.pg_session import (
     Connection,
@@ -401,11 +401,11 @@ class PostgresStore:
         term, base = _term(leadership), self._base
         segments = term.ledger.segments
         chunk, broken = await self._read(term, partial(reads.settings, base=base))
-        await self._set_aside_schedules(term, broken)
+        await self._quarantine_schedules(term, broken)
         yield chunk
         parents = Parents()
         async for live, unreadable in self._live(term):
-            await self._set_aside(term, unreadable)
+            await self._quarantine(term, unreadable)
             parents.note(live)
             yield RecoveredChunk(live=tuple(live))
         for query in parents.queries():
@@ -453,20 +453,20 @@ class PostgresStore:
             await self._reader.run(term.assert_holds)
             raise
 
-    async def _set_aside(self, term: PostgresLeadership, ids: list[int]) -> None:
+    async def _quarantine(self, term: PostgresLeadership, ids: list[int]) -> None:
         if ids:
             log.error("tasks that cannot be read were set aside: %s", ids, extra=QUARANTINED)
             ledger = term.ledger
             altered = await self._writer.run(
-                lambda db: set_aside_tasks(db, term.epoch, term.holder, ledger, ids)
+                lambda db: quarantine_tasks(db, term.epoch, term.holder, ledger, ids)
             )
             ledger.blocks.apply(altered)
 
-    async def _set_aside_schedules(self, term: PostgresLeadership, names: list[str]) -> None:
+    async def _quarantine_schedules(self, term: PostgresLeadership, names: list[str]) -> None:
         if names:
             log.error("schedules that cannot be read were set aside: %s", names, extra=QUARANTINED)
             await self._writer.run(
-                lambda db: set_aside_schedules(db, term.epoch, term.holder, names)
+                lambda db: quarantine_schedules(db, term.epoch, term.holder, names)
             )
 
     # --- look-ups --------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 A damaged row may still be well-formed: a status that there is not, a wait of minus a year, a policy
 with the number 77. The engine relies on what admission has checked, so such rows are told apart
-here, and are set aside like those that can't be decoded. Bounds are those of admission or wider:
+here, and are quarantined like those that can't be decoded. Bounds are those of admission or wider:
 what was ever admitted is sound, in whatever timebase the store keeps its instants.
 """
 

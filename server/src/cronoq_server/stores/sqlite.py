@@ -305,7 +305,7 @@ class SqliteStore:
         """See `Store.recover`."""
         term, base = _term(leadership), self._base
         chunk, broken_names = await self._read(term, lambda db: reads.settings(db, base))
-        await self._set_aside_schedules(term, broken_names)
+        await self._quarantine_schedules(term, broken_names)
         yield chunk
         parents = Parents()
         async for live in self._live(term):
@@ -325,14 +325,14 @@ class SqliteStore:
     async def _live(self, term: SqliteLeadership) -> AsyncIterator[list[StoredTask]]:
         base = self._base
         orphans = await self._read(term, reads.orphans)
-        await self._set_aside(term, orphans)
+        await self._quarantine(term, orphans)
         for span in id_spans(0, newest_first=False):
             low: int | None = span[0]
             while low is not None:
                 tasks, broken, low = await self._read(
                     term, partial(reads.live, low=low, high=span[1], base=base)
                 )
-                await self._set_aside(term, broken)
+                await self._quarantine(term, broken)
                 yield tasks
 
     async def _read(self, term: SqliteLeadership, work: Callable[[sqlite3.Connection], T]) -> T:
@@ -345,7 +345,7 @@ class SqliteStore:
 
         return await self._reader.run(checked)
 
-    async def _set_aside(self, term: SqliteLeadership, ids: list[int]) -> None:
+    async def _quarantine(self, term: SqliteLeadership, ids: list[int]) -> None:
         """Quarantines live tasks that cannot be read: they end as failed."""
         if not ids:
             return
@@ -370,7 +370,7 @@ class SqliteStore:
 
         await self._writer.run(end)
 
-    async def _set_aside_schedules(self, term: SqliteLeadership, names: list[str]) -> None:
+    async def _quarantine_schedules(self, term: SqliteLeadership, names: list[str]) -> None:
         if not names:
             return
         log.error("schedules that cannot be read were set aside: %s", names, extra=QUARANTINED)
