@@ -41,13 +41,13 @@ from cronoq_server.engine.mutations import (
     StoredTask,
     TaskInserted,
 )
-from cronoq_server.stores.soundness import (
+from cronoq_server.stores.validate_rows import (
     COUNT_BOUND,
     INSTANT_MAX,
-    is_sound_past,
-    is_sound_schedule,
-    is_sound_size,
-    is_sound_spec,
+    is_valid_history,
+    is_valid_schedule,
+    is_valid_size,
+    is_valid_spec,
 )
 
 TaskRow: TypeAlias = tuple[
@@ -199,7 +199,7 @@ def decode_schedule(blob: bytes) -> StoredSchedule | None:
         schedule = _decode_schedule(blob)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    return schedule if is_sound_schedule(schedule) else None
+    return schedule if is_valid_schedule(schedule) else None
 
 
 def decode_resized(blob: bytes) -> ResourceResized | None:
@@ -208,7 +208,7 @@ def decode_resized(blob: bytes) -> ResourceResized | None:
         resized = _decode_resized(blob)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    return resized if is_sound_size(resized) else None
+    return resized if is_valid_size(resized) else None
 
 
 def read_spec(blob: bytes, payload: bytes | None, key: str | None = None) -> TaskSpec | None:
@@ -219,7 +219,7 @@ def read_spec(blob: bytes, payload: bytes | None, key: str | None = None) -> Tas
             spec = _decode_spec(blob)
         except (msgspec.DecodeError, UnicodeDecodeError):
             return None
-        if not is_sound_spec(spec):
+        if not is_valid_spec(spec):
             return None
         spec = replace(
             spec,
@@ -244,7 +244,7 @@ def read_change(number: int, blob: bytes) -> StatusChanged | None:
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
     history, progress = change.history, change.progress
-    if (history or progress is not None) and not is_sound_past(history, progress):
+    if (history or progress is not None) and not is_valid_history(history, progress):
         return None
     return StatusChanged(
         number,

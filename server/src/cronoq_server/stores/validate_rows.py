@@ -3,7 +3,7 @@
 A damaged row may still be well-formed: a status that there is not, a wait of minus a year, a policy
 with the number 77. The engine relies on what admission has checked, so such rows are told apart
 here, and are quarantined like those that can't be decoded. Bounds are those of admission or wider:
-what was ever admitted is sound, in whatever timebase the store keeps its instants.
+what was ever admitted is valid, in whatever timebase the store keeps its instants.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def is_instant(instant: int | None) -> bool:
     return instant is None or -INSTANT_MAX <= instant <= INSTANT_MAX
 
 
-def is_sound_spec(spec: TaskSpec) -> bool:
+def is_valid_spec(spec: TaskSpec) -> bool:
     """Whether a task may be led by this."""
     return (
         1 <= spec.priority <= len(Priority)
@@ -81,7 +81,7 @@ def _is_policy(retry: RetryPolicy) -> bool:
     )
 
 
-def is_sound_past(history: tuple[PastAttempt, ...], progress: Progress | None) -> bool:
+def is_valid_history(history: tuple[PastAttempt, ...], progress: Progress | None) -> bool:
     """Whether this may be what a task has behind it."""
     if progress is not None and progress.fraction is not None and not isfinite(progress.fraction):
         return False
@@ -91,14 +91,14 @@ def is_sound_past(history: tuple[PastAttempt, ...], progress: Progress | None) -
     )
 
 
-def is_sound_schedule(stored: StoredSchedule) -> bool:
+def is_valid_schedule(stored: StoredSchedule) -> bool:
     """Whether a schedule may be led by this."""
     spec: ScheduleSpec = stored.spec
     return (
         bool(spec.name)
         and 1 <= spec.overlap <= len(Overlap)
         and all(1 <= getattr(spec, name) <= most for name, most in POLICIES.items())
-        and is_sound_spec(spec.template)
+        and is_valid_spec(spec.template)
         and is_instant(stored.put_at)
         and is_instant(stored.processed_at)
         and is_instant(stored.next_at)
@@ -108,7 +108,7 @@ def is_sound_schedule(stored: StoredSchedule) -> bool:
     )
 
 
-def is_sound_size(resized: ResourceResized) -> bool:
+def is_valid_size(resized: ResourceResized) -> bool:
     """Whether a resource may have this size."""
     return bool(resized.name) and all(
         0 <= number < ID_BOUND for number in (resized.permits, resized.rate, resized.burst)
