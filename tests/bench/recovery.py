@@ -29,8 +29,8 @@ from cronoq_server.runtime.collector import tame_gc
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import TimeBase
-from cronoq_server.stores.pg_session import PostgresSettings
-from cronoq_server.stores.sqlite_file import SqliteSettings
+from cronoq_server.stores.postgres.session import PostgresSettings
+from cronoq_server.stores.sqlite.file import SqliteSettings
 from tests.bench.environment import ROOT, describe, print_result, save
 from tests.bench.store import BATCH, PAYLOAD, Bench
 from tests.stores.pg import running_cluster

@@ -34,8 +34,8 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import Batch, Leadership, Store, TimeBase
-from cronoq_server.stores.pg_session import PostgresSettings
-from cronoq_server.stores.sqlite_file import SqliteSettings
+from cronoq_server.stores.postgres.session import PostgresSettings
+from cronoq_server.stores.sqlite.file import SqliteSettings
 from tests.bench import picture
 from tests.bench.environment import RESULTS, describe, print_result, save
 from tests.bench.layouts import LAYOUTS, measure

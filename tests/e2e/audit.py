@@ -15,7 +15,7 @@ from typing import Protocol
 
 import asyncpg
 
-from cronoq_server.stores.pg_session import quoted
+from cronoq_server.stores.postgres.session import quoted
 
 Row = tuple[int, str, int]
 """Epoch, holder, position."""

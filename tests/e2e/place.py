@@ -17,7 +17,7 @@ from pathlib import Path
 import asyncpg
 import msgspec
 
-from cronoq_server.stores.pg_session import quoted, session_name
+from cronoq_server.stores.postgres.session import quoted, session_name
 from tests.e2e.audit import Audit, PostgresAudit, SqliteAudit
 from tests.e2e.disk import NoSmallDisk, SmallDisk, small_disk
 from tests.e2e.lossy import LossyRelay

@@ -9,8 +9,8 @@ import asyncpg
 import msgspec
 
 from cronoq_server.stores.base import Leadership, Store
-from cronoq_server.stores.pg_session import PostgresSettings, lock_key, quoted, session_name
 from cronoq_server.stores.postgres import PostgresStore
+from cronoq_server.stores.postgres.session import PostgresSettings, lock_key, quoted, session_name
 from tests.stores.durable_suite import GARBAGE
 from tests.stores.pg import Cluster
 

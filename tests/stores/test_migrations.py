@@ -12,7 +12,7 @@ import pytest
 from cronoq_server.stores.base import Unusable
 from cronoq_server.stores.migrations import pending, steps
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite_file import SqliteSettings, connect, statements
+from cronoq_server.stores.sqlite.file import SqliteSettings, connect, statements
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, lead
 
@@ -110,7 +110,7 @@ async def test_a_newer_file_is_refused_at_the_door_and_before_leading(tmp_path: 
 
 def test_a_step_that_fails_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither tables nor a version: the next attempt begins anew."""
-    from cronoq_server.stores import sqlite_file
+    from cronoq_server.stores.sqlite import file as sqlite_file
 
     broken = [steps("sqlite")[0]._replace(statements="CREATE TABLE half (x); CREATE nonsense;")]
     settings = SqliteSettings(str(tmp_path / "cronoq.db"))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cronoq_server.stores.pg_keys import KeyFilter, that_may_hold
+from cronoq_server.stores.postgres.keys import KeyFilter, that_may_hold
 
 PLACES = [141, 546]
 """Bits of `order-17` in the smallest filter; stored filters hold them there for ever."""

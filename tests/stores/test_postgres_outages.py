@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from cronoq_server.engine.model import SECOND
-from cronoq_server.stores import pg_reads
 from cronoq_server.stores.base import TimeBase, Unavailable
+from cronoq_server.stores.postgres import reads as pg_reads
 from cronoq_server.testing.store_suite import acquire, lead
 from tests.stores.pg import Cluster
 from tests.stores.pg_place import PostgresPlace

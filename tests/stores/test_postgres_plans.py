@@ -13,12 +13,11 @@ from typing import Any
 import pytest
 
 from cronoq_server.engine.model import TaskFilter
-from cronoq_server.stores import pg_reads as reads
 from cronoq_server.stores.base import FinishedQuery
-from cronoq_server.stores.pg_ledger import Segments
-from cronoq_server.stores.pg_pruning import LATER, OLDEST
-from cronoq_server.stores.pg_session import connect
-from cronoq_server.stores.postgres import PostgresStore
+from cronoq_server.stores.postgres import PostgresStore, reads
+from cronoq_server.stores.postgres.ledger import Segments
+from cronoq_server.stores.postgres.pruning import LATER, OLDEST
+from cronoq_server.stores.postgres.session import connect
 from cronoq_server.testing.builders import batch, changed, inserted, output
 from cronoq_server.testing.store_suite import ids, lead
 from tests.stores.pg_place import PostgresPlace

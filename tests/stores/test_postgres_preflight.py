@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from cronoq_server.stores import pg_session
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
-from cronoq_server.stores.pg_session import quoted
+from cronoq_server.stores.postgres import session as pg_session
+from cronoq_server.stores.postgres.session import quoted
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, lead, written
 from tests.stores.pg_place import PostgresPlace

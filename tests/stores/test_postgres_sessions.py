@@ -22,8 +22,8 @@ from cronoq_server.stores.base import (
     Unavailable,
     Unusable,
 )
-from cronoq_server.stores.pg_session import PostgresSettings, connect, quoted, session_name
 from cronoq_server.stores.postgres import PostgresStore
+from cronoq_server.stores.postgres.session import PostgresSettings, connect, quoted, session_name
 from cronoq_server.testing.builders import batch, changed, inserted, output
 from cronoq_server.testing.store_suite import (
     acquire,

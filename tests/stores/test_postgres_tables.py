@@ -17,7 +17,7 @@ from cronoq_server.stores.base import (
     Unusable,
 )
 from cronoq_server.stores.migrations import steps
-from cronoq_server.stores.pg_session import quoted
+from cronoq_server.stores.postgres.session import quoted
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted
 from cronoq_server.testing.store_suite import (
     acquire,

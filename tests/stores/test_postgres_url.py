@@ -11,7 +11,7 @@ import pytest
 
 from cronoq_server import dev_certs
 from cronoq_server.stores.base import Unusable
-from cronoq_server.stores.pg_session import PostgresSettings, connect
+from cronoq_server.stores.postgres.session import PostgresSettings, connect
 from tests.stores.pg import Cluster, find_programs, running_cluster
 
 PASSWORD = "s3cret+#?[x"

@@ -13,7 +13,7 @@ import pytest
 
 from cronoq_server.stores.base import FinishedQuery, Leadership, Store
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite_file import SqliteSettings
+from cronoq_server.stores.sqlite.file import SqliteSettings
 from cronoq_server.testing.builders import batch, changed, inserted
 from cronoq_server.testing.store_suite import *  # noqa: F403 (a store's tests are the suite)
 from cronoq_server.testing.store_suite import Place, finished, ids, recovered, written

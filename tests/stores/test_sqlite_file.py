@@ -18,12 +18,12 @@ import pytest
 
 from cronoq_server.engine.model import MILLISECOND, SECOND
 from cronoq_server.engine.mutations import TasksPruned
-from cronoq_server.stores import sqlite_file
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite_file import SqliteSettings, connect, file_system_of
-from cronoq_server.stores.sqlite_lane import DbThread, transaction
-from cronoq_server.stores.sqlite_reads import LIVE
+from cronoq_server.stores.sqlite import file as sqlite_file
+from cronoq_server.stores.sqlite.file import SqliteSettings, connect, file_system_of
+from cronoq_server.stores.sqlite.reads import LIVE
+from cronoq_server.stores.sqlite.thread import DbThread, transaction
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, output
 from cronoq_server.testing.store_suite import acquire, finished, ids, lead, recovered
 
@@ -192,7 +192,7 @@ async def test_a_link_to_a_file_on_a_network_file_system_is_refused(
 HOLDER = """
 import asyncio, sys
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite_file import SqliteSettings
+from cronoq_server.stores.sqlite.file import SqliteSettings
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import lead
 

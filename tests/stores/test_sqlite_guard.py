@@ -14,7 +14,7 @@ import pytest
 from cronoq_server.engine.model import SECOND
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite_file import SqliteSettings, connect
+from cronoq_server.stores.sqlite.file import SqliteSettings, connect
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.stores.test_sqlite_file import HandClock, store_at

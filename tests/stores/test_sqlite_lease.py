@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from cronoq_server.engine.model import MILLISECOND, SECOND
-from cronoq_server.stores.sqlite_lease import (
+from cronoq_server.stores.sqlite.lease import (
     LeaseObserver,
     LeaseRow,
     Process,

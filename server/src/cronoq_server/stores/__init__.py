@@ -10,10 +10,10 @@ import msgspec
 from cronoq_server.engine.ids import EPOCH_MAX
 from cronoq_server.stores.base import HISTORY_BITS, Store
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
-from cronoq_server.stores.pg_session import PostgresSettings
 from cronoq_server.stores.postgres import PostgresStore
+from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite_file import SqliteSettings
+from cronoq_server.stores.sqlite.file import SqliteSettings
 
 
 class StoreSettings(msgspec.Struct, frozen=True):

@@ -9,8 +9,8 @@ Rules a change must keep:
    anew.
 4. Nothing here is done row by row, but what happens seldom.
 
-Sessions and errors, the lock, rows, pruning, look-ups: `pg_session`, `pg_leader`, `pg_rows`,
-`pg_pruning`, `pg_quarantine`, `pg_reads`.
+Sessions and errors, the lock, rows, pruning, look-ups: `session`, `leader`, `rows`,
+`pruning`, `quarantine`, `reads`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from cronoq_server.engine.mutations import (
     TasksPruned,
 )
 from cronoq_server.stores import leader_row
-from cronoq_server.stores import pg_reads as reads
 from cronoq_server.stores.base import (
     Batch,
     Capabilities,
@@ -51,19 +50,24 @@ from cronoq_server.stores.base import (
 )
 from cronoq_server.stores.codec import signed
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
-from cronoq_server.stores.pg_leader import (
+from cronoq_server.stores.postgres import reads
+from cronoq_server.stores.postgres.leader import (
     LockSession,
     begin_term,
     check_compatible,
     migrate,
     read_epoch,
 )
-from cronoq_server.stores.pg_ledger import Ledger, Segments
-from cronoq_server.stores.pg_preflight import check_privileges, check_same_database, check_writable
-from cronoq_server.stores.pg_pruning import Pruned, delete, drop_oldest, prune
-from cronoq_server.stores.pg_quarantine import quarantine_schedules, quarantine_tasks
-from cronoq_server.stores.pg_rows import Plan, Setting, write_setting
-from cronoq_server.stores.pg_session import (
+from cronoq_server.stores.postgres.ledger import Ledger, Segments
+from cronoq_server.stores.postgres.preflight import (
+    check_privileges,
+    check_same_database,
+    check_writable,
+)
+from cronoq_server.stores.postgres.pruning import Pruned, delete, drop_oldest, prune
+from cronoq_server.stores.postgres.quarantine import quarantine_schedules, quarantine_tasks
+from cronoq_server.stores.postgres.rows import Plan, Setting, write_setting
+from cronoq_server.stores.postgres.session import (
     Connection,
     ConnectionPool,
     ManagedConnection,

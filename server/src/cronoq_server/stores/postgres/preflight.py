@@ -8,8 +8,8 @@ from __future__ import annotations
 import secrets
 
 from cronoq_server.stores.base import Misconfigured, Unavailable
-from cronoq_server.stores.pg_leader import LockSession
-from cronoq_server.stores.pg_session import Connection, quoted
+from cronoq_server.stores.postgres.leader import LockSession
+from cronoq_server.stores.postgres.session import Connection, quoted
 
 _READ_WRITE = ("SELECT", "INSERT", "UPDATE", "DELETE")
 _PRIVILEGES = {

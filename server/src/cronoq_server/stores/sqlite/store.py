@@ -10,8 +10,8 @@ Rules a change must keep:
 3. A lease that ran out and that nobody took goes on under the same epoch.
 4. Nothing is committed to a file that is no longer at its path.
 
-What may take a lease, how rows look, how a file is opened: `sqlite_lease`, `sqlite_rows`,
-`sqlite_reads`, `sqlite_file`.
+What may take a lease, how rows look, how a file is opened: `lease`, `rows`,
+`reads`, `file`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from typing import TypeVar
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import Output, RecoveredChunk, StoredTask
 from cronoq_server.stores import leader_row
-from cronoq_server.stores import sqlite_reads as reads
 from cronoq_server.stores.base import (
     Batch,
     Capabilities,
@@ -43,13 +42,13 @@ from cronoq_server.stores.base import (
 from cronoq_server.stores.codec import encode_change, id_spans, quarantined, signed, unsigned
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.recovery import Parents, ended_within
-from cronoq_server.stores.sqlite_file import (
+from cronoq_server.stores.sqlite import reads
+from cronoq_server.stores.sqlite.file import (
     SqliteSettings,
     schema_version,
 )
-from cronoq_server.stores.sqlite_guard import FileGuard, FileMoved, JournalLost
-from cronoq_server.stores.sqlite_lane import DbThread, transaction
-from cronoq_server.stores.sqlite_lease import (
+from cronoq_server.stores.sqlite.guard import FileGuard, FileMoved, JournalLost
+from cronoq_server.stores.sqlite.lease import (
     LeaseClock,
     LeaseObserver,
     LeaseRow,
@@ -57,7 +56,8 @@ from cronoq_server.stores.sqlite_lease import (
     decode_holder,
     encode_holder,
 )
-from cronoq_server.stores.sqlite_rows import IDS, id_list, write_batch
+from cronoq_server.stores.sqlite.rows import IDS, id_list, write_batch
+from cronoq_server.stores.sqlite.thread import DbThread, transaction
 
 log = logging.getLogger(__name__)
 

@@ -22,9 +22,9 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.stores.base import Batch, Rejected
 from cronoq_server.stores.codec import encode_change, encode_schedule, signed, task_row, unsigned
-from cronoq_server.stores.pg_keys import KeyFilter
-from cronoq_server.stores.pg_ledger import Ledger, block_bytes
-from cronoq_server.stores.pg_session import Connection
+from cronoq_server.stores.postgres.keys import KeyFilter
+from cronoq_server.stores.postgres.ledger import Ledger, block_bytes
+from cronoq_server.stores.postgres.session import Connection
 from cronoq_server.stores.timebase import shift_change, shift_inserted, shift_schedule
 
 SEGMENTS_WANTED = 64

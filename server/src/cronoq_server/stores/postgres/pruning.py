@@ -14,8 +14,8 @@ import asyncpg
 
 from cronoq_server.engine.mutations import TasksPruned
 from cronoq_server.stores.codec import signed, unsigned
-from cronoq_server.stores.pg_ledger import STRAGGLERS, Ledger
-from cronoq_server.stores.pg_session import Connection
+from cronoq_server.stores.postgres.ledger import STRAGGLERS, Ledger
+from cronoq_server.stores.postgres.session import Connection
 
 MOVED_MAX = 1000
 """Stragglers that one batch moves."""

@@ -30,9 +30,9 @@ from cronoq_server.stores.codec import (
     unsigned,
 )
 from cronoq_server.stores.pages import conditions, cut, fit, page_until
-from cronoq_server.stores.pg_keys import KeyFilter
-from cronoq_server.stores.pg_ledger import STRAGGLERS, Blocks, Ledger, Segments
-from cronoq_server.stores.pg_session import Connection, transaction
+from cronoq_server.stores.postgres.keys import KeyFilter
+from cronoq_server.stores.postgres.ledger import STRAGGLERS, Blocks, Ledger, Segments
+from cronoq_server.stores.postgres.session import Connection, transaction
 from cronoq_server.stores.timebase import shift_schedule, shift_task
 
 CHUNK = 1000

@@ -36,7 +36,7 @@ from cronoq_server.stores.codec import (
     unsigned,
 )
 from cronoq_server.stores.pages import conditions, cut, fit, page_until
-from cronoq_server.stores.sqlite_rows import IDS, id_list
+from cronoq_server.stores.sqlite.rows import IDS, id_list
 from cronoq_server.stores.timebase import shift_schedule, shift_task
 
 CHUNK = 1000

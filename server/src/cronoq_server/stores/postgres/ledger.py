@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
 
-from cronoq_server.stores.pg_keys import KeyFilter, that_may_hold
+from cronoq_server.stores.postgres.keys import KeyFilter, that_may_hold
 
 _BITS = 10
 BLOCK = 1 << _BITS
@@ -96,7 +96,7 @@ class Segments:
         stragglers: Iterable[int] = (),
         unread: Iterable[int] = (),
     ) -> None:
-        """Takes (first id, segment) pairs, stragglers' ids, and segments whose filters are stored."""
+        """Takes (first id, segment) pairs, stragglers, and segments whose filters are stored."""
         self._firsts = sorted(rows)
         self.stragglers = set(stragglers)
         self.filters: dict[int, KeyFilter] = {}

@@ -21,7 +21,7 @@ from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import Fenced, StoreError
 from cronoq_server.stores.migrations import pending
-from cronoq_server.stores.pg_session import (
+from cronoq_server.stores.postgres.session import (
     FAULTS,
     Connection,
     PostgresSettings,

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from cronoq_server.engine.model import Instant
 from cronoq_server.stores.base import Fenced
 from cronoq_server.stores.codec import encode_change, quarantined, signed
-from cronoq_server.stores.pg_ledger import Ledger
-from cronoq_server.stores.pg_rows import write_blocks
-from cronoq_server.stores.pg_session import Connection, transaction
+from cronoq_server.stores.postgres.ledger import Ledger
+from cronoq_server.stores.postgres.rows import write_blocks
+from cronoq_server.stores.postgres.session import Connection, transaction
 
 
 async def quarantine_tasks(

@@ -17,10 +17,10 @@ import pytest
 from cronoq_server.engine.ids import EPOCH_MAX, ID_MAX, IdSource, pack
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Fenced, Store, Unavailable, Unusable, history_of
-from cronoq_server.stores.pg_session import quoted
-from cronoq_server.stores.raising import IDS, TERMS, Marks, raise_store, raised
+from cronoq_server.stores.postgres.session import quoted
+from cronoq_server.stores.raise_epoch import IDS, TERMS, Marks, raise_store, raised
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite_file import SqliteSettings
+from cronoq_server.stores.sqlite.file import SqliteSettings
 from cronoq_server.testing.builders import EPOCH_START, batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.stores.pg import Cluster, find_programs

@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cronoq_server.stores.base import Unavailable, Unusable
-from cronoq_server.stores.sqlite_file import SqliteSettings, connect, connect_reader, journal_paths
+from cronoq_server.stores.sqlite.file import SqliteSettings, connect, connect_reader, journal_paths
 
 
 class FileMoved(Unavailable):

@@ -1,0 +1,253 @@
+"""How a SQLite file is opened: who may read it, where it may lie, how it is written, its tables.
+
+Everything here blocks; it runs on a store's own threads.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+import stat
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
+from cronoq_server.stores.base import Unavailable, Unusable
+from cronoq_server.stores.migrations import pending
+
+NETWORK_FILE_SYSTEMS = frozenset(
+    {
+        *("afs", "beegfs", "ceph", "cifs", "fuse.glusterfs", "fuse.s3fs", "fuse.sshfs"),
+        *("glusterfs", "lustre", "ncpfs", "nfs", "nfs4", "smb3", "smbfs"),
+    }
+)
+"""Types of file systems on which SQLite's journal does not work across hosts."""
+
+VERSION_MIN = (3, 35)
+"""The first SQLite with RETURNING."""
+
+_PERMANENT_OS_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
+_PERMANENT_ERRORS = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_READONLY)
+_CHECKPOINT_PAGES = 4000
+_JOURNAL_BYTES = 64 * 1024 * 1024
+_CACHE_KIB = 64 * 1024
+_STATEMENTS_CACHED = 256
+_VERSION_TABLE = """
+CREATE TABLE IF NOT EXISTS cronoq_schema_version (
+    version INTEGER PRIMARY KEY, applied_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP
+)
+"""
+
+
+class SqliteSettings(msgspec.Struct, frozen=True):
+    """Where a SQLite store lies and how it behaves; durations in nanoseconds.
+
+    Attributes:
+        path: The file; made if it is not there.
+        full_sync: Whether every commit waits for the disk.
+        busy_timeout: How long a lock of another process is waited for.
+        lease_ttl: How long a lease lasts.
+        lease_renew: How old a lease gets before it is renewed.
+        lock_poll: How often a standby looks.
+        shard: The shard whose data this is, or None.
+    """
+
+    path: str
+    full_sync: bool = True
+    busy_timeout: Duration = 5 * SECOND
+    lease_ttl: Duration = 10 * SECOND
+    lease_renew: Duration = 2 * SECOND
+    lock_poll: Duration = 500 * MILLISECOND
+    shard: int | None = None
+
+
+def connect(settings: SqliteSettings) -> sqlite3.Connection:
+    """Opens the file for writing, and makes it and its tables if need be.
+
+    Raises:
+        Unusable: It must not be used as it is.
+        Unavailable, sqlite3.Error: It cannot be opened now.
+    """
+    path = Path(settings.path)
+    _check_library()
+    _prepare_file(path)
+    try:
+        return _open_writer(settings)
+    except sqlite3.Error as error:
+        if getattr(error, "sqlite_errorcode", None) in _PERMANENT_ERRORS:
+            raise Unusable(f"{path}: {error}") from error
+        raise
+
+
+def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
+    path = settings.path
+    db = _open(settings, "")
+    try:
+        (mode,) = db.execute("PRAGMA journal_mode = WAL").fetchone()
+        if mode != "wal":
+            raise Unusable(f"{path}: this file system does not support SQLite's WAL journal")
+        db.execute(f"PRAGMA synchronous = {'FULL' if settings.full_sync else 'NORMAL'}")
+        db.execute(f"PRAGMA fullfsync = {'ON' if settings.full_sync else 'OFF'}")  # for macOS
+        db.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
+        db.execute(f"PRAGMA journal_size_limit = {_JOURNAL_BYTES}")
+        _migrate(db)
+    except (sqlite3.Error, Unusable):
+        db.close()
+        raise
+    return db
+
+
+def connect_reader(settings: SqliteSettings) -> sqlite3.Connection:
+    """Opens the file for reading; it has to be there.
+
+    Raises:
+        sqlite3.Error: It cannot be opened now.
+    """
+    db = _open(settings, "?mode=rw")
+    db.execute("PRAGMA query_only = ON")
+    return db
+
+
+def _open(settings: SqliteSettings, mode: str) -> sqlite3.Connection:
+    db = sqlite3.connect(
+        Path(settings.path).absolute().as_uri() + mode,
+        timeout=settings.busy_timeout / SECOND,
+        isolation_level=None,
+        cached_statements=_STATEMENTS_CACHED,
+        uri=True,
+    )
+    try:
+        db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+    except sqlite3.Error:
+        db.close()
+        raise
+    return db
+
+
+def journal_paths(path: Path) -> tuple[Path, Path]:
+    """The write-ahead log of a database and its index; SQLite follows links to place them."""
+    real = os.path.realpath(path)
+    return Path(f"{real}-wal"), Path(f"{real}-shm")
+
+
+def _check_library() -> None:
+    found = f"this Python uses SQLite {sqlite3.sqlite_version}"
+    if sqlite3.sqlite_version_info < VERSION_MIN:
+        raise Unusable(f"{found}; {'.'.join(map(str, VERSION_MIN))} or newer is required")
+    with closing(sqlite3.connect(":memory:")) as db:
+        try:
+            db.execute("SELECT json_array()")
+        except sqlite3.OperationalError as error:
+            raise Unusable(f"{found}, built without the required JSON functions") from error
+
+
+def _prepare_file(path: Path) -> None:
+    """Creates the file if need be, and names problems that SQLite calls "unable to open"."""
+    real = Path(os.path.realpath(path))
+    try:
+        _create(real)
+        _check_access(real)
+    except (FileNotFoundError, NotADirectoryError) as error:
+        raise Unusable(f"{real.parent}: there is no such directory") from error
+    except OSError as error:  # too many open files or a full disk may pass
+        kind = Unusable if error.errno in _PERMANENT_OS_ERRORS else Unavailable
+        raise kind(f"{path}: {error.strerror}") from error
+
+
+def _create(path: Path) -> None:
+    """Makes an empty file that is its owner's alone; SQLite gives its journal the same rights."""
+    _refuse_network(path)
+    wal, shm = journal_paths(path)
+    if wal.exists() and not path.exists():
+        # A new database would discard the log, and share locks with a server of the old one.
+        raise Unusable(
+            f"{path} is missing but its write-ahead log is there: move the file back, or, to "
+            f"start empty, stop its servers and delete {wal.name} and {shm.name}"
+        )
+    with suppress(FileExistsError):
+        os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
+
+
+def _check_access(path: Path) -> None:
+    """Opens nothing: closing a descriptor would drop this process's SQLite locks on the file."""
+    mode = path.stat().st_mode
+    if not stat.S_ISREG(mode):
+        what = "a directory" if stat.S_ISDIR(mode) else "a special file"
+        raise Unusable(f"{path} is {what}: store.path must name a regular file")
+    may = partial(os.access, effective_ids=os.access in os.supports_effective_ids)
+    for file in (path, *journal_paths(path)):
+        if not file.exists():
+            if not may(path.parent, os.W_OK):
+                raise Unusable(f"{path.parent} is not writable, and SQLite keeps its journal there")
+        elif not may(file, os.R_OK | os.W_OK) and file.exists():  # journals come and go
+            raise Unusable(f"{file} is not readable and writable: check its owner, mode and mount")
+
+
+def _refuse_network(path: Path) -> None:
+    kind = file_system_of(path.parent)
+    if kind in NETWORK_FILE_SYSTEMS:
+        raise Unusable(
+            f"{path} lies on a network file system ({kind}), where SQLite's journal does not work: "
+            "use a local disk, or PostgreSQL"
+        )
+
+
+def file_system_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str:
+    """The type of the file system that a directory lies on; empty when that cannot be told."""
+    try:
+        lines = mounts.read_text(encoding="utf-8", errors="replace").splitlines()
+    except OSError:
+        return ""
+    resolved = directory.resolve()
+    found, depth = "", -1
+    for line in lines:
+        left, _, right = line.partition(" - ")
+        point = Path(left.split()[4].replace("\\040", " "))
+        # Of two mounts on one point the later one hides the other.
+        if len(point.parts) >= depth and resolved.is_relative_to(point):
+            found, depth = right.split()[0], len(point.parts)
+    return found
+
+
+def _migrate(db: sqlite3.Connection) -> None:
+    """Brings the tables to this build's form, one process at a time."""
+    db.execute("BEGIN IMMEDIATE")
+    try:
+        db.execute(_VERSION_TABLE)
+        for step in pending("sqlite", schema_version(db)):
+            for statement in statements(step.statements):
+                db.execute(statement)
+            db.execute("INSERT INTO cronoq_schema_version (version) VALUES (?)", (step.version,))
+        db.execute("COMMIT")
+    except (sqlite3.Error, Unusable):
+        if db.in_transaction:
+            db.execute("ROLLBACK")
+        raise
+
+
+def schema_version(db: sqlite3.Connection) -> int:
+    """The version of the tables; 0 when there are none yet.
+
+    Raises:
+        Unusable: It is newer than this build's.
+    """
+    (version,) = db.execute("SELECT max(version) FROM cronoq_schema_version").fetchone()
+    pending("sqlite", version or 0)
+    return version or 0
+
+
+def statements(script: str) -> list[str]:
+    """The single statements of a script."""
+    found: list[str] = []
+    rest = ""
+    for line in script.splitlines(keepends=True):
+        rest += line
+        if sqlite3.complete_statement(rest):
+            found.append(rest)
+            rest = ""
+    assert not rest.strip(), rest
+    return found
