@@ -1,0 +1,124 @@
+"""Programs written against release 0.3.0 run unchanged.
+
+The files in `programs/` are frozen: if one fails, fix the product. For a newer API, add a program.
+`RELEASED_TREE=PATH` runs them against another checkout and its `.venv`, to show that they pass on
+the release they were written for. Compiled programs borrow the conformance participants' manifests,
+so that both share their dependency builds.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+PROGRAMS = Path(__file__).parent / "programs"
+TREE = Path(os.environ.get("RELEASED_TREE") or Path(__file__).resolve().parents[2])
+BIN = TREE / ".venv" / "bin" if "RELEASED_TREE" in os.environ else Path(sys.executable).parent
+PARTICIPANTS = TREE / "conformance" / "participants"
+CACHE = Path(os.environ.get("CRONOQ_CACHE") or Path.home() / ".cache" / "cronoq")
+
+
+def run(*command: str | Path, timeout: float = 900) -> str:
+    """Runs a command that must succeed, and returns its output."""
+    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def run_program(*command: str | Path) -> None:
+    """A program checks its own results, and prints `done` at its end."""
+    assert run(*command, timeout=110) == "done\n"
+
+
+def borrow(language: str, *names: str) -> None:
+    """Copies a participant's manifests into the working directory."""
+    for name in names:
+        text = (PARTICIPANTS / language / name).read_text(encoding="utf-8")
+        text = text.replace("../../..", str(TREE)).replace(
+            '"participant"', '"participant-released"'
+        )
+        Path(name).write_text(text, encoding="utf-8")
+
+
+@pytest.fixture(autouse=True)
+def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(BIN), prepend=os.pathsep)
+    monkeypatch.setenv("CRONOQ_TOKEN", "admin-token-of-the-released-programs")
+    shutil.copy(PROGRAMS / "cronoq.toml", tmp_path)
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A server with the released configuration file; the environment has its addresses."""
+    command = ["cronoq-server", "--config", "cronoq.toml", "--grpc-addr", "127.0.0.1:0"]
+    with subprocess.Popen(
+        command, stderr=subprocess.STDOUT, stdout=subprocess.PIPE, text=True
+    ) as process:
+        assert process.stdout is not None
+        reader = threading.Thread(target=process.stdout.read)
+        try:
+            log = ""
+            while '"server_ready"' not in (line := process.stdout.readline()):
+                assert line, log
+                log += line
+            reader.start()
+            ready = json.loads(line)
+            monkeypatch.setenv("CRONOQ_ENDPOINT", ready["grpc_addr"])
+            monkeypatch.setenv("QUEUE_HTTP", ready["http_addr"])
+            yield
+        finally:
+            process.terminate()
+        reader.join()
+    assert process.returncode == 0
+
+
+def test_embedded() -> None:
+    """The embedded scheduler."""
+    run_program(BIN / "python", PROGRAMS / "embedded.py")
+
+
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize("name", ["program.py", "commands.py", "http_calls.py"])
+def test_python(name: str) -> None:
+    """The Python SDK, both commands, and the HTTP API."""
+    run_program(BIN / "python", PROGRAMS / name)
+
+
+@pytest.mark.usefixtures("server")
+def test_go() -> None:
+    """The Go SDK."""
+    borrow("go", "go.mod", "go.sum")
+    shutil.copy(PROGRAMS / "program.go", ".")
+    run("go", "build", "-buildvcs=false", "-o", "program", ".")
+    run_program("./program")
+
+
+@pytest.mark.usefixtures("server")
+def test_typescript(tmp_path: Path) -> None:
+    """The TypeScript SDK, with its types."""
+    run(PARTICIPANTS / "build_typescript.sh", tmp_path)
+    modules = TREE / "sdk-typescript" / "node_modules"
+    # Inside the built package, "cronoq" resolves through its `exports`.
+    source = Path(shutil.copy(PROGRAMS / "program.mts", "sdk-typescript"))
+    options = "--strict --skipLibCheck --module nodenext --target es2022 --types node --typeRoots"
+    run("node", modules / "typescript/bin/tsc", *options.split(), modules / "@types", source)
+    run_program("node", source.with_suffix(".mjs"))
+
+
+@pytest.mark.usefixtures("server")
+def test_rust() -> None:
+    """The Rust SDK."""
+    borrow("rust", "Cargo.toml", "Cargo.lock")
+    Path("src").mkdir()
+    shutil.copy(PROGRAMS / "program.rs", "src/main.rs")
+    run("cargo", "build", "--quiet", "--locked", "--target-dir", CACHE / "rust-target")
+    run_program(CACHE / "rust-target" / "debug" / "participant-released")
