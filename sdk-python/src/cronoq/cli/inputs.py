@@ -76,7 +76,7 @@ def _json_or_text(text: str, name: str) -> tuple[Any, str]:
     try:
         return compact(text), JSON_TYPE
     except msgspec.DecodeError as error:
-        if text.lstrip().startswith(("{", "[")):
+        if text.lstrip().startswith(("{", "[")) or name.lower().endswith(".json"):
             with contextlib.suppress(ValueError):
                 json.loads(text, parse_constant=refuse)
             print(f"cronoq: {name} is sent as text: {error}", file=sys.stderr)
