@@ -26,7 +26,7 @@ class SchedulerError(errors.CronoqError):
         self.reason = reason
 
 
-class InvalidArgument(SchedulerError, errors.InvalidFieldError, TypeError, ValueError):  # type: ignore[misc]
+class InvalidArgument(SchedulerError, errors.InvalidFieldError, TypeError, ValueError):
     """An argument has the wrong type or value."""
 
     def __init__(self, message: str, details: Mapping[str, str] | None = None) -> None:

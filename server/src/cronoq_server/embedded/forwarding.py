@@ -52,6 +52,7 @@ _OPTIONS: Final = (
     # Bursts of calls queue here; the engine has its own bounds.
     ("grpc.server.max_pending_requests", 1 << 30),
     ("grpc.server.max_pending_requests_hard_limit", 1 << 30),
+    ("grpc.server_max_unrequested_time_in_server", 86_400),
 )
 _NOT_EXECUTED: Final = (ErrorReason.NOT_LEADER, ErrorReason.STOPPING)
 _LEADER_LOST: Final = Refusal(
@@ -221,7 +222,8 @@ class Forwarder:
         channel = await self._connect()
         if channel is None:
             raise Refused(_NO_LEADER)
-        call: Any = channel.unary_stream(f"/{_SERVICE}/{name}")(msgpack.encode(arguments))
+        method: Any = channel.unary_stream(f"/{_SERVICE}/{name}")
+        call = method(msgpack.encode(arguments))
         try:
             while (reply := await call.read()) is not grpc.aio.EOF:
                 refusal, value = msgpack.decode(reply, type=_types(name)[1])
@@ -231,6 +233,7 @@ class Forwarder:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNKNOWN:
                 raise Refused(Refusal(ErrorReason.INTERNAL, str(error.details()))) from error
+            raise Refused(_LEADER_LOST) from error
         except asyncio.CancelledError:
             # Closing a channel cancels its calls too.
             if (task := asyncio.current_task()) is None or task.cancelling():

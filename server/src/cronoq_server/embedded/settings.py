@@ -76,7 +76,7 @@ def check_types(pools: Sequence[object], store: object) -> None:
     for index, pool in enumerate(pools):
         if not isinstance(pool, Pool):
             raise TypeError(f"pools[{index}]: must be a Pool, not {type(pool).__name__}")
-        if pool.handler is not None and not (isinstance(pool.slots, int) and pool.slots >= 0):
+        if pool.handler is not None and not (hasattr(pool.slots, "__index__") and pool.slots >= 0):
             raise TypeError(f"pools[{index}].slots: must be a whole number, not {pool.slots!r}")
 
 
