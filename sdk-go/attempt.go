@@ -13,7 +13,7 @@ import (
 // host is what an attempt needs of the worker that runs it.
 type host interface {
 	codec() Codec
-	tellProgress(of *run, progress *pb.Progress)
+	tellProgress(of *runningAttempt, progress *pb.Progress)
 	fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error)
 	panicked(attempt *Attempt, thrown any, stack []byte)
 }
@@ -23,7 +23,7 @@ type host interface {
 // TaskID and Number together are the fencing token toward outside systems: a higher number of the
 // same task is the newer attempt.
 type Attempt struct {
-	run  *run
+	run  *runningAttempt
 	host host
 }
 

@@ -124,17 +124,17 @@ func (e *engagement) isIdle() bool {
 
 // cancelRest is WP-42: handlers are told to stop, and what does not end is reported without them.
 func (e *engagement) cancelRest() {
-	e.stopRuns(e.session.stopRuns(stopStopped))
+	e.stopAttempts(e.session.stopAttempts(stopStopped))
 	e.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
 	e.untilDrained(e.isIdle)
-	rest := e.session.openRuns()
+	rest := e.session.openAttempts()
 	if len(rest) == 0 {
 		return
 	}
-	ends := make([]endedRun, len(rest))
+	ends := make([]endedAttempt, len(rest))
 	tasks := make([]uint64, len(rest))
 	for index, each := range rest {
-		ends[index] = endedRun{each, interrupted}
+		ends[index] = endedAttempt{each, interrupted}
 		tasks[index] = each.message.GetTaskId()
 	}
 	e.options.Logger.Warn("cronoq: handlers do not end", "tasks", tasks)

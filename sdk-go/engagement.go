@@ -35,14 +35,14 @@ type engagement struct {
 	handlers *handlerSet
 	session  *session
 	link     *link
-	ends     *queue[endedRun]
+	ends     *queue[endedAttempt]
 	hooks    *queue[func()]
 	stopped  chan struct{}
 	report   DrainReport // Valid once stopped is closed.
 
 	mu          sync.Mutex
-	backlog     []*run
-	active      map[*run]struct{} // Running, or ended without a report yet.
+	backlog     []*runningAttempt
+	active      map[*runningAttempt]struct{} // Running, or ended without a report yet.
 	unknown     []uint64
 	changes     chan struct{} // Closed and made anew with every change.
 	isStopping  bool
@@ -54,8 +54,8 @@ func newEngagement(
 	options WorkerOptions, connection connectOptions, handlers *handlerSet,
 ) *engagement {
 	made := &engagement{
-		options: options, handlers: handlers, ends: newQueue[endedRun](), hooks: newQueue[func()](),
-		stopped: make(chan struct{}), active: map[*run]struct{}{}, changes: make(chan struct{}),
+		options: options, handlers: handlers, ends: newQueue[endedAttempt](), hooks: newQueue[func()](),
+		stopped: make(chan struct{}), active: map[*runningAttempt]struct{}{}, changes: make(chan struct{}),
 	}
 	made.session = newSession(&pb.Register{
 		Pool: options.Pool, Slots: uint32(options.Slots), WorkerName: options.Name,
@@ -84,7 +84,7 @@ func (e *engagement) start() {
 
 // --- what the link says ---------------------------------------------------------------------------
 
-func (e *engagement) begin(runs []*run) {
+func (e *engagement) begin(runs []*runningAttempt) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.isStopping {
@@ -97,7 +97,7 @@ func (e *engagement) begin(runs []*run) {
 	e.startWaiting()
 }
 
-func (e *engagement) stopRuns(runs []*run) {
+func (e *engagement) stopAttempts(runs []*runningAttempt) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	for _, each := range runs {
@@ -151,7 +151,7 @@ func (e *engagement) gaveUp(code codes.Code, message string) {
 	e.failure = made
 	e.mu.Unlock()
 	// No heartbeat will renew their leases, so the tasks will run elsewhere.
-	e.stopRuns(e.session.stopRuns(stopLost))
+	e.stopAttempts(e.session.stopAttempts(stopLost))
 	e.changed()
 }
 
@@ -189,7 +189,7 @@ func (e *engagement) callHook(hook func()) {
 
 func (e *engagement) codec() Codec { return e.options.Codec }
 
-func (e *engagement) tellProgress(of *run, progress *pb.Progress) {
+func (e *engagement) tellProgress(of *runningAttempt, progress *pb.Progress) {
 	if e.session.setProgress(of, progress) {
 		nudge(e.link.pulse)
 	}
@@ -228,7 +228,7 @@ func (e *engagement) startWaiting() {
 }
 
 // unknownKind is WP-13: nacked the first time, since another worker may know it; permanent the second.
-func (e *engagement) unknownKind(of *run) outcome {
+func (e *engagement) unknownKind(of *runningAttempt) outcome {
 	text := fmt.Sprintf("no handler for kind %q", of.message.GetKind())
 	task := of.message.GetTaskId()
 	if slices.Contains(e.unknown, task) {
@@ -241,7 +241,7 @@ func (e *engagement) unknownKind(of *run) outcome {
 	return nacked{text}
 }
 
-func (e *engagement) execute(found handler, of *run) {
+func (e *engagement) execute(found handler, of *runningAttempt) {
 	attempt := &Attempt{run: of, host: e}
 	execute(found, attempt, e.options.Interceptors, func(how outcome) { e.ended(attempt, how) })
 }
@@ -264,14 +264,14 @@ func (e *engagement) ended(attempt *Attempt, how outcome) {
 }
 
 // end has the end of a run reported; the lock is held.
-func (e *engagement) end(of *run, how outcome) {
+func (e *engagement) end(of *runningAttempt, how outcome) {
 	e.active[of] = struct{}{}
-	e.ends.put(endedRun{of, how})
+	e.ends.put(endedAttempt{of, how})
 }
 
 // gathered adds what ends at the same time: handlers that can run get their turn before the report is
 // made, since a message for each costs the server several times as much.
-func (e *engagement) gathered(ends []endedRun) []endedRun {
+func (e *engagement) gathered(ends []endedAttempt) []endedAttempt {
 	for range gatherTurns {
 		runtime.Gosched()
 		more := e.ends.rest()

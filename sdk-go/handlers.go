@@ -154,7 +154,7 @@ func called(found handler, attempt *Attempt, interceptors []Interceptor) outcome
 }
 
 // afterStop is what a failure comes to when the handler had been told to stop (WP-24, WP-42).
-func afterStop(of *run, how outcome, err error) outcome {
+func afterStop(of *runningAttempt, how outcome, err error) outcome {
 	// Many libraries report a cancelled context by an error of their own.
 	fail, isFailed := how.(failed)
 	isPlainError := err != nil && isFailed && !fail.isPermanent && fail.retryAfter == nil

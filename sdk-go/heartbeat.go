@@ -31,10 +31,10 @@ func (s *session) nextPulse(now instant) instant {
 }
 
 // pulse sends the heartbeat that is due and returns the runs whose lease ran out (WP-24).
-func (s *session) pulse(now instant) []*run {
+func (s *session) pulse(now instant) []*runningAttempt {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var expired []*run
+	var expired []*runningAttempt
 	for _, each := range s.runs {
 		if each.stop() == "" && s.expiresAt(each) <= now {
 			each.tell(stopExpired, "")
@@ -60,7 +60,7 @@ func (s *session) beatDue() instant {
 }
 
 // expiresAt counts by our clock alone: the server granted no more than this.
-func (s *session) expiresAt(each *run) instant {
+func (s *session) expiresAt(each *runningAttempt) instant {
 	return max(each.arrivedAt, s.confirmedAt) + each.ttl
 }
 
@@ -119,7 +119,7 @@ func (s *session) news() []*pb.LeaseProgress {
 }
 
 // setProgress keeps the last word of a run; true if it is the first one since the last heartbeat.
-func (s *session) setProgress(of *run, progress *pb.Progress) bool {
+func (s *session) setProgress(of *runningAttempt, progress *pb.Progress) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	of.progress, of.isNewProgress = progress, true

@@ -34,8 +34,8 @@ var outputPauses = []time.Duration{
 
 // listener hears what happens on the link; called on the link's goroutines, and never waits.
 type listener interface {
-	begin(runs []*run)
-	stopRuns(runs []*run)
+	begin(runs []*runningAttempt)
+	stopAttempts(runs []*runningAttempt)
 	connected(endpoint string)
 	disconnected(endpoint, reason string)
 	redirected(endpoint, refused string)
@@ -269,7 +269,7 @@ func (l *link) accepted(answer *pb.Registered, outbox *queue[*pb.WorkerMessage],
 	}
 	l.listener.connected(at)
 	if len(lost) > 0 {
-		l.listener.stopRuns(lost)
+		l.listener.stopAttempts(lost)
 	}
 	l.listener.changed()
 }
@@ -281,7 +281,7 @@ func (l *link) take(message *pb.ServerMessage) {
 		nudge(l.pulse) // A lease may be shorter than those before.
 	}
 	if len(got.stopped) > 0 {
-		l.listener.stopRuns(got.stopped)
+		l.listener.stopAttempts(got.stopped)
 	}
 	if got.shutdown != nil {
 		l.logger.Info("cronoq: server is shutting down", "reason", got.shutdown.GetReason())
@@ -318,7 +318,7 @@ func (l *link) keepTime() {
 		}
 		timer.Stop()
 		if expired := l.session.pulse(l.clock()); len(expired) > 0 {
-			l.listener.stopRuns(expired)
+			l.listener.stopAttempts(expired)
 		}
 	}
 }

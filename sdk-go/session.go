@@ -52,8 +52,8 @@ func (s *stopCause) Error() string { return or(s.reason, string(s.kind)) }
 // Unwrap makes it one of the ways in which a context is cancelled.
 func (s *stopCause) Unwrap() error { return context.Canceled }
 
-// run is one lease in this process, from its arrival until its report is written.
-type run struct {
+// runningAttempt is one lease in this process, from its arrival until its report is written.
+type runningAttempt struct {
 	message   *pb.Lease
 	arrivedAt instant
 	ttl       time.Duration
@@ -66,19 +66,19 @@ type run struct {
 	isNewProgress bool
 }
 
-func newRun(message *pb.Lease, now instant, ttl time.Duration) *run {
+func newRunningAttempt(message *pb.Lease, now instant, ttl time.Duration) *runningAttempt {
 	if message.LeaseTtlS != nil {
 		ttl = durationOf(message.GetLeaseTtlS())
 	}
 	ctx, cancel := context.WithCancelCause(context.Background())
-	return &run{message: message, arrivedAt: now, ttl: ttl, ctx: ctx, cancel: cancel}
+	return &runningAttempt{message: message, arrivedAt: now, ttl: ttl, ctx: ctx, cancel: cancel}
 }
 
 // tell tells the handler to stop; the first reason counts.
-func (r *run) tell(kind stopKind, reason string) { r.cancel(&stopCause{kind, reason}) }
+func (r *runningAttempt) tell(kind stopKind, reason string) { r.cancel(&stopCause{kind, reason}) }
 
 // stop is why the handler was told to stop; empty if it was not.
-func (r *run) stop() stopKind {
+func (r *runningAttempt) stop() stopKind {
 	if cause, isTold := context.Cause(r.ctx).(*stopCause); isTold {
 		return cause.kind
 	}
@@ -87,8 +87,8 @@ func (r *run) stop() stopKind {
 
 // received is what one message of the server means for the worker.
 type received struct {
-	begun    []*run
-	stopped  []*run
+	begun    []*runningAttempt
+	stopped  []*runningAttempt
 	shutdown *pb.Shutdown
 }
 
@@ -105,9 +105,9 @@ type sentBeat struct {
 	at     instant
 }
 
-// endedRun is a run and how it ended.
-type endedRun struct {
-	run *run
+// endedAttempt is a run and how it ended.
+type endedAttempt struct {
+	run *runningAttempt
 	how outcome
 }
 
@@ -120,7 +120,7 @@ type session struct {
 	version         uint32
 	ttl             time.Duration
 	maxMessageBytes int
-	runs            map[uint64]*run
+	runs            map[uint64]*runningAttempt
 	recent          []uint64 // A ring once it is full.
 	recentNext      int
 	recentSet       map[uint64]struct{}
@@ -146,7 +146,7 @@ type session struct {
 func newSession(register *pb.Register, maxMessageBytes int) *session {
 	return &session{
 		register: register, maxMessageBytes: maxMessageBytes, version: protocolVersion,
-		ttl: leaseTTLDefault, runs: map[uint64]*run{}, recentSet: map[uint64]struct{}{},
+		ttl: leaseTTLDefault, runs: map[uint64]*runningAttempt{}, recentSet: map[uint64]struct{}{},
 	}
 }
 
@@ -174,7 +174,7 @@ func (s *session) opening(now instant) *pb.WorkerMessage {
 // accepted takes the server's acceptance and returns the runs that it did not adopt.
 func (s *session) accepted(
 	answer *pb.Registered, write func(*pb.WorkerMessage), now instant,
-) []*run {
+) []*runningAttempt {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.version = or(answer.GetProtocolVersion(), 1)
@@ -202,8 +202,8 @@ func (s *session) accepted(
 }
 
 // loseUnadopted is WP-32: what the server does not adopt is no longer ours; told are those that run.
-func (s *session) loseUnadopted(adopted []uint64) []*run {
-	var running []*run
+func (s *session) loseUnadopted(adopted []uint64) []*runningAttempt {
+	var running []*runningAttempt
 	isAdopted := make(map[uint64]bool, len(adopted))
 	for _, lease := range adopted {
 		isAdopted[lease] = true
@@ -281,9 +281,9 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 	return got
 }
 
-func (s *session) begin(leases []*pb.Lease, now instant) []*run {
-	var begun []*run
-	var late []endedRun
+func (s *session) begin(leases []*pb.Lease, now instant) []*runningAttempt {
+	var begun []*runningAttempt
+	var late []endedAttempt
 	for _, message := range leases {
 		lease := message.GetLease()
 		_, isRunning := s.runs[lease]
@@ -291,10 +291,10 @@ func (s *session) begin(leases []*pb.Lease, now instant) []*run {
 			continue // WP-12
 		}
 		s.lastLease = max(s.lastLease, lease)
-		made := newRun(message, now, s.ttl)
+		made := newRunningAttempt(message, now, s.ttl)
 		s.runs[lease] = made
 		if s.isDraining { // WP-41
-			late = append(late, endedRun{made, nacked{"worker is stopping"}})
+			late = append(late, endedAttempt{made, nacked{"worker is stopping"}})
 		} else {
 			begun = append(begun, made)
 		}
@@ -303,8 +303,8 @@ func (s *session) begin(leases []*pb.Lease, now instant) []*run {
 	return begun
 }
 
-func (s *session) abort(aborts []*pb.Abort) []*run {
-	var stopped []*run
+func (s *session) abort(aborts []*pb.Abort) []*runningAttempt {
+	var stopped []*runningAttempt
 	for _, abort := range aborts {
 		aborted, isHere := s.runs[abort.GetLease()]
 		if !isHere || aborted.isAborted {
@@ -330,10 +330,10 @@ func (s *session) confirm(receipt *pb.Receipt) {
 }
 
 // report reports how runs ended, in as few messages as fit (WP-20, WP-21).
-func (s *session) report(ends []endedRun, now instant) {
+func (s *session) report(ends []endedAttempt, now instant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	hasNews := func(end endedRun) bool { return end.run.isNewProgress }
+	hasNews := func(end endedAttempt) bool { return end.run.isNewProgress }
 	// WP-25: the last progress goes out before the report, in as many as it takes.
 	for s.hasProgress && s.write != nil && slices.ContainsFunc(ends, hasNews) {
 		s.beat(now)
@@ -341,7 +341,7 @@ func (s *session) report(ends []endedRun, now instant) {
 	s.put(ends)
 }
 
-func (s *session) put(ends []endedRun) {
+func (s *session) put(ends []endedAttempt) {
 	room := s.room()
 	left := room
 	var filling *sentReports
@@ -379,7 +379,7 @@ func (s *session) put(ends []endedRun) {
 // room is what a message of many parts may take.
 func (s *session) room() int { return max(reportSizeMin, s.maxMessageBytes) - messageRoom/2 }
 
-func (s *session) sendable(end endedRun) outcome {
+func (s *session) sendable(end endedAttempt) outcome {
 	if end.run.isAborted {
 		return cancelled{} // WP-16: whatever it came to, the task is cancelled.
 	}
@@ -438,11 +438,11 @@ func (s *session) putNoSlots() {
 	}
 }
 
-// stopRuns tells every run to stop that was not told yet, and returns them.
-func (s *session) stopRuns(kind stopKind) []*run {
+// stopAttempts tells every run to stop that was not told yet, and returns them.
+func (s *session) stopAttempts(kind stopKind) []*runningAttempt {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var stopped []*run
+	var stopped []*runningAttempt
 	for _, each := range s.runs {
 		if each.stop() == "" {
 			each.tell(kind, "")
@@ -452,11 +452,11 @@ func (s *session) stopRuns(kind stopKind) []*run {
 	return stopped
 }
 
-// openRuns returns the runs without a report.
-func (s *session) openRuns() []*run {
+// openAttempts returns the runs without a report.
+func (s *session) openAttempts() []*runningAttempt {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	open := make([]*run, 0, len(s.runs))
+	open := make([]*runningAttempt, 0, len(s.runs))
 	for _, each := range s.runs {
 		open = append(open, each)
 	}

@@ -57,7 +57,7 @@ func TestSession_BeatsEveryThirdOfTheTTL(t *testing.T) {
 	if !slices.Equal(beat.GetLeases(), []uint64{5}) || beat.GetLastLease() != 5 || beat.GetNumber() != 1 {
 		t.Errorf("got %v", beat)
 	}
-	made.report([]endedRun{{run, completed{}}}, 11*time.Second)
+	made.report([]endedAttempt{{run, completed{}}}, 11*time.Second)
 	to.take()
 	made.pulse(20 * time.Second)
 	if last := to.take()[0].GetHeartbeats(); len(last.GetLeases()) != 0 || last.GetNumber() != 2 {
@@ -97,7 +97,7 @@ func TestSession_SendsProgressBeforeTheReport(t *testing.T) {
 	if due := made.nextPulse(0); due != progressInterval {
 		t.Errorf("due at %s", due)
 	}
-	made.report([]endedRun{{run, completed{}}}, 0)
+	made.report([]endedAttempt{{run, completed{}}}, 0)
 	written := to.take()
 	if len(written) != 2 || written[0].GetHeartbeats().GetProgress()[0].GetProgress().GetFraction() != 0.2 ||
 		written[1].GetReports() == nil {
@@ -112,9 +112,9 @@ func TestSession_SplitsReports(t *testing.T) {
 	for index := range numbers {
 		numbers[index] = uint64(index + 1)
 	}
-	var ends []endedRun
+	var ends []endedAttempt
 	for _, run := range made.receive(leaseOf(numbers...), 0).begun {
-		ends = append(ends, endedRun{run, completed{}})
+		ends = append(ends, endedAttempt{run, completed{}})
 	}
 	ends[0].how = completed{output: make([]byte, 200_000)}
 	ends[1].how = completed{output: make([]byte, 200_000)}
@@ -139,9 +139,9 @@ func TestSession_SplitsReports(t *testing.T) {
 func TestSession_BeginsAnewWithAServerThatDoes(t *testing.T) {
 	made, to := openSession(&pb.Registered{SessionToken: []byte("a")})
 	begun := made.receive(leaseOf(1, 2), 0).begun
-	made.report([]endedRun{{begun[0], completed{}}}, 0)
+	made.report([]endedAttempt{{begun[0], completed{}}}, 0)
 	made.receive(receiptOf(1, 0), 0)
-	made.report([]endedRun{{begun[1], completed{}}}, 0)
+	made.report([]endedAttempt{{begun[1], completed{}}}, 0)
 	made.broken()
 	resume := made.opening(1).GetRegister().GetResume()
 	if !slices.Equal(resume.GetLeases(), []uint64{2}) {
@@ -168,7 +168,7 @@ func TestSession_KeepsTheFirstReasonButCancelsTheAborted(t *testing.T) {
 		t.Errorf("got %v, %v", got, context.Cause(run.ctx))
 	}
 	to.take()
-	made.report([]endedRun{{run, completed{}}}, 0)
+	made.report([]endedAttempt{{run, completed{}}}, 0)
 	if report := to.take()[0].GetReports().GetReports()[0]; report.GetCancelled() == nil {
 		t.Errorf("got %v", report)
 	}
@@ -183,9 +183,9 @@ func TestSession_SendsProgressAsFarAsItFits(t *testing.T) {
 		numbers[index] = uint64(index + 1)
 	}
 	runs := made.receive(leaseOf(numbers...), 0).begun
-	ends := make([]endedRun, count)
+	ends := make([]endedAttempt, count)
 	for index, run := range runs {
-		ends[index] = endedRun{run, completed{}}
+		ends[index] = endedAttempt{run, completed{}}
 		made.setProgress(run, &pb.Progress{Data: make([]byte, progressBytesMax), Fraction: new(0.5)})
 	}
 	made.pulse(progressInterval)
@@ -212,7 +212,7 @@ func TestSession_SendsProgressAsFarAsItFits(t *testing.T) {
 func TestSession_RestsAfterTheLastWord(t *testing.T) {
 	made, to := openSession(&pb.Registered{LeaseTtlS: new(30.0)})
 	run := made.receive(leaseOf(1), 0).begun[0]
-	made.report([]endedRun{{run, completed{}}}, 0)
+	made.report([]endedAttempt{{run, completed{}}}, 0)
 	made.pulse(10 * time.Second)
 	made.setProgress(run, &pb.Progress{})
 	made.pulse(11 * time.Second)

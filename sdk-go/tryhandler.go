@@ -96,7 +96,7 @@ func TryHandler[In, Out any](
 		}
 		message.Payload, message.ContentType = raw, contentType
 	}
-	of := newRun(message, 0, leaseTTLDefault)
+	of := newRunningAttempt(message, 0, leaseTTLDefault)
 	defer of.cancel(nil)
 	defer context.AfterFunc(ctx, func() { of.tell(stopAborted, "") })()
 	attempt := &Attempt{run: of, host: &fakeHost{fake, codec}}
@@ -150,7 +150,7 @@ type fakeHost struct {
 
 func (h *fakeHost) codec() Codec { return h.encoding }
 
-func (h *fakeHost) tellProgress(_ *run, progress *pb.Progress) {
+func (h *fakeHost) tellProgress(_ *runningAttempt, progress *pb.Progress) {
 	if h.fake.OnProgress != nil {
 		h.fake.OnProgress(*readProgress(progress))
 	}

@@ -19,7 +19,7 @@ use crate::convert::{duration_of, maybe_instant, read_progress, read_status};
 use crate::errors::{Error, ErrorKind, Result, TaskFailure};
 use crate::payload::{self, Codec};
 use crate::proto;
-use crate::run::Run;
+use crate::running_attempt::RunningAttempt;
 use crate::spec::{Numbered, Priority, TaskStatus};
 use crate::views::Progress;
 
@@ -127,7 +127,7 @@ pub(crate) trait Host: Send + Sync {
 /// outside systems: a higher number of the same task is the newer attempt.
 #[derive(Clone)]
 pub struct Attempt {
-    pub(crate) run: Arc<Run>,
+    pub(crate) run: Arc<RunningAttempt>,
     pub(crate) host: Arc<dyn Host>,
 }
 

@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 use super::{Command, Engagement, Phase};
 use crate::outcome::Outcome;
 use crate::reconnect::Moment;
-use crate::run::Stop;
+use crate::running_attempt::Stop;
 
 /// What a handler that was told to stop gets before its attempt is reported anyway.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ impl Engagement {
                 self.shorten(ends_at);
             }
             Command::Abandon => {
-                self.session.stop_runs(Stop::Stopped);
+                self.session.stop_attempts(Stop::Stopped);
                 self.link.abandon();
                 self.phase = Phase::Over;
             }
@@ -60,7 +60,7 @@ impl Engagement {
             let next = match self.phase {
                 Phase::Draining(until) if is_idle => Phase::Settling(until.max(now + STOP_GRACE)),
                 Phase::Draining(until) if until <= now => {
-                    let stopped = self.session.stop_runs(Stop::Stopped);
+                    let stopped = self.session.stop_attempts(Stop::Stopped);
                     self.told_to_stop(stopped);
                     Phase::Cancelling(now + STOP_GRACE)
                 }
@@ -92,7 +92,7 @@ impl Engagement {
 
     /// WP-42: what does not end is reported without its handler, which is dropped where it waits.
     fn report_rest(&mut self) {
-        let rest = self.session.open_runs();
+        let rest = self.session.open_attempts();
         if !rest.is_empty() {
             let tasks: Vec<u64> = rest.iter().map(|run| run.message.task_id).collect();
             tracing::warn!(?tasks, "handlers do not end");

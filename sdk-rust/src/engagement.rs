@@ -29,7 +29,7 @@ use crate::payload::Codec;
 use crate::proto;
 use crate::proto::server_message::Message as Heard;
 use crate::reconnect::{Decision, Event, FATAL_CODES, Moment, ReconnectPolicy, ReconnectSettings};
-use crate::run::{Run, Stop};
+use crate::running_attempt::{RunningAttempt, Stop};
 use crate::session::{PROTOCOL_VERSION, Session};
 
 #[path = "drain.rs"]
@@ -76,7 +76,7 @@ enum Phase {
 }
 
 type Hook = Box<dyn FnOnce() + Send>;
-type Ended = (Arc<Run>, Outcome);
+type Ended = (Arc<RunningAttempt>, Outcome);
 
 /// One start of a worker, up to its stop.
 pub(crate) struct Engagement {
@@ -98,7 +98,7 @@ pub(crate) struct Engagement {
     ends_sender: mpsc::UnboundedSender<Ended>,
     hooks: mpsc::UnboundedSender<Hook>,
     state: watch::Sender<State>,
-    backlog: VecDeque<Arc<Run>>,
+    backlog: VecDeque<Arc<RunningAttempt>>,
     /// Tasks of the handlers that run, by the serial number of their run.
     active: HashMap<u64, AbortHandle>,
     unknown: VecDeque<u64>,
@@ -353,7 +353,7 @@ impl Engagement {
         let error = Error::new(ErrorKind::GaveUp, format!("{code}: {message}"));
         self.state.send_modify(|state| state.failure = Some(error.with_details(details)));
         // No heartbeat will renew their leases, so the tasks will run elsewhere.
-        let lost = self.session.stop_runs(Stop::Lost);
+        let lost = self.session.stop_attempts(Stop::Lost);
         self.told_to_stop(lost);
         // No server takes what handlers come to, so a stop has nothing to wait for.
         let now = self.now();
@@ -392,7 +392,7 @@ impl Engagement {
     }
 
     /// WP-13: nacked the first time, since another worker may know it; permanent the second.
-    fn unknown_kind(&mut self, run: &Run) -> Outcome {
+    fn unknown_kind(&mut self, run: &RunningAttempt) -> Outcome {
         let text = format!("no handler for kind {:?}", run.message.kind);
         let task = run.message.task_id;
         if self.unknown.contains(&task) {
@@ -424,7 +424,7 @@ impl Engagement {
         self.told_to_stop(expired);
     }
 
-    fn told_to_stop(&mut self, runs: Vec<Arc<Run>>) {
+    fn told_to_stop(&mut self, runs: Vec<Arc<RunningAttempt>>) {
         let mut unrun = Vec::new();
         for run in runs {
             if let Some(place) =
@@ -461,7 +461,7 @@ fn register_of(options: &WorkerOptions, handlers: &Handlers) -> proto::Register 
     }
 }
 
-fn log_end(run: &Run, outcome: &Outcome) {
+fn log_end(run: &RunningAttempt, outcome: &Outcome) {
     let task = run.message.task_id;
     match outcome {
         Outcome::Failed { message, is_permanent, .. } if run.stop().is_none() => {
@@ -473,7 +473,7 @@ fn log_end(run: &Run, outcome: &Outcome) {
 }
 
 /// A handler's place in its slot; however the handler's task ends, its end is told.
-struct Place(Option<(Arc<Run>, mpsc::UnboundedSender<Ended>)>);
+struct Place(Option<(Arc<RunningAttempt>, mpsc::UnboundedSender<Ended>)>);
 
 impl Place {
     fn end(mut self, outcome: Outcome) {

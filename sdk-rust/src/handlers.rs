@@ -19,7 +19,7 @@ use crate::attempt::{Attempt, Ending, HandlerError};
 use crate::errors::{Error, ErrorKind, Result};
 use crate::outcome::Outcome;
 use crate::payload::{self, Encoded};
-use crate::run::{Run, Stop};
+use crate::running_attempt::{RunningAttempt, Stop};
 
 /// What a handler comes to: an encoded value, a value that cannot be encoded, or another end.
 type Ended = Result<Result<Encoded>, HandlerError>;
@@ -206,7 +206,7 @@ async fn intercepted(
     made.ok_or_else(|| HandlerError::retryable("an interceptor did not run the handler"))
 }
 
-fn meaning_of(run: &Run, ended: Ended) -> Outcome {
+fn meaning_of(run: &RunningAttempt, ended: Ended) -> Outcome {
     let error = match ended {
         Ok(Ok(encoded)) => return Outcome::Completed(encoded),
         Ok(Err(error)) => return Outcome::permanent(format!("output not encodable: {error}")), // WP-18
@@ -234,7 +234,7 @@ fn meaning_of(run: &Run, ended: Ended) -> Outcome {
 }
 
 /// What a failure comes to when the lease had run out: a retryable one, whatever it was (WP-24).
-fn after_stop(run: &Run, outcome: Outcome) -> Outcome {
+fn after_stop(run: &RunningAttempt, outcome: Outcome) -> Outcome {
     match run.stop() {
         Some(Stop::Expired) => Outcome::retryable(Stop::Expired.text()),
         _ => outcome,

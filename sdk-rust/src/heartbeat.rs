@@ -9,7 +9,7 @@ use super::{RECEIPTS_SINCE, Said, Session, said};
 use crate::attempt::PROGRESS_BYTES_MAX;
 use crate::proto;
 use crate::reconnect::Moment;
-use crate::run::{Run, Stop};
+use crate::running_attempt::{RunningAttempt, Stop};
 
 pub(crate) const BEATS_PER_TTL: u32 = 3;
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ impl Session {
     }
 
     /// Sends the heartbeat that is due and returns the runs whose lease ran out (WP-24).
-    pub(crate) fn pulse(&mut self, now: Moment) -> Vec<Arc<Run>> {
+    pub(crate) fn pulse(&mut self, now: Moment) -> Vec<Arc<RunningAttempt>> {
         let mut expired = Vec::new();
         for run in self.runs.values() {
             if run.stop().is_none() && self.expires_at(run) <= now {
@@ -56,7 +56,7 @@ impl Session {
     }
 
     /// By our clock alone: the server granted no more than this.
-    fn expires_at(&self, run: &Run) -> Moment {
+    fn expires_at(&self, run: &RunningAttempt) -> Moment {
         run.arrived_at.max(self.confirmed_at) + run.ttl
     }
 

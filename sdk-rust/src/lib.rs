@@ -55,7 +55,7 @@ mod outage;
 mod outcome;
 mod payload;
 mod reconnect;
-mod run;
+mod running_attempt;
 #[cfg(test)]
 mod scripted;
 mod session;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::payload::Encoded;
 use crate::proto;
 use crate::proto::report::Report as Told;
-use crate::run::Stop;
+use crate::running_attempt::Stop;
 
 pub(crate) const MESSAGE_BYTES_MAX: usize = 32 * 1024;
 const CUT_MARK: &str = " … (cut)";

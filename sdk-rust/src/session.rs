@@ -4,7 +4,7 @@
 //! reports keep their numbers and are kept until their receipt, leases are named in every resume.
 //! Messages in, messages out: they are written to whatever stream there is, in order.
 //!
-//! Owned by one task, which also keeps time; handlers share with it only their [`Run`].
+//! Owned by one task, which also keeps time; handlers share with it only their [`RunningAttempt`].
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::proto;
 use crate::proto::server_message::Message as Heard;
 use crate::proto::worker_message::Message as Said;
 use crate::reconnect::Moment;
-use crate::run::{Run, Stop};
+use crate::running_attempt::{RunningAttempt, Stop};
 
 #[path = "heartbeat.rs"]
 mod heartbeat;
@@ -45,8 +45,8 @@ const REPORTS_SIZE_MIN: usize = 256 * 1024;
 /// What one message of the server means for the worker.
 #[derive(Default)]
 pub(crate) struct Received {
-    pub(crate) begun: Vec<Arc<Run>>,
-    pub(crate) stopped: Vec<Arc<Run>>,
+    pub(crate) begun: Vec<Arc<RunningAttempt>>,
+    pub(crate) stopped: Vec<Arc<RunningAttempt>>,
     pub(crate) shutdown: Option<proto::Shutdown>,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct Session {
     version: u32,
     ttl: Duration,
     max_message_bytes: usize,
-    runs: BTreeMap<u64, Arc<Run>>,
+    runs: BTreeMap<u64, Arc<RunningAttempt>>,
     recent: VecDeque<u64>,
     recent_set: HashSet<u64>,
     sent: BTreeMap<u64, Sent>,
@@ -147,7 +147,7 @@ impl Session {
         answer: &proto::Registered,
         outbox: Outbox,
         now: Moment,
-    ) -> Vec<Arc<Run>> {
+    ) -> Vec<Arc<RunningAttempt>> {
         self.version = answer.protocol_version.max(1);
         self.token = answer.session_token.clone();
         self.ttl = answer.lease_ttl_s.map_or(LEASE_TTL_DEFAULT, duration_of);
@@ -174,7 +174,7 @@ impl Session {
     }
 
     /// WP-32: what the server does not adopt is no longer ours; told are those that run on.
-    fn lose_unadopted(&mut self, adopted: &HashSet<u64>) -> Vec<Arc<Run>> {
+    fn lose_unadopted(&mut self, adopted: &HashSet<u64>) -> Vec<Arc<RunningAttempt>> {
         let (kept, lost): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.runs)
             .into_iter()
             .partition(|(lease, _)| adopted.contains(lease));
@@ -261,7 +261,7 @@ impl Session {
                 continue; // WP-12
             }
             self.last_lease = self.last_lease.max(lease);
-            let run = Run::new(message, now, self.ttl);
+            let run = RunningAttempt::new(message, now, self.ttl);
             self.shortest_ttl = self.shortest_ttl.min(run.ttl);
             self.expiry_due = self.expiry_due.min(now + run.ttl);
             self.runs.insert(lease, Arc::clone(&run));
@@ -302,7 +302,7 @@ impl Session {
     // --- reports -----------------------------------------------------------------------------------
 
     /// Reports how runs ended, in as few messages as fit (WP-20, WP-21).
-    pub(crate) fn report(&mut self, ended: Vec<(Arc<Run>, Outcome)>, now: Moment) {
+    pub(crate) fn report(&mut self, ended: Vec<(Arc<RunningAttempt>, Outcome)>, now: Moment) {
         if ended.iter().any(|(run, _)| run.has_news()) {
             self.has_progress = true;
             // WP-25: the last progress goes out before the report, in as many as it takes.
@@ -316,7 +316,7 @@ impl Session {
         self.put_reports(ended);
     }
 
-    fn put_reports(&mut self, ended: Vec<(Arc<Run>, Outcome)>) {
+    fn put_reports(&mut self, ended: Vec<(Arc<RunningAttempt>, Outcome)>) {
         let room = self.room();
         let (mut reports, mut tasks, mut left) = (Vec::new(), Vec::new(), room);
         for (run, outcome) in ended {
@@ -348,7 +348,7 @@ impl Session {
         self.max_message_bytes.max(REPORTS_SIZE_MIN) - MESSAGE_ROOM / 2
     }
 
-    fn sendable(&self, run: &Run, outcome: Outcome) -> Outcome {
+    fn sendable(&self, run: &RunningAttempt, outcome: Outcome) -> Outcome {
         if run.stop() == Some(Stop::Aborted) {
             // WP-16: whatever it came to, the task is cancelled.
             return Outcome::Cancelled { reason: String::new() };
@@ -406,9 +406,9 @@ impl Session {
     }
 
     /// Marks every run that was not told to stop yet, and returns them.
-    pub(crate) fn stop_runs(&self, stop: Stop) -> Vec<Arc<Run>> {
+    pub(crate) fn stop_attempts(&self, stop: Stop) -> Vec<Arc<RunningAttempt>> {
         let running = self.runs.values().filter(|run| run.stop().is_none());
-        let stopped: Vec<Arc<Run>> = running.cloned().collect();
+        let stopped: Vec<Arc<RunningAttempt>> = running.cloned().collect();
         for run in &stopped {
             run.tell(stop, "");
         }
@@ -416,7 +416,7 @@ impl Session {
     }
 
     /// The runs without a report.
-    pub(crate) fn open_runs(&self) -> Vec<Arc<Run>> {
+    pub(crate) fn open_attempts(&self) -> Vec<Arc<RunningAttempt>> {
         self.runs.values().cloned().collect()
     }
 

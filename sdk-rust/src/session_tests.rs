@@ -38,7 +38,7 @@ impl Bench {
             .collect()
     }
 
-    fn lease(&mut self, leases: &[u64], now: Moment) -> Vec<Arc<Run>> {
+    fn lease(&mut self, leases: &[u64], now: Moment) -> Vec<Arc<RunningAttempt>> {
         let leases = leases.iter().map(|lease| lease_of(*lease)).collect();
         self.receive(Heard::Leases(proto::LeaseBatch { leases }), now).begun
     }

@@ -44,7 +44,7 @@ use crate::outcome::Outcome;
 use crate::payload::{self, Codec, Content, JsonCodec, Payload};
 use crate::proto;
 use crate::proto::testing_client::TestingClient;
-use crate::run::{Run, Stop};
+use crate::running_attempt::{RunningAttempt, Stop};
 use crate::session::LEASE_TTL_DEFAULT;
 use crate::spec::TaskStatus;
 use crate::transport::{call_error, dial};
@@ -264,7 +264,7 @@ where
 }
 
 async fn run(handler: Handler, fake: FakeAttempt) -> Result<HandlerOutcome> {
-    let run = Run::new(fake.lease()?, Duration::ZERO, LEASE_TTL_DEFAULT);
+    let run = RunningAttempt::new(fake.lease()?, Duration::ZERO, LEASE_TTL_DEFAULT);
     let codec = Arc::clone(&fake.codec);
     let interceptors = fake.interceptors.as_slice().into();
     let cancelled = fake.cancelled.clone();

@@ -31,7 +31,7 @@ impl Stop {
 }
 
 /// One lease in this process, from its arrival until its report is written.
-pub(crate) struct Run {
+pub(crate) struct RunningAttempt {
     /// Tells runs apart whose leases have the same number, from a server that began anew.
     pub(crate) serial: u64,
     pub(crate) message: proto::Lease,
@@ -49,7 +49,7 @@ struct Told {
     is_new_progress: bool,
 }
 
-impl Run {
+impl RunningAttempt {
     pub(crate) fn new(message: proto::Lease, arrived_at: Moment, ttl: Duration) -> Arc<Self> {
         static SERIALS: AtomicU64 = AtomicU64::new(1);
         let ttl = message.lease_ttl_s.map_or(ttl, duration_of);
