@@ -35,99 +35,99 @@ func (r *DrainReport) add(task uint64, how outcome) {
 }
 
 // stop drains (WP-40); the end of the context ends the drain. It returns when all is over.
-func (e *engagement) stop(ctx context.Context, drain time.Duration) {
-	e.shorten(drain)
+func (w *workerRun) stop(ctx context.Context, drain time.Duration) {
+	w.shorten(drain)
 	select {
-	case <-e.stopped:
+	case <-w.stopped:
 	case <-ctx.Done():
-		e.shorten(0)
-		<-e.stopped
+		w.shorten(0)
+		<-w.stopped
 	}
 }
 
-func (e *engagement) shorten(drain time.Duration) {
-	e.mu.Lock()
-	defer e.changed()
-	defer e.mu.Unlock()
+func (w *workerRun) shorten(drain time.Duration) {
+	w.mu.Lock()
+	defer w.changed()
+	defer w.mu.Unlock()
 	endsAt := monotonic() + drain
-	if !e.isStopping {
-		e.isStopping = true
-		e.drainEndsAt = endsAt
-		go e.runStop()
+	if !w.isStopping {
+		w.isStopping = true
+		w.drainEndsAt = endsAt
+		go w.runStop()
 		return
 	}
-	e.drainEndsAt = min(e.drainEndsAt, endsAt)
+	w.drainEndsAt = min(w.drainEndsAt, endsAt)
 }
 
-func (e *engagement) setDrainEnd(choose func(present instant) instant) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.drainEndsAt = choose(e.drainEndsAt)
+func (w *workerRun) setDrainEnd(choose func(present instant) instant) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.drainEndsAt = choose(w.drainEndsAt)
 }
 
-func (e *engagement) runStop() {
-	e.session.drain()
-	e.mu.Lock()
-	if e.failure != nil {
+func (w *workerRun) runStop() {
+	w.session.drain()
+	w.mu.Lock()
+	if w.failure != nil {
 		// No server takes what handlers come to, so nothing is worth waiting for.
-		e.drainEndsAt = monotonic()
+		w.drainEndsAt = monotonic()
 	}
-	for _, waiting := range e.backlog { // WP-41
-		e.end(waiting, nacked{"worker is stopping"})
+	for _, waiting := range w.backlog { // WP-41
+		w.end(waiting, nacked{"worker is stopping"})
 	}
-	e.backlog = nil
-	e.mu.Unlock()
-	e.untilDrained(e.isIdle)
-	if !e.isIdle() {
-		e.cancelRest()
+	w.backlog = nil
+	w.mu.Unlock()
+	w.untilDrained(w.isIdle)
+	if !w.isIdle() {
+		w.cancelRest()
 	}
-	e.setDrainEnd(func(present instant) instant { return max(present, monotonic()+stopGrace) })
-	e.link.close()
-	e.untilDrained(func() bool { return e.session.isSettled() || e.link.over() })
+	w.setDrainEnd(func(present instant) instant { return max(present, monotonic()+stopGrace) })
+	w.link.close()
+	w.untilDrained(func() bool { return w.session.isSettled() || w.link.over() })
 	// The server returns the leases that are in transit only after SetSlots(0), which needs a session.
-	e.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
-	e.untilDrained(func() bool { return !e.session.awaitsRegistration() })
-	e.closeLink()
-	e.summarize()
-	e.ends.close()
-	e.hooks.close()
-	close(e.stopped)
-	e.changed()
+	w.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
+	w.untilDrained(func() bool { return !w.session.awaitsRegistration() })
+	w.closeLink()
+	w.summarize()
+	w.ends.close()
+	w.hooks.close()
+	close(w.stopped)
+	w.changed()
 }
 
 // summarize completes the drain report and logs it.
-func (e *engagement) summarize() {
-	report := e.session.drainReport()
-	report.Unconfirmed = e.session.unconfirmedTasks()
-	e.mu.Lock()
-	for each := range e.active {
+func (w *workerRun) summarize() {
+	report := w.session.drainReport()
+	report.Unconfirmed = w.session.unconfirmedTasks()
+	w.mu.Lock()
+	for each := range w.active {
 		report.StillRunning = append(report.StillRunning, each.message.GetTaskId())
 	}
-	e.mu.Unlock()
-	e.report = report
-	e.options.Logger.Info("cronoq: worker stopped", "finished", len(report.Finished),
+	w.mu.Unlock()
+	w.report = report
+	w.options.Logger.Info("cronoq: worker stopped", "finished", len(report.Finished),
 		"returned", len(report.Returned), "interrupted", len(report.Interrupted),
 		"still_running", len(report.StillRunning), "unconfirmed", len(report.Unconfirmed))
 }
 
-func (e *engagement) stopping() bool {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return e.isStopping
+func (w *workerRun) stopping() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.isStopping
 }
 
-func (e *engagement) isIdle() bool {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return len(e.active) == 0
+func (w *workerRun) isIdle() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return len(w.active) == 0
 }
 
 // cancelRest is WP-42: handlers are told to stop, and what does not end is reported without them.
-func (e *engagement) cancelRest() {
-	e.stopAttempts(e.session.stopAttempts(stopStopped))
-	e.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
-	e.untilDrained(e.isIdle)
-	rest := e.session.openAttempts()
+func (w *workerRun) cancelRest() {
+	w.stopAttempts(w.session.stopAttempts(stopStopped))
+	w.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
+	w.untilDrained(w.isIdle)
+	rest := w.session.openAttempts()
 	if len(rest) == 0 {
 		return
 	}
@@ -137,16 +137,16 @@ func (e *engagement) cancelRest() {
 		ends[index] = endedAttempt{each, interrupted}
 		tasks[index] = each.message.GetTaskId()
 	}
-	e.options.Logger.Warn("cronoq: handlers do not end", "tasks", tasks)
-	e.session.report(ends, monotonic())
+	w.options.Logger.Warn("cronoq: handlers do not end", "tasks", tasks)
+	w.session.report(ends, monotonic())
 }
 
 // untilDrained waits for a fact, at most until the drain's end, which a second stop may draw nearer.
-func (e *engagement) untilDrained(isTrue func() bool) {
+func (w *workerRun) untilDrained(isTrue func() bool) {
 	for {
-		e.mu.Lock()
-		changes, endsAt := e.changes, e.drainEndsAt
-		e.mu.Unlock()
+		w.mu.Lock()
+		changes, endsAt := w.changes, w.drainEndsAt
+		w.mu.Unlock()
 		left := endsAt - monotonic()
 		if isTrue() || left <= 0 {
 			return
@@ -161,17 +161,17 @@ func (e *engagement) untilDrained(isTrue func() bool) {
 }
 
 // closeLink is WP-44.
-func (e *engagement) closeLink() {
-	if tasks := e.session.unconfirmedTasks(); len(tasks) > 0 {
-		e.options.Logger.Warn("cronoq: stopped before the server confirmed", "tasks", tasks)
+func (w *workerRun) closeLink() {
+	if tasks := w.session.unconfirmedTasks(); len(tasks) > 0 {
+		w.options.Logger.Warn("cronoq: stopped before the server confirmed", "tasks", tasks)
 	}
-	e.link.halfClose()
+	w.link.halfClose()
 	for range 2 {
-		e.setDrainEnd(func(instant) instant { return monotonic() + streamEndTime })
-		e.untilDrained(e.link.hasEnded)
-		if e.link.hasEnded() {
+		w.setDrainEnd(func(instant) instant { return monotonic() + streamEndTime })
+		w.untilDrained(w.link.hasEnded)
+		if w.link.hasEnded() {
 			return
 		}
-		e.link.abandon()
+		w.link.abandon()
 	}
 }

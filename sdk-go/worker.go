@@ -18,7 +18,7 @@ type Worker struct {
 	handlers   *handlerSet
 
 	mu      sync.Mutex
-	present *engagement
+	present *workerRun
 }
 
 // NewWorker makes a worker; it does nothing before Run or Start. It fails when an option is out of its
@@ -64,7 +64,7 @@ func (w *Worker) Start() error {
 		}
 	}
 	w.handlers.isFixed = true
-	w.present = newEngagement(w.options, w.connection, w.handlers)
+	w.present = newWorkerRun(w.options, w.connection, w.handlers)
 	w.present.start()
 	return nil
 }
@@ -119,7 +119,7 @@ func (w *Worker) Run(ctx context.Context) error {
 	return w.runPresent(ctx, present)
 }
 
-func (w *Worker) runPresent(ctx context.Context, present *engagement) error {
+func (w *Worker) runPresent(ctx context.Context, present *workerRun) error {
 	failure := present.until(ctx, func() bool {
 		select {
 		case <-present.stopped:
@@ -163,7 +163,7 @@ func (w *Worker) RunForever() error {
 	return w.runPresent(ctx, present)
 }
 
-func (w *Worker) current() (*engagement, error) {
+func (w *Worker) current() (*workerRun, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.present == nil {

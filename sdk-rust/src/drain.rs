@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
-use super::{Command, Engagement, Phase};
+use super::{Command, Phase, WorkerRun};
 use crate::outcome::Outcome;
 use crate::reconnect::Moment;
 use crate::running_attempt::Stop;
@@ -17,7 +17,7 @@ const STOP_GRACE: Duration = Duration::from_secs(1);
 /// How long the server gets to end a stream that this side has half-closed.
 const STREAM_END: Duration = Duration::from_secs(2);
 
-impl Engagement {
+impl WorkerRun {
     pub(super) fn on_command(&mut self, command: Command) {
         match command {
             Command::Stop(drain) => {

@@ -40,7 +40,6 @@ mod client;
 mod coalesce;
 mod convert;
 mod endpoint;
-mod engagement;
 mod errors;
 #[cfg(test)]
 mod fuzz_tests;
@@ -70,6 +69,7 @@ mod views;
 mod waits;
 mod watch;
 mod worker;
+mod worker_run;
 
 /// The wire contract: messages, clients and servers of `cronoq.v1`. Generated; needs no protoc.
 #[allow(

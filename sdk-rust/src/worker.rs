@@ -11,11 +11,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use crate::attempt::{Attempt, HandlerError};
-use crate::engagement::{Command, Engagement, State};
 use crate::errors::{Error, ErrorKind, Result};
 use crate::handlers::{Handlers, typed, typed_blocking};
 use crate::options::{ConnectOptions, WorkerOptions};
 use crate::shutdown::StopSignals;
+use crate::worker_run::{Command, State, WorkerRun};
 
 /// Runs handlers for the tasks of one pool.
 ///
@@ -173,11 +173,11 @@ impl Worker {
         if running.as_ref().is_some_and(|present| !present.is_over()) {
             return Err(Error::new(ErrorKind::Closed, "the worker was started already"));
         }
-        *running = Some(self.engage(runtime)?);
+        *running = Some(self.spawn_run(runtime)?);
         Ok(())
     }
 
-    fn engage(&self, runtime: Handle) -> Result<Running> {
+    fn spawn_run(&self, runtime: Handle) -> Result<Running> {
         let (commands, orders) = mpsc::unbounded_channel();
         let (state_sender, state) = watch::channel(State::default());
         let guard = RuntimeGuard(commands.clone());
@@ -193,7 +193,7 @@ impl Worker {
             .name("cronoq-worker".to_owned())
             .spawn(move || {
                 own.block_on(async move {
-                    Engagement::new(options, connect, handlers, runtime, orders, state_sender)
+                    WorkerRun::new(options, connect, handlers, runtime, orders, state_sender)
                         .run()
                         .await;
                 });

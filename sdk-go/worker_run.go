@@ -29,8 +29,8 @@ const (
 	gatherTurns = 16
 )
 
-// engagement is one start of a worker, up to its stop.
-type engagement struct {
+// workerRun is one start of a worker, up to its stop.
+type workerRun struct {
 	options  WorkerOptions
 	handlers *handlerSet
 	session  *session
@@ -50,10 +50,10 @@ type engagement struct {
 	failure     error
 }
 
-func newEngagement(
+func newWorkerRun(
 	options WorkerOptions, connection connectOptions, handlers *handlerSet,
-) *engagement {
-	made := &engagement{
+) *workerRun {
+	made := &workerRun{
 		options: options, handlers: handlers, ends: newQueue[endedAttempt](), hooks: newQueue[func()](),
 		stopped: make(chan struct{}), active: map[*runningAttempt]struct{}{}, changes: make(chan struct{}),
 	}
@@ -76,110 +76,110 @@ func newEngagement(
 	return made
 }
 
-func (e *engagement) start() {
-	go e.reportEnds()
-	go e.callHooks()
-	e.link.start()
+func (w *workerRun) start() {
+	go w.reportEnds()
+	go w.callHooks()
+	w.link.start()
 }
 
 // --- what the link says ---------------------------------------------------------------------------
 
-func (e *engagement) begin(runs []*runningAttempt) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if e.isStopping {
+func (w *workerRun) begin(runs []*runningAttempt) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.isStopping {
 		for _, each := range runs {
-			e.end(each, nacked{"worker is stopping"})
+			w.end(each, nacked{"worker is stopping"})
 		}
 		return
 	}
-	e.backlog = append(e.backlog, runs...)
-	e.startWaiting()
+	w.backlog = append(w.backlog, runs...)
+	w.startWaiting()
 }
 
-func (e *engagement) stopAttempts(runs []*runningAttempt) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
+func (w *workerRun) stopAttempts(runs []*runningAttempt) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
 	for _, each := range runs {
-		if place := slices.Index(e.backlog, each); place >= 0 {
-			e.backlog = slices.Delete(e.backlog, place, place+1)
-			e.end(each, nacked{"stopped before it began"})
-		} else if _, isActive := e.active[each]; !isActive {
+		if place := slices.Index(w.backlog, each); place >= 0 {
+			w.backlog = slices.Delete(w.backlog, place, place+1)
+			w.end(each, nacked{"stopped before it began"})
+		} else if _, isActive := w.active[each]; !isActive {
 			continue // It has just ended.
 		}
-		attempt := &Attempt{run: each, host: e}
+		attempt := &Attempt{run: each, host: w}
 		reason := attempt.CancelReason()
-		e.options.Logger.Info("cronoq: handler told to stop",
+		w.options.Logger.Info("cronoq: handler told to stop",
 			"task", attempt.TaskID(), "reason", reason)
-		if e.options.OnAbort != nil {
-			e.hooks.put(func() { e.options.OnAbort(attempt, reason) })
+		if w.options.OnAbort != nil {
+			w.hooks.put(func() { w.options.OnAbort(attempt, reason) })
 		}
 	}
 }
 
-func (e *engagement) connected(endpoint string) {
-	if e.options.OnConnect != nil {
-		e.hooks.put(func() { e.options.OnConnect(endpoint) })
+func (w *workerRun) connected(endpoint string) {
+	if w.options.OnConnect != nil {
+		w.hooks.put(func() { w.options.OnConnect(endpoint) })
 	}
 }
 
-func (e *engagement) disconnected(endpoint, reason string) {
-	e.options.Logger.Info("cronoq: disconnected", "endpoint", endpoint, "reason", reason)
-	if e.options.OnDisconnect != nil {
-		e.hooks.put(func() { e.options.OnDisconnect(endpoint, reason) })
+func (w *workerRun) disconnected(endpoint, reason string) {
+	w.options.Logger.Info("cronoq: disconnected", "endpoint", endpoint, "reason", reason)
+	if w.options.OnDisconnect != nil {
+		w.hooks.put(func() { w.options.OnDisconnect(endpoint, reason) })
 	}
 }
 
-func (e *engagement) redirected(endpoint, refused string) {
+func (w *workerRun) redirected(endpoint, refused string) {
 	if refused != "" {
-		e.options.Logger.Warn("cronoq: redirect not followed", "reason", refused)
+		w.options.Logger.Warn("cronoq: redirect not followed", "reason", refused)
 	} else {
-		e.options.Logger.Info("cronoq: redirected", "endpoint", endpoint)
+		w.options.Logger.Info("cronoq: redirected", "endpoint", endpoint)
 	}
-	if e.options.OnRedirect != nil {
-		e.hooks.put(func() { e.options.OnRedirect(endpoint, refused) })
+	if w.options.OnRedirect != nil {
+		w.hooks.put(func() { w.options.OnRedirect(endpoint, refused) })
 	}
 }
 
-func (e *engagement) gaveUp(code codes.Code, message string) {
-	e.options.Logger.Error("cronoq: giving up", "code", code.String(), "message", message)
+func (w *workerRun) gaveUp(code codes.Code, message string) {
+	w.options.Logger.Error("cronoq: giving up", "code", code.String(), "message", message)
 	made := failure(ErrGaveUp, "%s: %s", code, message)
 	// The code's name as all languages and the wire's documents write it.
 	made.Details = map[string]string{"code": rpccode.Code(code).String()}
 	made.cause = kindOf("", code)
-	e.mu.Lock()
-	e.failure = made
-	e.mu.Unlock()
+	w.mu.Lock()
+	w.failure = made
+	w.mu.Unlock()
 	// No heartbeat will renew their leases, so the tasks will run elsewhere.
-	e.stopAttempts(e.session.stopAttempts(stopLost))
-	e.changed()
+	w.stopAttempts(w.session.stopAttempts(stopLost))
+	w.changed()
 }
 
 // changed wakes whoever waits for a fact.
-func (e *engagement) changed() {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	close(e.changes)
-	e.changes = make(chan struct{})
+func (w *workerRun) changed() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	close(w.changes)
+	w.changes = make(chan struct{})
 }
 
-func (e *engagement) callHooks() {
+func (w *workerRun) callHooks() {
 	for {
-		hooks, isOpen := e.hooks.take()
+		hooks, isOpen := w.hooks.take()
 		if !isOpen {
 			return
 		}
 		for _, hook := range hooks {
-			e.callHook(hook)
+			w.callHook(hook)
 		}
 	}
 }
 
 // callHook keeps a fault of the user's hook from ending the program.
-func (e *engagement) callHook(hook func()) {
+func (w *workerRun) callHook(hook func()) {
 	defer func() {
 		if thrown := recover(); thrown != nil {
-			e.options.Logger.Error("cronoq: a hook panicked", "panic", thrown)
+			w.options.Logger.Error("cronoq: a hook panicked", "panic", thrown)
 		}
 	}()
 	hook()
@@ -187,94 +187,94 @@ func (e *engagement) callHook(hook func()) {
 
 // --- what attempts need ---------------------------------------------------------------------------
 
-func (e *engagement) codec() Codec { return e.options.Codec }
+func (w *workerRun) codec() Codec { return w.options.Codec }
 
-func (e *engagement) tellProgress(of *runningAttempt, progress *pb.Progress) {
-	if e.session.setProgress(of, progress) {
-		nudge(e.link.pulse)
+func (w *workerRun) tellProgress(of *runningAttempt, progress *pb.Progress) {
+	if w.session.setProgress(of, progress) {
+		nudge(w.link.pulse)
 	}
 }
 
-func (e *engagement) fetchOutput(
+func (w *workerRun) fetchOutput(
 	ctx context.Context, lease, taskID uint64,
 ) (*pb.Output, error) {
-	return e.link.fetchOutput(ctx, lease, taskID)
+	return w.link.fetchOutput(ctx, lease, taskID)
 }
 
-func (e *engagement) panicked(attempt *Attempt, thrown any, stack []byte) {
-	e.options.Logger.Error("cronoq: handler panicked",
+func (w *workerRun) panicked(attempt *Attempt, thrown any, stack []byte) {
+	w.options.Logger.Error("cronoq: handler panicked",
 		"task", attempt.TaskID(), "panic", fmt.Sprint(thrown), "stack", string(stack))
 }
 
 // --- running --------------------------------------------------------------------------------------
 
 // startWaiting starts what the slots allow (WP-11); the lock is held.
-func (e *engagement) startWaiting() {
-	for len(e.backlog) > 0 && len(e.active) < e.options.Slots {
-		next := e.backlog[0]
-		e.backlog = slices.Delete(e.backlog, 0, 1)
+func (w *workerRun) startWaiting() {
+	for len(w.backlog) > 0 && len(w.active) < w.options.Slots {
+		next := w.backlog[0]
+		w.backlog = slices.Delete(w.backlog, 0, 1)
 		if next.stop() != "" {
-			e.end(next, nacked{"stopped before it began"})
+			w.end(next, nacked{"stopped before it began"})
 			continue
 		}
-		found := e.handlers.find(next.message.GetKind())
+		found := w.handlers.find(next.message.GetKind())
 		if found == nil {
-			e.end(next, e.unknownKind(next))
+			w.end(next, w.unknownKind(next))
 			continue
 		}
-		e.active[next] = struct{}{}
-		go e.execute(found, next)
+		w.active[next] = struct{}{}
+		go w.execute(found, next)
 	}
 }
 
 // unknownKind is WP-13: nacked the first time, since another worker may know it; permanent the second.
-func (e *engagement) unknownKind(of *runningAttempt) outcome {
+func (w *workerRun) unknownKind(of *runningAttempt) outcome {
 	text := fmt.Sprintf("no handler for kind %q", of.message.GetKind())
 	task := of.message.GetTaskId()
-	if slices.Contains(e.unknown, task) {
+	if slices.Contains(w.unknown, task) {
 		return failed{message: text, isPermanent: true}
 	}
-	e.unknown = append(e.unknown, task)
-	if len(e.unknown) > unknownMax {
-		e.unknown = slices.Delete(e.unknown, 0, 1)
+	w.unknown = append(w.unknown, task)
+	if len(w.unknown) > unknownMax {
+		w.unknown = slices.Delete(w.unknown, 0, 1)
 	}
 	return nacked{text}
 }
 
-func (e *engagement) execute(found handler, of *runningAttempt) {
-	attempt := &Attempt{run: of, host: e}
-	execute(found, attempt, e.options.Interceptors, func(how outcome) { e.ended(attempt, how) })
+func (w *workerRun) execute(found handler, of *runningAttempt) {
+	attempt := &Attempt{run: of, host: w}
+	execute(found, attempt, w.options.Interceptors, func(how outcome) { w.ended(attempt, how) })
 }
 
-func (e *engagement) ended(attempt *Attempt, how outcome) {
+func (w *workerRun) ended(attempt *Attempt, how outcome) {
 	of := attempt.run
 	switch how := how.(type) {
 	case failed:
 		if of.stop() == "" {
-			e.options.Logger.Warn("cronoq: handler failed",
+			w.options.Logger.Warn("cronoq: handler failed",
 				"task", attempt.TaskID(), "message", how.message, "permanent", how.isPermanent)
 		}
 	case cancelled:
-		e.options.Logger.Info("cronoq: handler cancels its task",
+		w.options.Logger.Info("cronoq: handler cancels its task",
 			"task", attempt.TaskID(), "reason", how.reason)
 	}
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.end(of, how)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.end(of, how)
 }
 
 // end has the end of a run reported; the lock is held.
-func (e *engagement) end(of *runningAttempt, how outcome) {
-	e.active[of] = struct{}{}
-	e.ends.put(endedAttempt{of, how})
+func (w *workerRun) end(of *runningAttempt, how outcome) {
+	w.active[of] = struct{}{}
+	w.ends.put(endedAttempt{of, how})
 }
 
 // gathered adds what ends at the same time: handlers that can run get their turn before the report is
 // made, since a message for each costs the server several times as much.
-func (e *engagement) gathered(ends []endedAttempt) []endedAttempt {
+func (w *workerRun) gathered(ends []endedAttempt) []endedAttempt {
 	for range gatherTurns {
 		runtime.Gosched()
-		more := e.ends.rest()
+		more := w.ends.rest()
 		if len(more) == 0 {
 			break
 		}
@@ -284,31 +284,31 @@ func (e *engagement) gathered(ends []endedAttempt) []endedAttempt {
 }
 
 // reportEnds reports all that ended since the last time, together (WP-20).
-func (e *engagement) reportEnds() {
+func (w *workerRun) reportEnds() {
 	for {
-		ends, isOpen := e.ends.take()
+		ends, isOpen := w.ends.take()
 		if !isOpen {
 			return
 		}
-		ends = e.gathered(ends)
-		e.session.report(ends, monotonic())
-		e.mu.Lock()
+		ends = w.gathered(ends)
+		w.session.report(ends, monotonic())
+		w.mu.Lock()
 		for _, each := range ends {
-			delete(e.active, each.run)
+			delete(w.active, each.run)
 			each.run.cancel(nil) // Its context has served.
 		}
-		e.startWaiting()
-		e.mu.Unlock()
-		e.changed()
+		w.startWaiting()
+		w.mu.Unlock()
+		w.changed()
 	}
 }
 
 // until waits for a fact that some change of this worker brings about, or the end of the context.
-func (e *engagement) until(ctx context.Context, isTrue func() bool) error {
+func (w *workerRun) until(ctx context.Context, isTrue func() bool) error {
 	for {
-		e.mu.Lock()
-		changes, failure := e.changes, e.failure
-		e.mu.Unlock()
+		w.mu.Lock()
+		changes, failure := w.changes, w.failure
+		w.mu.Unlock()
 		if isTrue() {
 			return nil
 		}

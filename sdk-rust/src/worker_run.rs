@@ -79,7 +79,7 @@ type Hook = Box<dyn FnOnce() + Send>;
 type Ended = (Arc<RunningAttempt>, Outcome);
 
 /// One start of a worker, up to its stop.
-pub(crate) struct Engagement {
+pub(crate) struct WorkerRun {
     options: Arc<WorkerOptions>,
     handlers: Handlers,
     /// Where handlers run.
@@ -105,7 +105,7 @@ pub(crate) struct Engagement {
     phase: Phase,
 }
 
-impl Engagement {
+impl WorkerRun {
     pub(crate) fn new(
         options: Arc<WorkerOptions>,
         connect: ConnectOptions,
