@@ -82,12 +82,12 @@ func (w *workerRun) runStop() {
 		w.cancelRest()
 	}
 	w.setDrainEnd(func(present instant) instant { return max(present, monotonic()+stopGrace) })
-	w.link.close()
-	w.untilDrained(func() bool { return w.session.isSettled() || w.link.over() })
+	w.connection.close()
+	w.untilDrained(func() bool { return w.session.isSettled() || w.connection.over() })
 	// The server returns the leases that are in transit only after SetSlots(0), which needs a session.
 	w.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
 	w.untilDrained(func() bool { return !w.session.awaitsRegistration() })
-	w.closeLink()
+	w.closeConnection()
 	w.summarize()
 	w.ends.close()
 	w.hooks.close()
@@ -160,18 +160,18 @@ func (w *workerRun) untilDrained(isTrue func() bool) {
 	}
 }
 
-// closeLink is WP-44.
-func (w *workerRun) closeLink() {
+// closeConnection is WP-44.
+func (w *workerRun) closeConnection() {
 	if tasks := w.session.unconfirmedTasks(); len(tasks) > 0 {
 		w.options.Logger.Warn("cronoq: stopped before the server confirmed", "tasks", tasks)
 	}
-	w.link.halfClose()
+	w.connection.halfClose()
 	for range 2 {
 		w.setDrainEnd(func(instant) instant { return monotonic() + streamEndTime })
-		w.untilDrained(w.link.hasEnded)
-		if w.link.hasEnded() {
+		w.untilDrained(w.connection.hasEnded)
+		if w.connection.hasEnded() {
 			return
 		}
-		w.link.abandon()
+		w.connection.abandon()
 	}
 }

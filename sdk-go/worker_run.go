@@ -15,7 +15,7 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// How a started worker runs what the link brings, and how it stops. One object per start. Each
+// How a started worker runs what the connection brings, and how it stops. One object per start. Each
 // handler has a goroutine of its own; what has ended while a report was being made is reported
 // together. A handler cannot be killed, so its slot is taken until it has really ended.
 
@@ -31,14 +31,14 @@ const (
 
 // workerRun is one start of a worker, up to its stop.
 type workerRun struct {
-	options  WorkerOptions
-	handlers *handlerSet
-	session  *session
-	link     *link
-	ends     *queue[endedAttempt]
-	hooks    *queue[func()]
-	stopped  chan struct{}
-	report   DrainReport // Valid once stopped is closed.
+	options    WorkerOptions
+	handlers   *handlerSet
+	session    *session
+	connection *workerConnection
+	ends       *queue[endedAttempt]
+	hooks      *queue[func()]
+	stopped    chan struct{}
+	report     DrainReport // Valid once stopped is closed.
 
 	mu          sync.Mutex
 	backlog     []*runningAttempt
@@ -68,7 +68,7 @@ func newWorkerRun(
 		backoffInitial:       connection.backoff.Initial, backoffMax: connection.backoff.Maximum,
 		sessionReset: options.SessionReset,
 	}
-	made.link = &link{
+	made.connection = &workerConnection{
 		session: made.session, policy: newReconnectPolicy(settings, rand.Float64),
 		options: connection, listener: made, logger: options.Logger, clock: monotonic,
 		outage: outageLog{logger: options.Logger},
@@ -79,10 +79,10 @@ func newWorkerRun(
 func (w *workerRun) start() {
 	go w.reportEnds()
 	go w.callHooks()
-	w.link.start()
+	w.connection.start()
 }
 
-// --- what the link says ---------------------------------------------------------------------------
+// --- what the connection says ---------------------------------------------------------------------
 
 func (w *workerRun) begin(runs []*runningAttempt) {
 	w.mu.Lock()
@@ -191,14 +191,14 @@ func (w *workerRun) codec() Codec { return w.options.Codec }
 
 func (w *workerRun) tellProgress(of *runningAttempt, progress *pb.Progress) {
 	if w.session.setProgress(of, progress) {
-		nudge(w.link.pulse)
+		nudge(w.connection.pulse)
 	}
 }
 
 func (w *workerRun) fetchOutput(
 	ctx context.Context, lease, taskID uint64,
 ) (*pb.Output, error) {
-	return w.link.fetchOutput(ctx, lease, taskID)
+	return w.connection.fetchOutput(ctx, lease, taskID)
 }
 
 func (w *workerRun) panicked(attempt *Attempt, thrown any, stack []byte) {

@@ -36,7 +36,7 @@ impl WorkerRun {
             }
             Command::Abandon => {
                 self.session.stop_attempts(Stop::Stopped);
-                self.link.abandon();
+                self.connection.abandon();
                 self.phase = Phase::Over;
             }
         }
@@ -69,19 +69,25 @@ impl WorkerRun {
                     Phase::Settling(now + STOP_GRACE)
                 }
                 Phase::Settling(until)
-                    if self.session.is_settled() || self.link.is_over() || until <= now =>
+                    if self.session.is_settled() || self.connection.is_over() || until <= now =>
                 {
                     Phase::Registering(now + STOP_GRACE)
                 }
                 Phase::Registering(until)
-                    if self.session.is_registered || !self.link.is_active() || until <= now =>
+                    if self.session.is_registered
+                        || !self.connection.is_active()
+                        || until <= now =>
                 {
                     self.close()
                 }
                 Phase::Closing(until) if until <= now => {
                     let was_registered = self.session.is_registered;
-                    self.note_end(&self.link.endpoint(), was_registered, "the worker was stopped");
-                    self.link.abandon();
+                    self.note_end(
+                        &self.connection.endpoint(),
+                        was_registered,
+                        "the worker was stopped",
+                    );
+                    self.connection.abandon();
                     Phase::Over
                 }
                 _ => return,
@@ -108,12 +114,12 @@ impl WorkerRun {
         if !tasks.is_empty() {
             tracing::warn!(?tasks, "stopped before the server confirmed");
         }
-        if !self.link.is_open() {
-            self.link.abandon();
+        if !self.connection.is_open() {
+            self.connection.abandon();
             return Phase::Over; // RR-23
         }
         self.session.half_closed();
-        self.link.half_close();
+        self.connection.half_close();
         Phase::Closing(self.now() + STREAM_END)
     }
 }

@@ -44,7 +44,6 @@ mod errors;
 #[cfg(test)]
 mod fuzz_tests;
 mod handlers;
-mod link;
 mod lossless;
 mod msgpack;
 mod options;
@@ -69,6 +68,7 @@ mod views;
 mod waits;
 mod watch;
 mod worker;
+mod worker_connection;
 mod worker_run;
 
 /// The wire contract: messages, clients and servers of `cronoq.v1`. Generated; needs no protoc.

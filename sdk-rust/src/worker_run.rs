@@ -1,4 +1,4 @@
-//! Decides how a started worker runs what its link brings, and how it stops.
+//! Decides how a started worker runs what its connection brings, and how it stops.
 //!
 //! One object per start, owned by one task on a thread of its own: heartbeats and reports go out
 //! whatever handlers do to their runtime (WP-26). Handlers are tasks on the runtime that started the
@@ -21,7 +21,6 @@ use crate::attempt::{Attempt, Host};
 use crate::chance::fraction;
 use crate::errors::{Error, ErrorKind, Result, code_name};
 use crate::handlers::{Handlers, execute, text_of};
-use crate::link::{Happening, Link, Outputs};
 use crate::options::{ConnectOptions, WorkerOptions};
 use crate::outage::{self, NO_ANSWER_YET, OutageLog, SLOW_CONNECT};
 use crate::outcome::Outcome;
@@ -31,6 +30,7 @@ use crate::proto::server_message::Message as Heard;
 use crate::reconnect::{Decision, Event, FATAL_CODES, Moment, ReconnectPolicy, ReconnectSettings};
 use crate::running_attempt::{RunningAttempt, Stop};
 use crate::session::{PROTOCOL_VERSION, Session};
+use crate::worker_connection::{ConnectionEvent, Outputs, WorkerConnection};
 
 #[path = "drain.rs"]
 mod drain;
@@ -88,7 +88,7 @@ pub(crate) struct WorkerRun {
     epoch: Instant,
     session: Session,
     policy: ReconnectPolicy,
-    link: Link,
+    connection: WorkerConnection,
     outage: OutageLog,
     /// When a connection attempt that is still unanswered is logged.
     slow_at: Option<Moment>,
@@ -130,7 +130,7 @@ impl WorkerRun {
         Self {
             session: Session::new(register_of(&options, &handlers), options.max_message_bytes),
             policy: ReconnectPolicy::new(settings, Box::new(fraction)),
-            link: Link::new(connect, epoch, Arc::clone(&outputs)),
+            connection: WorkerConnection::new(connect, epoch, Arc::clone(&outputs)),
             host: Arc::new(WorkerHost {
                 codec: Arc::clone(&options.codec),
                 progress: Arc::clone(&progress),
@@ -161,12 +161,12 @@ impl WorkerRun {
 
     /// Runs until the worker is stopped; returns when all is over.
     pub(crate) async fn run(mut self) {
-        self.happen(Event::Started);
+        self.apply_policy(Event::Started);
         let mut ended = Vec::new();
         while self.phase != Phase::Over {
             let wake_at = self.epoch + self.wake_at();
             tokio::select! {
-                happening = self.link.next() => self.on_link(happening),
+                event = self.connection.next() => self.on_connection(event),
                 _ = self.ends.recv_many(&mut ended, ENDS_MAX) => {
                     // What ends at this very moment comes along.
                     tokio::task::yield_now().await;
@@ -215,13 +215,13 @@ impl WorkerRun {
         }
     }
 
-    // --- the link ----------------------------------------------------------------------------------
+    // --- the connection ----------------------------------------------------------------------------
 
-    fn on_link(&mut self, happening: Happening) {
-        match happening {
-            Happening::Elapsed => self.happen(Event::Elapsed),
-            Happening::Message(message) => self.on_message(*message),
-            Happening::Ended(event) => self.on_stream_end(event),
+    fn on_connection(&mut self, event: ConnectionEvent) {
+        match event {
+            ConnectionEvent::Elapsed => self.apply_policy(Event::Elapsed),
+            ConnectionEvent::Message(message) => self.on_message(*message),
+            ConnectionEvent::Ended(event) => self.on_stream_end(event),
         }
     }
 
@@ -252,12 +252,12 @@ impl WorkerRun {
 
     fn on_registered(&mut self, answer: &proto::Registered) {
         let now = self.now();
-        let Some(outbox) = self.link.outbox() else { return };
+        let Some(outbox) = self.connection.outbox() else { return };
         self.policy.decide(Event::Registered, now);
         let lost = self.session.registered(answer, outbox, now);
         // Whoever hears of the connection finds the worker ready.
         self.publish();
-        let endpoint = self.link.endpoint();
+        let endpoint = self.connection.endpoint();
         self.slow_at = None;
         if !self.outage.connected(&endpoint) {
             tracing::info!(endpoint, slots = answer.slots, "connected");
@@ -269,7 +269,7 @@ impl WorkerRun {
     }
 
     fn on_stream_end(&mut self, event: Event) {
-        let endpoint = self.link.endpoint();
+        let endpoint = self.connection.endpoint();
         let was_registered = self.session.is_registered;
         self.session.broken();
         self.slow_at = None;
@@ -291,7 +291,7 @@ impl WorkerRun {
         if matches!(self.phase, Phase::Registering(_) | Phase::Closing(_)) {
             self.phase = Phase::Over;
         } else {
-            self.happen(event);
+            self.apply_policy(event);
         }
     }
 
@@ -308,7 +308,7 @@ impl WorkerRun {
     }
 
     /// Does what the policy says about an event.
-    fn happen(&mut self, event: Event) {
+    fn apply_policy(&mut self, event: Event) {
         let now = self.now();
         let named = match &event {
             Event::Redirected { endpoint } => Some(endpoint.clone()),
@@ -322,9 +322,9 @@ impl WorkerRun {
             Decision::Connect { endpoint, may_send_token, .. } => {
                 let first = self.session.opening(now);
                 self.slow_at = Some(now + SLOW_CONNECT);
-                self.link.open(endpoint, may_send_token, first);
+                self.connection.open(endpoint, may_send_token, first);
             }
-            Decision::Wait { until, .. } => self.link.wait(until),
+            Decision::Wait { until, .. } => self.connection.wait(until),
             Decision::GiveUp { code, message } => self.give_up(code, &message),
             Decision::Stay => {}
         }
@@ -418,7 +418,7 @@ impl WorkerRun {
     fn on_time(&mut self) {
         let now = self.now();
         if self.slow_at.take_if(|due| *due <= now).is_some() {
-            self.outage.failed(&self.link.endpoint(), NO_ANSWER_YET);
+            self.outage.failed(&self.connection.endpoint(), NO_ANSWER_YET);
         }
         let expired = self.session.pulse(now);
         self.told_to_stop(expired);

@@ -29,8 +29,8 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pauses between tries to fetch a parent's output, about 20 s together.
 const OUTPUT_PAUSES_MS: [u64; 10] = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
 
-/// What came of the link's present place.
-pub(crate) enum Happening {
+/// What came of the connection's present place.
+pub(crate) enum ConnectionEvent {
     /// The wait is over.
     Elapsed,
     /// The server said something.
@@ -39,7 +39,7 @@ pub(crate) enum Happening {
     Ended(Event),
 }
 
-enum Way {
+enum State {
     Waiting(Moment),
     Opening(BoxFuture<'static, Opened>),
     Open(Box<Stream>),
@@ -59,20 +59,28 @@ struct Stream {
 }
 
 /// One worker's way to its servers.
-pub(crate) struct Link {
+pub(crate) struct WorkerConnection {
     options: ConnectOptions,
     epoch: Instant,
-    way: Way,
+    state: State,
     endpoint: Endpoint,
     credential: Option<AsciiMetadataValue>,
     outbox: Option<Outbox>,
     outputs: Arc<Outputs>,
 }
 
-impl Link {
+impl WorkerConnection {
     pub(crate) fn new(options: ConnectOptions, epoch: Instant, outputs: Arc<Outputs>) -> Self {
         let endpoint = options.endpoint.clone();
-        Self { options, epoch, way: Way::Over, endpoint, credential: None, outbox: None, outputs }
+        Self {
+            options,
+            epoch,
+            state: State::Over,
+            endpoint,
+            credential: None,
+            outbox: None,
+            outputs,
+        }
     }
 
     /// Where the present or last stream is.
@@ -81,17 +89,17 @@ impl Link {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        matches!(self.way, Way::Open(_))
+        matches!(self.state, State::Open(_))
     }
 
     /// True while a stream is open or being opened.
     pub(crate) fn is_active(&self) -> bool {
-        matches!(self.way, Way::Opening(_) | Way::Open(_))
+        matches!(self.state, State::Opening(_) | State::Open(_))
     }
 
     /// True when no stream will come unless one is opened.
     pub(crate) fn is_over(&self) -> bool {
-        matches!(self.way, Way::Over)
+        matches!(self.state, State::Over)
     }
 
     /// Where a session writes to.
@@ -101,7 +109,7 @@ impl Link {
 
     /// Does nothing until then.
     pub(crate) fn wait(&mut self, until: Moment) {
-        self.way = Way::Waiting(until);
+        self.state = State::Waiting(until);
     }
 
     /// Begins a stream on a fresh connection, with `first` as its first message.
@@ -120,7 +128,7 @@ impl Link {
         self.endpoint = endpoint.clone();
         self.credential.clone_from(&credential);
         let options = self.options.clone();
-        self.way = Way::Opening(Box::pin(async move {
+        self.state = State::Opening(Box::pin(async move {
             let channel = dial(&options, &endpoint).await.map_err(Failed::Unreachable)?;
             let request = request_of(UnboundedReceiverStream::new(messages), credential.as_ref());
             let answer = clients::workers(channel.clone()).work(request).await;
@@ -139,25 +147,25 @@ impl Link {
     }
 
     fn leave(&mut self) {
-        self.way = Way::Over;
+        self.state = State::Over;
         self.outbox = None;
         self.outputs.set(None);
     }
 
     /// Waits for what comes next. The future may be dropped and called for again.
-    pub(crate) async fn next(&mut self) -> Happening {
+    pub(crate) async fn next(&mut self) -> ConnectionEvent {
         loop {
-            let event = match &mut self.way {
-                Way::Waiting(until) => {
+            let event = match &mut self.state {
+                State::Waiting(until) => {
                     tokio::time::sleep_until(self.epoch + *until).await;
-                    return Happening::Elapsed;
+                    return ConnectionEvent::Elapsed;
                 }
-                Way::Over => pending().await,
-                Way::Opening(opening) => match opening.await {
+                State::Over => pending().await,
+                State::Opening(opening) => match opening.await {
                     Ok((channel, answer)) => {
                         let (initial, inbound, _) = answer.into_parts();
                         self.outputs.set(Some((channel, self.credential.clone())));
-                        self.way = Way::Open(Box::new(Stream { inbound, initial }));
+                        self.state = State::Open(Box::new(Stream { inbound, initial }));
                         continue;
                     }
                     Err(Failed::Unreachable(error)) => Event::Ended {
@@ -167,8 +175,8 @@ impl Link {
                     },
                     Err(Failed::Refused(status)) => event_of(&status, None),
                 },
-                Way::Open(stream) => match stream.inbound.message().await {
-                    Ok(Some(message)) => return Happening::Message(Box::new(message)),
+                State::Open(stream) => match stream.inbound.message().await {
+                    Ok(Some(message)) => return ConnectionEvent::Message(Box::new(message)),
                     Ok(None) => Event::Ended {
                         code: Code::Ok,
                         not_leader: false,
@@ -178,7 +186,7 @@ impl Link {
                 },
             };
             self.leave();
-            return Happening::Ended(event);
+            return ConnectionEvent::Ended(event);
         }
     }
 }
@@ -199,18 +207,18 @@ fn event_of(status: &Status, initial: Option<&MetadataMap>) -> Event {
     }
 }
 
-type OutputWay = (Channel, Option<AsciiMetadataValue>);
+type OutputChannel = (Channel, Option<AsciiMetadataValue>);
 
 /// The way to parents' outputs: the connection of the present stream.
 #[derive(Default)]
-pub(crate) struct Outputs(Mutex<Option<OutputWay>>);
+pub(crate) struct Outputs(Mutex<Option<OutputChannel>>);
 
 impl Outputs {
-    fn place(&self) -> MutexGuard<'_, Option<OutputWay>> {
+    fn place(&self) -> MutexGuard<'_, Option<OutputChannel>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, way: Option<OutputWay>) {
+    fn set(&self, way: Option<OutputChannel>) {
         *self.place() = way;
     }
 

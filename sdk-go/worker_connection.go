@@ -32,7 +32,7 @@ var outputPauses = []time.Duration{
 	5 * time.Second, 5 * time.Second,
 }
 
-// listener hears what happens on the link; called on the link's goroutines, and never waits.
+// listener hears what happens on the connection; called on the connection's goroutines, and never waits.
 type listener interface {
 	begin(runs []*runningAttempt)
 	stopAttempts(runs []*runningAttempt)
@@ -43,8 +43,8 @@ type listener interface {
 	changed()
 }
 
-// link is one worker's way to its servers.
-type link struct {
+// workerConnection is one worker's way to its servers.
+type workerConnection struct {
 	session  *session
 	policy   *reconnectPolicy
 	options  connectOptions
@@ -54,7 +54,7 @@ type link struct {
 	clock    func() instant
 
 	slow  *time.Timer   // Logs a connection attempt that stays unanswered.
-	wake  chan struct{} // The link's goroutine has something to look at.
+	wake  chan struct{} // The connection's goroutine has something to look at.
 	pulse chan struct{} // The time keeper has.
 
 	mu        sync.Mutex
@@ -80,48 +80,48 @@ func nudge(signal chan struct{}) {
 }
 
 // start starts the goroutines; they end by themselves.
-func (l *link) start() {
-	l.wake, l.pulse = make(chan struct{}, 1), make(chan struct{}, 1)
-	go l.run()
-	go l.keepTime()
+func (c *workerConnection) start() {
+	c.wake, c.pulse = make(chan struct{}, 1), make(chan struct{}, 1)
+	go c.run()
+	go c.keepTime()
 }
 
-func (l *link) run() {
+func (c *workerConnection) run() {
 	defer func() {
-		l.mu.Lock()
-		l.isOver, l.isEnded = true, true
-		l.mu.Unlock()
-		nudge(l.pulse)
-		l.listener.changed()
+		c.mu.Lock()
+		c.isOver, c.isEnded = true, true
+		c.mu.Unlock()
+		nudge(c.pulse)
+		c.listener.changed()
 	}()
-	next := l.policy.decide(started{}, l.clock())
-	for !l.mayEnd() {
+	next := c.policy.decide(started{}, c.clock())
+	for !c.mayEnd() {
 		var what event
 		switch next := next.(type) {
 		case connect:
-			what = l.attempt(next.endpoint, next.maySendToken)
+			what = c.attempt(next.endpoint, next.maySendToken)
 		case wait:
-			what = l.await(next.until)
+			what = c.await(next.until)
 		case giveUp:
-			l.listener.gaveUp(next.code, next.message)
+			c.listener.gaveUp(next.code, next.message)
 			return
 		case stay:
 			panic("cronoq: no stream to stay on")
 		}
-		next = l.decide(what)
+		next = c.decide(what)
 	}
 }
 
 // mayEnd is RR-23.
-func (l *link) mayEnd() bool {
-	l.mu.Lock()
-	isOver, isClosing := l.isOver, l.isClosing
-	l.mu.Unlock()
-	return isOver || (isClosing && l.session.isSettled())
+func (c *workerConnection) mayEnd() bool {
+	c.mu.Lock()
+	isOver, isClosing := c.isOver, c.isClosing
+	c.mu.Unlock()
+	return isOver || (isClosing && c.session.isSettled())
 }
 
-func (l *link) decide(what event) decision {
-	next := l.policy.decide(what, l.clock())
+func (c *workerConnection) decide(what event) decision {
+	next := c.policy.decide(what, c.clock())
 	if named, isRedirect := what.(redirected); isRedirect {
 		refused := ""
 		switch next := next.(type) {
@@ -130,18 +130,18 @@ func (l *link) decide(what event) decision {
 		case wait:
 			refused = next.refused
 		}
-		l.listener.redirected(named.endpoint, refused)
+		c.listener.redirected(named.endpoint, refused)
 	}
 	return next
 }
 
-func (l *link) await(until instant) event {
-	for left := until - l.clock(); left > 0; left = until - l.clock() {
+func (c *workerConnection) await(until instant) event {
+	for left := until - c.clock(); left > 0; left = until - c.clock() {
 		timer := time.NewTimer(left)
 		select {
 		case <-timer.C:
-		case <-l.wake:
-			if l.mayEnd() {
+		case <-c.wake:
+			if c.mayEnd() {
 				left = 0
 			}
 		}
@@ -154,41 +154,41 @@ func (l *link) await(until instant) event {
 }
 
 // attempt opens one stream on a connection of its own and follows it to its end (RR-08).
-func (l *link) attempt(to endpoint, maySendToken bool) event {
-	l.slow = time.AfterFunc(slowConnect, func() { l.outage.failed(to.String(), noAnswerYet) })
-	defer l.slow.Stop()
-	conn, err := dial(l.options, to)
+func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
+	c.slow = time.AfterFunc(slowConnect, func() { c.outage.failed(to.String(), noAnswerYet) })
+	defer c.slow.Stop()
+	conn, err := dial(c.options, to)
 	if err != nil {
-		return l.notConnected(to.String(), ended{code: codes.Unavailable, message: err.Error()})
+		return c.notConnected(to.String(), ended{code: codes.Unavailable, message: err.Error()})
 	}
 	defer conn.Close()
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	token := ""
 	if maySendToken {
-		token = l.options.token
+		token = c.options.token
 	}
 	outbox := newQueue[*pb.WorkerMessage]()
 	defer outbox.close()
-	l.mu.Lock()
-	l.outbox, l.cancel, l.conn, l.token = outbox, cancel, conn, token
-	if l.isOver {
+	c.mu.Lock()
+	c.outbox, c.cancel, c.conn, c.token = outbox, cancel, conn, token
+	if c.isOver {
 		cancel()
 	}
-	l.mu.Unlock()
+	c.mu.Unlock()
 	defer func() {
-		l.session.broken()
-		l.mu.Lock()
-		l.outbox, l.cancel, l.conn = nil, nil, nil
-		l.mu.Unlock()
+		c.session.broken()
+		c.mu.Lock()
+		c.outbox, c.cancel, c.conn = nil, nil, nil
+		c.mu.Unlock()
 	}()
 	stream, err := pb.NewWorkersClient(conn).Work(withToken(ctx, token))
 	if err != nil {
 		failed := status.Convert(err)
-		return l.notConnected(to.String(), ended{code: failed.Code(), message: failed.Message()})
+		return c.notConnected(to.String(), ended{code: failed.Code(), message: failed.Message()})
 	}
-	register := l.session.opening(l.clock())
-	if l.mayEnd() { // Checked after opening: either a stop waits for the answer or nothing is sent.
+	register := c.session.opening(c.clock())
+	if c.mayEnd() { // Checked after opening: either a stop waits for the answer or nothing is sent.
 		return ended{code: codes.OK}
 	}
 	outbox.put(register)
@@ -197,7 +197,7 @@ func (l *link) attempt(to endpoint, maySendToken bool) event {
 		defer close(writing)
 		writeAll(stream, outbox)
 	}()
-	what := l.follow(stream, outbox, to.String())
+	what := c.follow(stream, outbox, to.String())
 	cancel()
 	outbox.close()
 	<-writing
@@ -205,10 +205,10 @@ func (l *link) attempt(to endpoint, maySendToken bool) event {
 }
 
 // notConnected logs an attempt that ended before registration, and returns its event.
-func (l *link) notConnected(at string, what event) event {
-	if end, isEnd := what.(ended); isEnd && !isFatal(end.code) && !l.mayEnd() {
-		l.logger.Debug("cronoq: no session", "endpoint", at, "reason", end.message)
-		l.outage.failed(at, or(end.message, "the server ended the stream"))
+func (c *workerConnection) notConnected(at string, what event) event {
+	if end, isEnd := what.(ended); isEnd && !isFatal(end.code) && !c.mayEnd() {
+		c.logger.Debug("cronoq: no session", "endpoint", at, "reason", end.message)
+		c.outage.failed(at, or(end.message, "the server ended the stream"))
 	}
 	return what
 }
@@ -232,150 +232,150 @@ func writeAll(stream workStream, outbox *queue[*pb.WorkerMessage]) {
 	}
 }
 
-func (l *link) follow(stream workStream, outbox *queue[*pb.WorkerMessage], at string) event {
+func (c *workerConnection) follow(stream workStream, outbox *queue[*pb.WorkerMessage], at string) event {
 	isRegistered := false
 	for {
 		message, err := stream.Recv()
 		if err != nil {
-			what, reason := l.endOf(stream, err)
+			what, reason := c.endOf(stream, err)
 			if !isRegistered {
-				return l.notConnected(at, what)
+				return c.notConnected(at, what)
 			}
-			l.session.broken()
-			l.listener.disconnected(at, reason)
+			c.session.broken()
+			c.listener.disconnected(at, reason)
 			return what
 		}
 		if isRegistered {
-			l.take(message)
+			c.take(message)
 			continue
 		}
 		if message.GetShutdown() != nil {
-			l.session.receive(message, l.clock())
+			c.session.receive(message, c.clock())
 		}
 		if answer := message.GetRegistered(); answer != nil {
 			isRegistered = true
-			l.accepted(answer, outbox, at)
+			c.accepted(answer, outbox, at)
 		}
 	}
 }
 
-func (l *link) accepted(answer *pb.Registered, outbox *queue[*pb.WorkerMessage], at string) {
-	l.policy.decide(registered{}, l.clock())
-	lost := l.session.accepted(answer, outbox.put, l.clock())
-	nudge(l.pulse)
-	l.slow.Stop()
-	if !l.outage.connected(at) {
-		l.logger.Info("cronoq: connected", "endpoint", at)
+func (c *workerConnection) accepted(answer *pb.Registered, outbox *queue[*pb.WorkerMessage], at string) {
+	c.policy.decide(registered{}, c.clock())
+	lost := c.session.accepted(answer, outbox.put, c.clock())
+	nudge(c.pulse)
+	c.slow.Stop()
+	if !c.outage.connected(at) {
+		c.logger.Info("cronoq: connected", "endpoint", at)
 	}
-	l.listener.connected(at)
+	c.listener.connected(at)
 	if len(lost) > 0 {
-		l.listener.stopAttempts(lost)
+		c.listener.stopAttempts(lost)
 	}
-	l.listener.changed()
+	c.listener.changed()
 }
 
-func (l *link) take(message *pb.ServerMessage) {
-	got := l.session.receive(message, l.clock())
+func (c *workerConnection) take(message *pb.ServerMessage) {
+	got := c.session.receive(message, c.clock())
 	if len(got.begun) > 0 {
-		l.listener.begin(got.begun)
-		nudge(l.pulse) // A lease may be shorter than those before.
+		c.listener.begin(got.begun)
+		nudge(c.pulse) // A lease may be shorter than those before.
 	}
 	if len(got.stopped) > 0 {
-		l.listener.stopAttempts(got.stopped)
+		c.listener.stopAttempts(got.stopped)
 	}
 	if got.shutdown != nil {
-		l.logger.Info("cronoq: server is shutting down", "reason", got.shutdown.GetReason())
+		c.logger.Info("cronoq: server is shutting down", "reason", got.shutdown.GetReason())
 	}
-	l.mu.Lock()
-	isClosing := l.isClosing
-	l.mu.Unlock()
+	c.mu.Lock()
+	isClosing := c.isClosing
+	c.mu.Unlock()
 	if isClosing {
-		l.listener.changed()
+		c.listener.changed()
 	}
 }
 
 // endOf returns what the end of a stream means, and why it came, for people.
-func (l *link) endOf(stream workStream, err error) (event, string) {
+func (c *workerConnection) endOf(stream workStream, err error) (event, string) {
 	if errors.Is(err, io.EOF) {
-		return ended{code: codes.OK, notLeader: l.session.sawNotLeader()}, "the server ended the stream"
+		return ended{code: codes.OK, notLeader: c.session.sawNotLeader()}, "the server ended the stream"
 	}
 	from := callError(err, headerOf(stream), stream.Trailer())
 	code := status.Code(err)
 	if named, isNamed := from.Details[shardEndpointKey]; isNamed && code == codes.FailedPrecondition {
 		return redirected{named}, fmt.Sprintf("redirected to %s", named)
 	}
-	notLeader := from.Reason == ReasonNotLeader || l.session.sawNotLeader()
+	notLeader := from.Reason == ReasonNotLeader || c.session.sawNotLeader()
 	return ended{code, notLeader, from.Message}, from.Message
 }
 
-func (l *link) keepTime() {
-	for !l.over() {
-		now := l.clock()
-		timer := time.NewTimer(l.session.nextPulse(now) - now)
+func (c *workerConnection) keepTime() {
+	for !c.over() {
+		now := c.clock()
+		timer := time.NewTimer(c.session.nextPulse(now) - now)
 		select {
 		case <-timer.C:
-		case <-l.pulse:
+		case <-c.pulse:
 		}
 		timer.Stop()
-		if expired := l.session.pulse(l.clock()); len(expired) > 0 {
-			l.listener.stopAttempts(expired)
+		if expired := c.session.pulse(c.clock()); len(expired) > 0 {
+			c.listener.stopAttempts(expired)
 		}
 	}
 }
 
-// over is true when the link will not connect again.
-func (l *link) over() bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.isOver
+// over is true when the connection will not connect again.
+func (c *workerConnection) over() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.isOver
 }
 
 // hasEnded is true when the last stream is gone as well.
-func (l *link) hasEnded() bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.isEnded
+func (c *workerConnection) hasEnded() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.isEnded
 }
 
-// close lets the link end once the session owes the server nothing.
-func (l *link) close() {
-	l.mu.Lock()
-	l.isClosing = true
-	l.mu.Unlock()
-	nudge(l.wake)
+// close lets the connection end once the session owes the server nothing.
+func (c *workerConnection) close() {
+	c.mu.Lock()
+	c.isClosing = true
+	c.mu.Unlock()
+	nudge(c.wake)
 }
 
 // halfClose ends this side of the stream for good; the server ends the other.
-func (l *link) halfClose() {
-	l.mu.Lock()
-	l.isOver = true
-	if l.outbox != nil {
-		l.outbox.close()
+func (c *workerConnection) halfClose() {
+	c.mu.Lock()
+	c.isOver = true
+	if c.outbox != nil {
+		c.outbox.close()
 	}
-	l.mu.Unlock()
-	nudge(l.wake)
-	nudge(l.pulse)
+	c.mu.Unlock()
+	nudge(c.wake)
+	nudge(c.pulse)
 }
 
 // abandon ends everything now, whatever the session still owes.
-func (l *link) abandon() {
-	l.mu.Lock()
-	l.isOver = true
-	if l.cancel != nil {
-		l.cancel()
+func (c *workerConnection) abandon() {
+	c.mu.Lock()
+	c.isOver = true
+	if c.cancel != nil {
+		c.cancel()
 	}
-	l.mu.Unlock()
-	nudge(l.wake)
-	nudge(l.pulse)
+	c.mu.Unlock()
+	nudge(c.wake)
+	nudge(c.pulse)
 }
 
 // fetchOutput fetches the output of a parent of a lease; it waits out a broken connection.
-func (l *link) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error) {
+func (c *workerConnection) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error) {
 	request := &pb.GetOutputRequest{Lease: lease, TaskId: taskID}
 	for _, pause := range outputPauses {
-		l.mu.Lock()
-		conn, token := l.conn, l.token
-		l.mu.Unlock()
+		c.mu.Lock()
+		conn, token := c.conn, c.token
+		c.mu.Unlock()
 		if conn != nil {
 			answer, err := fetchOnce(withToken(ctx, token), conn, request)
 			if err == nil {
@@ -384,7 +384,7 @@ func (l *link) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Outpu
 			if !errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
 				return nil, err
 			}
-			l.logger.Debug("cronoq: no output yet", "task", taskID, "error", err)
+			c.logger.Debug("cronoq: no output yet", "task", taskID, "error", err)
 		}
 		timer := time.NewTimer(pause)
 		select {
