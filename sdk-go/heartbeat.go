@@ -17,8 +17,8 @@ const (
 	progressRoom = 8  // Bytes around one lease's progress there.
 )
 
-// nextPulse returns when pulse is to be called next.
-func (s *session) nextPulse(now instant) instant {
+// nextTick returns when tick is to be called next.
+func (s *session) nextTick(now instant) instant {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	due := s.beatDue()
@@ -30,8 +30,8 @@ func (s *session) nextPulse(now instant) instant {
 	return max(due, now)
 }
 
-// pulse sends the heartbeat that is due and returns the runs whose lease ran out (WP-24).
-func (s *session) pulse(now instant) []*runningAttempt {
+// tick sends the heartbeat that is due and returns the runs whose lease ran out (WP-24).
+func (s *session) tick(now instant) []*runningAttempt {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var expired []*runningAttempt

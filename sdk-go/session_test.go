@@ -49,21 +49,21 @@ func receiptOf(reports, heartbeats uint64) *pb.ServerMessage {
 func TestSession_BeatsEveryThirdOfTheTTL(t *testing.T) {
 	made, to := openSession(&pb.Registered{LeaseTtlS: new(30.0)})
 	run := made.receive(leaseOf(5), time.Second).begun[0]
-	if due := made.nextPulse(time.Second); due != 10*time.Second {
+	if due := made.nextTick(time.Second); due != 10*time.Second {
 		t.Errorf("due at %s", due)
 	}
-	made.pulse(10 * time.Second)
+	made.tick(10 * time.Second)
 	beat := to.take()[0].GetHeartbeats()
 	if !slices.Equal(beat.GetLeases(), []uint64{5}) || beat.GetLastLease() != 5 || beat.GetNumber() != 1 {
 		t.Errorf("got %v", beat)
 	}
 	made.report([]endedAttempt{{run, completed{}}}, 11*time.Second)
 	to.take()
-	made.pulse(20 * time.Second)
+	made.tick(20 * time.Second)
 	if last := to.take()[0].GetHeartbeats(); len(last.GetLeases()) != 0 || last.GetNumber() != 2 {
 		t.Errorf("got %v", last)
 	}
-	made.pulse(30 * time.Second)
+	made.tick(30 * time.Second)
 	if rest := to.take(); len(rest) != 0 {
 		t.Errorf("nothing runs, yet %v", rest)
 	}
@@ -73,13 +73,13 @@ func TestSession_BeatsEveryThirdOfTheTTL(t *testing.T) {
 func TestSession_LeasesEndByTheWorkersOwnClock(t *testing.T) {
 	made, _ := openSession(&pb.Registered{LeaseTtlS: new(30.0)})
 	run := made.receive(leaseOf(1), 0).begun[0]
-	made.pulse(10 * time.Second)
-	made.pulse(20 * time.Second)
+	made.tick(10 * time.Second)
+	made.tick(20 * time.Second)
 	made.receive(receiptOf(0, 1), 21*time.Second)
-	if expired := made.pulse(39 * time.Second); len(expired) != 0 {
+	if expired := made.tick(39 * time.Second); len(expired) != 0 {
 		t.Error("expired early")
 	}
-	if expired := made.pulse(40 * time.Second); len(expired) != 1 || run.stop() != stopExpired {
+	if expired := made.tick(40 * time.Second); len(expired) != 1 || run.stop() != stopExpired {
 		t.Errorf("got %v, %q", expired, run.stop())
 	}
 	if how := afterStop(run, failed{isPermanent: true}, nil); how.(failed).isPermanent {
@@ -94,7 +94,7 @@ func TestSession_SendsProgressBeforeTheReport(t *testing.T) {
 	run := made.receive(leaseOf(1), 0).begun[0]
 	made.setProgress(run, &pb.Progress{Fraction: new(0.1)})
 	made.setProgress(run, &pb.Progress{Fraction: new(0.2)})
-	if due := made.nextPulse(0); due != progressInterval {
+	if due := made.nextTick(0); due != progressInterval {
 		t.Errorf("due at %s", due)
 	}
 	made.report([]endedAttempt{{run, completed{}}}, 0)
@@ -161,7 +161,7 @@ func TestSession_BeginsAnewWithAServerThatDoes(t *testing.T) {
 func TestSession_KeepsTheFirstReasonButCancelsTheAborted(t *testing.T) {
 	made, to := openSession(&pb.Registered{LeaseTtlS: new(1.0)})
 	run := made.receive(leaseOf(1), 0).begun[0]
-	made.pulse(2 * time.Second)
+	made.tick(2 * time.Second)
 	batch := &pb.AbortBatch{Aborts: []*pb.Abort{{Lease: 1}}}
 	got := made.receive(&pb.ServerMessage{Message: &pb.ServerMessage_Aborts{Aborts: batch}}, 0)
 	if len(got.stopped) != 1 || context.Cause(run.ctx).Error() != string(stopExpired) {
@@ -188,8 +188,8 @@ func TestSession_SendsProgressAsFarAsItFits(t *testing.T) {
 		ends[index] = endedAttempt{run, completed{}}
 		made.setProgress(run, &pb.Progress{Data: make([]byte, progressBytesMax), Fraction: new(0.5)})
 	}
-	made.pulse(progressInterval)
-	if due := made.nextPulse(progressInterval); due != 2*progressInterval {
+	made.tick(progressInterval)
+	if due := made.nextTick(progressInterval); due != 2*progressInterval {
 		t.Errorf("the rest is due at %s", due)
 	}
 	made.report(ends, progressInterval)
@@ -213,10 +213,10 @@ func TestSession_RestsAfterTheLastWord(t *testing.T) {
 	made, to := openSession(&pb.Registered{LeaseTtlS: new(30.0)})
 	run := made.receive(leaseOf(1), 0).begun[0]
 	made.report([]endedAttempt{{run, completed{}}}, 0)
-	made.pulse(10 * time.Second)
+	made.tick(10 * time.Second)
 	made.setProgress(run, &pb.Progress{})
-	made.pulse(11 * time.Second)
-	if due := made.nextPulse(11 * time.Second); due != 21*time.Second {
+	made.tick(11 * time.Second)
+	if due := made.nextTick(11 * time.Second); due != 21*time.Second {
 		t.Errorf("due at %s", due)
 	}
 	for _, message := range to.take() {

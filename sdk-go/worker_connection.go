@@ -53,9 +53,9 @@ type workerConnection struct {
 	outage   outageLog
 	clock    func() instant
 
-	slow  *time.Timer   // Logs a connection attempt that stays unanswered.
-	wake  chan struct{} // The connection's goroutine has something to look at.
-	pulse chan struct{} // The time keeper has.
+	slow       *time.Timer   // Logs a connection attempt that stays unanswered.
+	wake       chan struct{} // The connection's goroutine has something to look at.
+	resetTimer chan struct{} // The heartbeat timer may be due sooner.
 
 	mu        sync.Mutex
 	isClosing bool
@@ -81,9 +81,9 @@ func nudge(signal chan struct{}) {
 
 // start starts the goroutines; they end by themselves.
 func (c *workerConnection) start() {
-	c.wake, c.pulse = make(chan struct{}, 1), make(chan struct{}, 1)
+	c.wake, c.resetTimer = make(chan struct{}, 1), make(chan struct{}, 1)
 	go c.run()
-	go c.keepTime()
+	go c.runHeartbeatTimer()
 }
 
 func (c *workerConnection) run() {
@@ -91,7 +91,7 @@ func (c *workerConnection) run() {
 		c.mu.Lock()
 		c.isOver, c.isEnded = true, true
 		c.mu.Unlock()
-		nudge(c.pulse)
+		nudge(c.resetTimer)
 		c.listener.changed()
 	}()
 	next := c.policy.decide(started{}, c.clock())
@@ -262,7 +262,7 @@ func (c *workerConnection) follow(stream workStream, outbox *queue[*pb.WorkerMes
 func (c *workerConnection) accepted(answer *pb.Registered, outbox *queue[*pb.WorkerMessage], at string) {
 	c.policy.decide(registered{}, c.clock())
 	lost := c.session.accepted(answer, outbox.put, c.clock())
-	nudge(c.pulse)
+	nudge(c.resetTimer)
 	c.slow.Stop()
 	if !c.outage.connected(at) {
 		c.logger.Info("cronoq: connected", "endpoint", at)
@@ -278,7 +278,7 @@ func (c *workerConnection) take(message *pb.ServerMessage) {
 	got := c.session.receive(message, c.clock())
 	if len(got.begun) > 0 {
 		c.listener.begin(got.begun)
-		nudge(c.pulse) // A lease may be shorter than those before.
+		nudge(c.resetTimer) // A lease may be shorter than those before.
 	}
 	if len(got.stopped) > 0 {
 		c.listener.stopAttempts(got.stopped)
@@ -308,16 +308,16 @@ func (c *workerConnection) endOf(stream workStream, err error) (event, string) {
 	return ended{code, notLeader, from.Message}, from.Message
 }
 
-func (c *workerConnection) keepTime() {
+func (c *workerConnection) runHeartbeatTimer() {
 	for !c.over() {
 		now := c.clock()
-		timer := time.NewTimer(c.session.nextPulse(now) - now)
+		timer := time.NewTimer(c.session.nextTick(now) - now)
 		select {
 		case <-timer.C:
-		case <-c.pulse:
+		case <-c.resetTimer:
 		}
 		timer.Stop()
-		if expired := c.session.pulse(c.clock()); len(expired) > 0 {
+		if expired := c.session.tick(c.clock()); len(expired) > 0 {
 			c.listener.stopAttempts(expired)
 		}
 	}
@@ -354,7 +354,7 @@ func (c *workerConnection) halfClose() {
 	}
 	c.mu.Unlock()
 	nudge(c.wake)
-	nudge(c.pulse)
+	nudge(c.resetTimer)
 }
 
 // abandon ends everything now, whatever the session still owes.
@@ -366,7 +366,7 @@ func (c *workerConnection) abandon() {
 	}
 	c.mu.Unlock()
 	nudge(c.wake)
-	nudge(c.pulse)
+	nudge(c.resetTimer)
 }
 
 // fetchOutput fetches the output of a parent of a lease; it waits out a broken connection.

@@ -18,8 +18,8 @@ const LEASE_ROOM: usize = 10;
 const PROGRESS_ROOM: usize = PROGRESS_BYTES_MAX + 64;
 
 impl Session {
-    /// When `pulse` is to be called next. Never later than needed; a pulse too early does nothing.
-    pub(crate) fn next_pulse(&self) -> Moment {
+    /// When `tick` is to be called next. Never later than needed; a tick too early does nothing.
+    pub(crate) fn next_tick(&self) -> Moment {
         self.beat_due().min(self.expiry_due)
     }
 
@@ -32,7 +32,7 @@ impl Session {
     }
 
     /// Sends the heartbeat that is due and returns the runs whose lease ran out (WP-24).
-    pub(crate) fn pulse(&mut self, now: Moment) -> Vec<Arc<RunningAttempt>> {
+    pub(crate) fn tick(&mut self, now: Moment) -> Vec<Arc<RunningAttempt>> {
         let mut expired = Vec::new();
         for run in self.runs.values() {
             if run.stop().is_none() && self.expires_at(run) <= now {

@@ -78,9 +78,9 @@ pub(crate) struct Session {
     beat_number: u64,
     beats: VecDeque<(u64, Moment)>,
     beat_at: Moment,
-    /// The shortest TTL among those that count; exact after each pulse, else at most as long.
+    /// The shortest TTL among those that count; exact after each tick, else at most as long.
     shortest_ttl: Duration,
-    /// No lease runs out before; exact after each pulse, else at most as late.
+    /// No lease runs out before; exact after each tick, else at most as late.
     expiry_due: Moment,
     has_named: bool,
     confirmed_at: Moment,

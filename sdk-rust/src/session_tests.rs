@@ -107,16 +107,16 @@ fn beats_in(said: Vec<Said>) -> Vec<proto::Heartbeats> {
 fn beats_every_third_of_the_ttl() {
     let mut bench = Bench::open();
     let run = bench.lease(&[5], at(1)).remove(0);
-    assert_eq!(bench.session.next_pulse(), at(10));
-    bench.session.pulse(at(10));
+    assert_eq!(bench.session.next_tick(), at(10));
+    bench.session.tick(at(10));
     let beat = beats_in(bench.take()).remove(0);
     assert_eq!((beat.leases, beat.last_lease, beat.number), (vec![5], 5, 1));
     bench.session.report(vec![(run, completed(1))], at(11));
     bench.take();
-    bench.session.pulse(at(20));
+    bench.session.tick(at(20));
     let last = beats_in(bench.take()).remove(0);
     assert_eq!((last.leases, last.number), (vec![], 2));
-    bench.session.pulse(at(30));
+    bench.session.tick(at(30));
     assert!(bench.take().is_empty());
 }
 
@@ -125,14 +125,14 @@ fn beats_every_third_of_the_ttl() {
 fn leases_end_by_the_workers_own_clock() {
     let mut bench = Bench::open();
     let run = bench.lease(&[1], at(0)).remove(0);
-    bench.session.pulse(at(10));
-    bench.session.pulse(at(20));
+    bench.session.tick(at(10));
+    bench.session.tick(at(20));
     bench.receipt(0, 1);
-    assert!(bench.session.pulse(at(39)).is_empty());
-    assert_eq!(bench.session.pulse(at(40)).len(), 1);
+    assert!(bench.session.tick(at(39)).is_empty());
+    assert_eq!(bench.session.tick(at(40)).len(), 1);
     assert_eq!(run.stop(), Some(Stop::Expired));
     assert!(run.cancelled.is_cancelled());
-    assert!(bench.session.pulse(at(41)).is_empty());
+    assert!(bench.session.tick(at(41)).is_empty());
 }
 
 /// A lease with a TTL of its own counts by that one.
@@ -141,8 +141,8 @@ fn leases_may_have_a_ttl_of_their_own() {
     let mut bench = Bench::open();
     let lease = proto::Lease { lease_ttl_s: Some(3.0), ..lease_of(1) };
     bench.receive(Heard::Lease(lease), at(0));
-    assert_eq!(bench.session.next_pulse(), at(1));
-    assert_eq!(bench.session.pulse(at(3)).len(), 1);
+    assert_eq!(bench.session.next_tick(), at(1));
+    assert_eq!(bench.session.tick(at(3)).len(), 1);
 }
 
 /// A lease that was seen, running or ended, is ignored (WP-12).
@@ -222,7 +222,7 @@ fn aborted_leases_end_as_cancelled() {
     assert_eq!(bench.receive(Heard::Aborts(batch.clone()), at(1)).stopped.len(), 1);
     assert!(bench.receive(Heard::Aborts(batch), at(1)).stopped.is_empty());
     assert_eq!(run.stop_reason(), "client");
-    bench.session.pulse(at(10));
+    bench.session.tick(at(10));
     assert_eq!(beats_in(bench.take()).remove(0).leases, [1]);
     bench.session.report(vec![(run, completed(1))], at(11));
     let report = reports_in(bench.take()).remove(0).1.remove(0);
@@ -249,8 +249,8 @@ fn a_resume_names_running_and_finished_leases() {
     let again = reports_in(bench.take());
     assert_eq!(again.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [2]);
     // The adopted lease counts from the registration that adopted it.
-    assert!(bench.session.pulse(at(49)).is_empty());
-    assert_eq!(bench.session.pulse(at(50)).len(), 1);
+    assert!(bench.session.tick(at(49)).is_empty());
+    assert_eq!(bench.session.tick(at(50)).len(), 1);
     // Nothing is reported for a lost lease.
     bench.take();
     bench.session.report(vec![(Arc::clone(&runs[3]), completed(1))], at(51));
@@ -281,8 +281,8 @@ fn progress_goes_out_soon_and_before_the_report() {
     run.set_progress(progress(0.1));
     run.set_progress(progress(0.2));
     bench.session.note_progress();
-    assert_eq!(bench.session.next_pulse(), at(1));
-    bench.session.pulse(at(1));
+    assert_eq!(bench.session.next_tick(), at(1));
+    bench.session.tick(at(1));
     let beat = beats_in(bench.take()).remove(0);
     assert_eq!(beat.progress[0].progress, Some(progress(0.2)));
     run.set_progress(progress(0.9));
@@ -303,8 +303,8 @@ fn progress_goes_out_as_far_as_it_fits() {
         run.set_progress(proto::Progress { data: vec![0; 1024].into(), fraction: Some(0.5) });
     }
     bench.session.note_progress();
-    bench.session.pulse(at(1));
-    assert_eq!(bench.session.next_pulse(), at(2));
+    bench.session.tick(at(1));
+    assert_eq!(bench.session.next_tick(), at(2));
     bench.session.report(runs.into_iter().map(|run| (run, completed(1))).collect(), at(1));
     let said = bench.take();
     assert!(said.iter().all(|said| match said {
@@ -338,11 +338,11 @@ fn old_servers_get_single_messages() {
     let answer = proto::Registered { protocol_version: 3, ..accepted() };
     let mut bench = Bench::new(&answer);
     let runs = bench.lease(&[1, 2], at(0));
-    bench.session.pulse(at(10));
+    bench.session.tick(at(10));
     let beats = bench.take();
     assert!(beats.iter().all(|said| matches!(said, Said::Heartbeat(_))) && beats.len() == 2);
     // A written heartbeat counts as read.
-    assert!(bench.session.pulse(at(39)).is_empty());
+    assert!(bench.session.tick(at(39)).is_empty());
     bench.take();
     bench.session.report(vec![(Arc::clone(&runs[0]), completed(1))], at(39));
     assert!(matches!(&bench.take()[..], [Said::Complete(complete)] if complete.lease == 1));

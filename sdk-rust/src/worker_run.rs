@@ -204,14 +204,14 @@ impl WorkerRun {
     }
 
     fn wake_at(&self) -> Moment {
-        let pulse = self.session.next_pulse().min(self.slow_at.unwrap_or(Moment::MAX));
+        let tick = self.session.next_tick().min(self.slow_at.unwrap_or(Moment::MAX));
         match self.phase {
-            Phase::Running | Phase::Over => pulse,
+            Phase::Running | Phase::Over => tick,
             Phase::Draining(until)
             | Phase::Cancelling(until)
             | Phase::Settling(until)
             | Phase::Registering(until)
-            | Phase::Closing(until) => pulse.min(until),
+            | Phase::Closing(until) => tick.min(until),
         }
     }
 
@@ -420,7 +420,7 @@ impl WorkerRun {
         if self.slow_at.take_if(|due| *due <= now).is_some() {
             self.outage.failed(&self.connection.endpoint(), NO_ANSWER_YET);
         }
-        let expired = self.session.pulse(now);
+        let expired = self.session.tick(now);
         self.told_to_stop(expired);
     }
 
