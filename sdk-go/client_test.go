@@ -157,13 +157,13 @@ func TestClient_ConcurrentSubmitsShareRequests(t *testing.T) {
 		callers.Go(submit)
 	}
 	for {
-		lane := client.submits.of("")
-		lane.mu.Lock()
+		batcher := client.submits.of("")
+		batcher.mu.Lock()
 		waiting := 0
-		for _, each := range lane.queue {
+		for _, each := range batcher.queue {
 			waiting += len(each.members)
 		}
-		lane.mu.Unlock()
+		batcher.mu.Unlock()
 		if waiting == 100 {
 			break
 		}

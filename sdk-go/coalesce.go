@@ -31,13 +31,13 @@ const (
 	parkedMax = 64
 	// fillAhead is how many requests SubmitMany fills ahead of those in flight.
 	fillAhead = 2
-	// lanesKept is how many pools there may be before those are forgotten that have nothing under way.
-	lanesKept = 64
+	// batchersKept is how many pools there may be before those are forgotten that have nothing under way.
+	batchersKept = 64
 )
 
 // member is one caller's place in a request.
 type member struct {
-	lane      *coalescer
+	batcher   *poolBatcher
 	ctx       context.Context
 	isKeyed   bool
 	done      chan struct{}
@@ -75,60 +75,60 @@ type parkedTask struct {
 	task   *pb.TaskSpec
 }
 
-// lanes joins the submits of one client into requests, those to each pool by themselves.
-type lanes struct {
+// coalescer joins the submits of one client into requests, those to each pool by themselves.
+type coalescer struct {
 	caller *caller
 
 	mu     sync.Mutex
-	byPool map[string]*coalescer
+	byPool map[string]*poolBatcher
 }
 
 // of returns where the submits to a pool are joined.
-func (l *lanes) of(pool string) *coalescer {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	found := l.byPool[pool]
+func (c *coalescer) of(pool string) *poolBatcher {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	found := c.byPool[pool]
 	if found == nil {
-		if len(l.byPool) >= lanesKept {
-			maps.DeleteFunc(l.byPool, func(_ string, lane *coalescer) bool { return lane.isIdle() })
+		if len(c.byPool) >= batchersKept {
+			maps.DeleteFunc(c.byPool, func(_ string, batcher *poolBatcher) bool { return batcher.isIdle() })
 		}
-		found = &coalescer{caller: l.caller}
-		if l.byPool == nil {
-			l.byPool = map[string]*coalescer{}
+		found = &poolBatcher{caller: c.caller}
+		if c.byPool == nil {
+			c.byPool = map[string]*poolBatcher{}
 		}
-		l.byPool[pool] = found
+		c.byPool[pool] = found
 	}
 	return found
 }
 
 // enqueue puts a task into the next request to its pool.
-func (l *lanes) enqueue(ctx context.Context, spec *TaskSpec) (*member, error) {
-	return l.of(spec.Pool).enqueue(ctx, spec)
+func (c *coalescer) enqueue(ctx context.Context, spec *TaskSpec) (*member, error) {
+	return c.of(spec.Pool).enqueue(ctx, spec)
 }
 
 // admitted waits for a member's outcome, at most as long as its context and the client live.
-func (l *lanes) admitted(waiting *member) (uint64, bool, error) {
-	return waiting.lane.admitted(waiting)
+func (c *coalescer) admitted(waiting *member) (uint64, bool, error) {
+	return waiting.batcher.admitted(waiting)
 }
 
 // hasBacklog is true while enough requests wait to be sent.
-func (l *lanes) hasBacklog() bool {
-	return l.queued() > fillAhead
+func (c *coalescer) hasBacklog() bool {
+	return c.queued() > fillAhead
 }
 
 // queued is how many requests wait to be sent.
-func (l *lanes) queued() int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
+func (c *coalescer) queued() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	queued := 0
-	for _, lane := range l.byPool {
-		queued += lane.queued()
+	for _, batcher := range c.byPool {
+		queued += batcher.queued()
 	}
 	return queued
 }
 
-// coalescer joins the submits of one client to one pool into requests.
-type coalescer struct {
+// poolBatcher joins the submits of one client to one pool into requests.
+type poolBatcher struct {
 	caller *caller
 
 	mu          sync.Mutex
@@ -144,7 +144,7 @@ type coalescer struct {
 }
 
 // enqueue puts a task into the next request.
-func (c *coalescer) enqueue(ctx context.Context, spec *TaskSpec) (*member, error) {
+func (c *poolBatcher) enqueue(ctx context.Context, spec *TaskSpec) (*member, error) {
 	task, err := writeSpec(spec, c.caller.options.Codec)
 	if err != nil {
 		return nil, err
@@ -153,7 +153,7 @@ func (c *coalescer) enqueue(ctx context.Context, spec *TaskSpec) (*member, error
 	if size > limit {
 		return nil, failure(ErrTooLarge, "task too large (%d > %d bytes)", size, limit)
 	}
-	made := &member{lane: c, ctx: ctx, isKeyed: spec.Key != "", done: make(chan struct{})}
+	made := &member{batcher: c, ctx: ctx, isKeyed: spec.Key != "", done: make(chan struct{})}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	made.failuresBefore = c.failures
@@ -173,7 +173,7 @@ func (c *coalescer) enqueue(ctx context.Context, spec *TaskSpec) (*member, error
 }
 
 // admitted waits for a member's outcome, at most as long as its context and the client live.
-func (c *coalescer) admitted(waiting *member) (uint64, bool, error) {
+func (c *poolBatcher) admitted(waiting *member) (uint64, bool, error) {
 	select {
 	case <-waiting.done:
 	case <-waiting.ctx.Done():
@@ -186,7 +186,7 @@ func (c *coalescer) admitted(waiting *member) (uint64, bool, error) {
 }
 
 // expire fails a member whose context has ended, with what held it up.
-func (c *coalescer) expire(waiting *member) {
+func (c *poolBatcher) expire(waiting *member) {
 	c.mu.Lock()
 	var trouble *Error
 	if c.failures > waiting.failuresBefore && waiting.queueFull == nil {
@@ -210,7 +210,7 @@ func (m *member) explain(err error) error {
 }
 
 // record remembers whether the latest request found the server unavailable.
-func (c *coalescer) record(err *Error) {
+func (c *poolBatcher) record(err *Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
@@ -222,7 +222,7 @@ func (c *coalescer) record(err *Error) {
 	}
 }
 
-func (c *coalescer) settle(waiting *member, id uint64, duplicate bool, err error) {
+func (c *poolBatcher) settle(waiting *member, id uint64, duplicate bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if waiting.isSettled {
@@ -234,14 +234,14 @@ func (c *coalescer) settle(waiting *member, id uint64, duplicate bool, err error
 }
 
 // schedule has the queue sent soon; the lock is held.
-func (c *coalescer) schedule() {
+func (c *poolBatcher) schedule() {
 	if !c.isScheduled && c.inFlight < submitsInFlight && !c.caller.isClosed() {
 		c.isScheduled = true
 		c.caller.spawn(c.pump)
 	}
 }
 
-func (c *coalescer) pump() {
+func (c *poolBatcher) pump() {
 	// Whoever is about to submit gets a chance to come along.
 	runtime.Gosched()
 	c.mu.Lock()
@@ -261,7 +261,7 @@ func (c *coalescer) pump() {
 	}
 }
 
-func (c *coalescer) dropSettled(sending *batch) {
+func (c *poolBatcher) dropSettled(sending *batch) {
 	sending.keep(func(index int) bool {
 		waiting := sending.members[index]
 		return !waiting.isSettled && waiting.ctx.Err() == nil
@@ -269,7 +269,7 @@ func (c *coalescer) dropSettled(sending *batch) {
 }
 
 // send makes a request until none of its members is left.
-func (c *coalescer) send(sending *batch) {
+func (c *poolBatcher) send(sending *batch) {
 	series := c.caller.newDelays()
 	for len(sending.members) > 0 && !c.caller.isClosed() {
 		c.mu.Lock()
@@ -291,7 +291,7 @@ func (c *coalescer) send(sending *batch) {
 }
 
 // try sends once, leaves in the batch what has to be sent again, and returns why.
-func (c *coalescer) try(sending *batch) error {
+func (c *poolBatcher) try(sending *batch) error {
 	c.mu.Lock()
 	c.dropSettled(sending)
 	c.mu.Unlock()
@@ -328,7 +328,7 @@ func (c *coalescer) try(sending *batch) error {
 	}
 }
 
-func (c *coalescer) sendSingly(sending *batch) {
+func (c *poolBatcher) sendSingly(sending *batch) {
 	for index, waiting := range sending.members {
 		c.park(waiting, sending.tasks[index], nil)
 	}
@@ -346,7 +346,7 @@ func lastDeadline(members []*member) time.Time {
 }
 
 // take gives each member its outcome, keeps those that have to be sent again, and returns why one has.
-func (c *coalescer) take(sending *batch, answer *pb.SubmitManyResponse) (again error) {
+func (c *poolBatcher) take(sending *batch, answer *pb.SubmitManyResponse) (again error) {
 	outcomes := answer.GetOutcomes()
 	sending.keep(func(index int) bool {
 		waiting := sending.members[index]
@@ -375,7 +375,7 @@ func (c *coalescer) take(sending *batch, answer *pb.SubmitManyResponse) (again e
 }
 
 // park has a task sent alone, by a call that waits for room.
-func (c *coalescer) park(waiting *member, task *pb.TaskSpec, queueFull *Error) {
+func (c *poolBatcher) park(waiting *member, task *pb.TaskSpec, queueFull *Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	waiting.queueFull = queueFull
@@ -387,7 +387,7 @@ func (c *coalescer) park(waiting *member, task *pb.TaskSpec, queueFull *Error) {
 }
 
 // submitParked sends parked tasks one after the other until none is left.
-func (c *coalescer) submitParked() {
+func (c *poolBatcher) submitParked() {
 	for {
 		c.mu.Lock()
 		if len(c.parked) == 0 {
@@ -413,14 +413,14 @@ func (c *coalescer) submitParked() {
 }
 
 // queued is how many requests wait to be sent.
-func (c *coalescer) queued() int {
+func (c *poolBatcher) queued() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.queue)
 }
 
 // isIdle is true while nothing is under way.
-func (c *coalescer) isIdle() bool {
+func (c *poolBatcher) isIdle() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.queue) == 0 && c.inFlight == 0 && c.parkedCount == 0 && !c.isScheduled

@@ -31,7 +31,7 @@ pub(crate) const SUBMITS_IN_FLIGHT: usize = 2;
 /// Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX: usize = 64;
 /// Pools beyond which those are forgotten for which nothing is under way.
-const LANES_KEPT: usize = 64;
+const BATCHERS_KEPT: usize = 64;
 /// Bytes around one task in its request.
 const TASK_ROOM: usize = 8;
 
@@ -78,7 +78,7 @@ struct Batch {
 
 /// One caller's wait for its task to be admitted.
 pub(crate) struct Waiting {
-    lane: Arc<Lane>,
+    batcher: Arc<PoolBatcher>,
     answer: oneshot::Receiver<Reply>,
     /// The count of failures when this task joined: earlier ones did not hold it up.
     failures_before: u64,
@@ -110,43 +110,43 @@ impl State {
 /// Joins the submits of one client into requests, those to each pool by themselves.
 pub(crate) struct Coalescer {
     caller: Arc<Caller>,
-    lanes: Mutex<HashMap<String, Arc<Lane>>>,
+    batchers: Mutex<HashMap<String, Arc<PoolBatcher>>>,
 }
 
 impl Coalescer {
     pub(crate) fn new(caller: Arc<Caller>) -> Self {
-        Self { caller, lanes: Mutex::default() }
+        Self { caller, batchers: Mutex::default() }
     }
 
-    fn lanes(&self) -> MutexGuard<'_, HashMap<String, Arc<Lane>>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn batchers(&self) -> MutexGuard<'_, HashMap<String, Arc<PoolBatcher>>> {
+        self.batchers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lane(&self, pool: &str) -> Arc<Lane> {
-        let mut lanes = self.lanes();
-        if let Some(found) = lanes.get(pool) {
+    fn batcher(&self, pool: &str) -> Arc<PoolBatcher> {
+        let mut batchers = self.batchers();
+        if let Some(found) = batchers.get(pool) {
             return Arc::clone(found);
         }
-        if lanes.len() >= LANES_KEPT {
-            lanes.retain(|_, lane| !lane.is_idle());
+        if batchers.len() >= BATCHERS_KEPT {
+            batchers.retain(|_, batcher| !batcher.is_idle());
         }
-        let made = Arc::new(Lane {
+        let made = Arc::new(PoolBatcher {
             caller: Arc::clone(&self.caller),
             state: Mutex::default(),
             is_scheduled: AtomicBool::new(false),
         });
-        lanes.insert(pool.to_owned(), Arc::clone(&made));
+        batchers.insert(pool.to_owned(), Arc::clone(&made));
         made
     }
 
     /// Puts a task into the next request.
     pub(crate) fn enqueue(&self, spec: &TaskSpec, ends_at: Instant) -> Result<Waiting> {
-        self.lane(&spec.pool).enqueue(spec, ends_at)
+        self.batcher(&spec.pool).enqueue(spec, ends_at)
     }
 
     /// True while enough requests wait to be sent.
     pub(crate) fn has_backlog(&self) -> bool {
-        self.lanes().values().map(|lane| lane.state().queue.len()).sum::<usize>()
+        self.batchers().values().map(|batcher| batcher.state().queue.len()).sum::<usize>()
             > SUBMITS_IN_FLIGHT
     }
 }
@@ -166,20 +166,20 @@ impl Waiting {
                 Err(_) => return Err(Error::closed()),
             }
         }
-        let state = self.lane.state();
+        let state = self.batcher.state();
         let trouble = state.trouble.as_ref().filter(|_| state.failures > self.failures_before);
         Err(queue_full.unwrap_or_else(|| out_of_time("submit", trouble)))
     }
 }
 
 /// Joins the submits of one client to one pool into requests.
-struct Lane {
+struct PoolBatcher {
     caller: Arc<Caller>,
     state: Mutex<State>,
     is_scheduled: AtomicBool,
 }
 
-impl Lane {
+impl PoolBatcher {
     fn is_idle(&self) -> bool {
         let state = self.state();
         state.queue.is_empty()
@@ -220,7 +220,7 @@ impl Lane {
             batch.size += size;
         }
         self.schedule(&state);
-        Ok(Waiting { lane: Arc::clone(self), answer, failures_before: state.failures, ends_at })
+        Ok(Waiting { batcher: Arc::clone(self), answer, failures_before: state.failures, ends_at })
     }
 
     fn schedule(self: &Arc<Self>, state: &State) {
@@ -230,9 +230,9 @@ impl Lane {
             self.caller.spawn(async move {
                 // Whoever is about to submit gets a chance to come along.
                 tokio::task::yield_now().await;
-                let lane = Arc::clone(&scheduled.0);
+                let batcher = Arc::clone(&scheduled.0);
                 drop(scheduled);
-                lane.pump();
+                batcher.pump();
             });
         }
     }
@@ -403,7 +403,7 @@ impl Lane {
 }
 
 /// The next look at the queue. One that never comes, since its runtime has ended, bars no other.
-struct Scheduled(Arc<Lane>);
+struct Scheduled(Arc<PoolBatcher>);
 
 impl Drop for Scheduled {
     fn drop(&mut self) {
@@ -413,7 +413,7 @@ impl Drop for Scheduled {
 }
 
 /// A request in flight; its end, however it comes, makes room for the next.
-struct Flight(Arc<Lane>);
+struct Flight(Arc<PoolBatcher>);
 
 impl Drop for Flight {
     fn drop(&mut self) {
