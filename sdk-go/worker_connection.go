@@ -61,7 +61,7 @@ type workerConnection struct {
 	isClosing bool
 	isOver    bool
 	isEnded   bool
-	outbox    *queue[*pb.WorkerMessage]
+	sendQueue *queue[*pb.WorkerMessage]
 	cancel    context.CancelFunc
 	conn      *grpc.ClientConn
 	token     string // What the present stream carries.
@@ -168,10 +168,10 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 	if maySendToken {
 		token = c.options.token
 	}
-	outbox := newQueue[*pb.WorkerMessage]()
-	defer outbox.close()
+	sendQueue := newQueue[*pb.WorkerMessage]()
+	defer sendQueue.close()
 	c.mu.Lock()
-	c.outbox, c.cancel, c.conn, c.token = outbox, cancel, conn, token
+	c.sendQueue, c.cancel, c.conn, c.token = sendQueue, cancel, conn, token
 	if c.isOver {
 		cancel()
 	}
@@ -179,7 +179,7 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 	defer func() {
 		c.session.broken()
 		c.mu.Lock()
-		c.outbox, c.cancel, c.conn = nil, nil, nil
+		c.sendQueue, c.cancel, c.conn = nil, nil, nil
 		c.mu.Unlock()
 	}()
 	stream, err := pb.NewWorkersClient(conn).Work(withToken(ctx, token))
@@ -191,15 +191,15 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 	if c.mayEnd() { // Checked after opening: either a stop waits for the answer or nothing is sent.
 		return ended{code: codes.OK}
 	}
-	outbox.put(register)
+	sendQueue.put(register)
 	writing := make(chan struct{})
 	go func() {
 		defer close(writing)
-		writeAll(stream, outbox)
+		writeAll(stream, sendQueue)
 	}()
-	what := c.follow(stream, outbox, to.String())
+	what := c.follow(stream, sendQueue, to.String())
 	cancel()
-	outbox.close()
+	sendQueue.close()
 	<-writing
 	return what
 }
@@ -215,10 +215,10 @@ func (c *workerConnection) notConnected(at string, what event) event {
 
 type workStream = grpc.BidiStreamingClient[pb.WorkerMessage, pb.ServerMessage]
 
-// writeAll writes what the outbox holds, in order, and then ends this side of the stream.
-func writeAll(stream workStream, outbox *queue[*pb.WorkerMessage]) {
+// writeAll writes what the send queue holds, in order, and then ends this side of the stream.
+func writeAll(stream workStream, sendQueue *queue[*pb.WorkerMessage]) {
 	for {
-		messages, isOpen := outbox.take()
+		messages, isOpen := sendQueue.take()
 		if !isOpen {
 			// An error means that the stream has ended, which its reader sees too.
 			_ = stream.CloseSend()
@@ -232,7 +232,7 @@ func writeAll(stream workStream, outbox *queue[*pb.WorkerMessage]) {
 	}
 }
 
-func (c *workerConnection) follow(stream workStream, outbox *queue[*pb.WorkerMessage], at string) event {
+func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.WorkerMessage], at string) event {
 	isRegistered := false
 	for {
 		message, err := stream.Recv()
@@ -254,14 +254,14 @@ func (c *workerConnection) follow(stream workStream, outbox *queue[*pb.WorkerMes
 		}
 		if answer := message.GetRegistered(); answer != nil {
 			isRegistered = true
-			c.accepted(answer, outbox, at)
+			c.accepted(answer, sendQueue, at)
 		}
 	}
 }
 
-func (c *workerConnection) accepted(answer *pb.Registered, outbox *queue[*pb.WorkerMessage], at string) {
+func (c *workerConnection) accepted(answer *pb.Registered, sendQueue *queue[*pb.WorkerMessage], at string) {
 	c.policy.decide(registered{}, c.clock())
-	lost := c.session.accepted(answer, outbox.put, c.clock())
+	lost := c.session.accepted(answer, sendQueue.put, c.clock())
 	nudge(c.resetTimer)
 	c.slow.Stop()
 	if !c.outage.connected(at) {
@@ -349,8 +349,8 @@ func (c *workerConnection) close() {
 func (c *workerConnection) halfClose() {
 	c.mu.Lock()
 	c.isOver = true
-	if c.outbox != nil {
-		c.outbox.close()
+	if c.sendQueue != nil {
+		c.sendQueue.close()
 	}
 	c.mu.Unlock()
 	nudge(c.wake)

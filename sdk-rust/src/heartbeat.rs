@@ -63,7 +63,7 @@ impl Session {
     /// WP-23: one message names every lease that runs.
     pub(super) fn beat(&mut self, now: Moment) {
         self.beat_at = now;
-        if self.outbox.is_none() {
+        if self.send_queue.is_none() {
             return;
         }
         let has_progress = std::mem::take(&mut self.has_progress);

@@ -57,13 +57,13 @@ struct Sent {
     tasks: Vec<(u64, u64)>,
 }
 
-pub(crate) type Outbox = UnboundedSender<proto::WorkerMessage>;
+pub(crate) type SendQueue = UnboundedSender<proto::WorkerMessage>;
 
 /// One worker's session over all its streams.
 #[expect(clippy::struct_excessive_bools, reason = "facts that do not depend on each other")]
 pub(crate) struct Session {
     register: proto::Register,
-    outbox: Option<Outbox>,
+    send_queue: Option<SendQueue>,
     token: Bytes,
     version: u32,
     ttl: Duration,
@@ -96,7 +96,7 @@ impl Session {
     pub(crate) fn new(register: proto::Register, max_message_bytes: usize) -> Self {
         Self {
             register,
-            outbox: None,
+            send_queue: None,
             token: Bytes::new(),
             version: PROTOCOL_VERSION,
             ttl: LEASE_TTL_DEFAULT,
@@ -145,7 +145,7 @@ impl Session {
     pub(crate) fn registered(
         &mut self,
         answer: &proto::Registered,
-        outbox: Outbox,
+        send_queue: SendQueue,
         now: Moment,
     ) -> Vec<Arc<RunningAttempt>> {
         self.version = answer.protocol_version.max(1);
@@ -154,7 +154,7 @@ impl Session {
         if answer.max_message_bytes > 0 {
             self.max_message_bytes = answer.max_message_bytes as usize;
         }
-        self.outbox = Some(outbox);
+        self.send_queue = Some(send_queue);
         self.confirmed_at = self.opened_at; // WP-31
         self.beat_at = now;
         self.beats.clear();
@@ -216,20 +216,20 @@ impl Session {
 
     /// The stream is gone: nothing is written until the next `registered`.
     pub(crate) fn broken(&mut self) {
-        self.outbox = None;
+        self.send_queue = None;
         self.is_registered = false;
         self.is_serving = false;
     }
 
     /// This side of the stream has ended; the server may still say something.
     pub(crate) fn half_closed(&mut self) {
-        self.outbox = None;
+        self.send_queue = None;
     }
 
     fn write(&self, message: proto::WorkerMessage) {
-        if let Some(outbox) = &self.outbox {
+        if let Some(send_queue) = &self.send_queue {
             // A stream that has just ended takes nothing; its end is heard elsewhere.
-            let _ = outbox.send(message);
+            let _ = send_queue.send(message);
         }
     }
 
@@ -307,7 +307,7 @@ impl Session {
             self.has_progress = true;
             // WP-25: the last progress goes out before the report, in as many as it takes.
             while self.has_progress
-                && self.outbox.is_some()
+                && self.send_queue.is_some()
                 && ended.iter().any(|(run, _)| run.has_news())
             {
                 self.beat(now);

@@ -22,8 +22,8 @@ impl Bench {
     fn new(answer: &proto::Registered) -> Self {
         let mut session = Session::new(proto::Register::default(), 4 * 1024 * 1024);
         session.opening(Moment::ZERO);
-        let (outbox, written) = mpsc::unbounded_channel();
-        session.registered(answer, outbox, Moment::ZERO);
+        let (send_queue, written) = mpsc::unbounded_channel();
+        session.registered(answer, send_queue, Moment::ZERO);
         Self { session, written }
     }
 
@@ -61,9 +61,9 @@ impl Bench {
         let Some(Said::Register(register)) = self.session.opening(now).message else {
             panic!("the first message is no registration");
         };
-        let (outbox, written) = mpsc::unbounded_channel();
+        let (send_queue, written) = mpsc::unbounded_channel();
         self.written = written;
-        let lost = self.session.registered(answer, outbox, now);
+        let lost = self.session.registered(answer, send_queue, now);
         (register.resume, lost.iter().map(|run| run.lease()).collect())
     }
 }

@@ -20,7 +20,7 @@ use crate::errors::{Error, ErrorReason, Result};
 use crate::options::ConnectOptions;
 use crate::proto;
 use crate::reconnect::{Event, Moment};
-use crate::session::Outbox;
+use crate::session::SendQueue;
 use crate::transport::{
     SHARD_ENDPOINT_KEY, bearer, call_error, dial, is_broken_connection, request_of,
 };
@@ -65,7 +65,7 @@ pub(crate) struct WorkerConnection {
     state: State,
     endpoint: Endpoint,
     credential: Option<AsciiMetadataValue>,
-    outbox: Option<Outbox>,
+    send_queue: Option<SendQueue>,
     outputs: Arc<Outputs>,
 }
 
@@ -78,7 +78,7 @@ impl WorkerConnection {
             state: State::Over,
             endpoint,
             credential: None,
-            outbox: None,
+            send_queue: None,
             outputs,
         }
     }
@@ -103,8 +103,8 @@ impl WorkerConnection {
     }
 
     /// Where a session writes to.
-    pub(crate) fn outbox(&self) -> Option<Outbox> {
-        self.outbox.clone()
+    pub(crate) fn send_queue(&self) -> Option<SendQueue> {
+        self.send_queue.clone()
     }
 
     /// Does nothing until then.
@@ -121,10 +121,10 @@ impl WorkerConnection {
     ) {
         let token = self.options.token.as_deref().filter(|_| may_send_token);
         let credential = token.and_then(bearer);
-        let (outbox, messages) = mpsc::unbounded_channel();
+        let (send_queue, messages) = mpsc::unbounded_channel();
         // The receiver is at hand, so this cannot fail.
-        let _ = outbox.send(first);
-        self.outbox = Some(outbox);
+        let _ = send_queue.send(first);
+        self.send_queue = Some(send_queue);
         self.endpoint = endpoint.clone();
         self.credential.clone_from(&credential);
         let options = self.options.clone();
@@ -138,7 +138,7 @@ impl WorkerConnection {
 
     /// Ends this side of the stream; the server ends the other (WP-44).
     pub(crate) fn half_close(&mut self) {
-        self.outbox = None;
+        self.send_queue = None;
     }
 
     /// Ends everything now.
@@ -148,7 +148,7 @@ impl WorkerConnection {
 
     fn leave(&mut self) {
         self.state = State::Over;
-        self.outbox = None;
+        self.send_queue = None;
         self.outputs.set(None);
     }
 

@@ -252,9 +252,9 @@ impl WorkerRun {
 
     fn on_registered(&mut self, answer: &proto::Registered) {
         let now = self.now();
-        let Some(outbox) = self.connection.outbox() else { return };
+        let Some(send_queue) = self.connection.send_queue() else { return };
         self.policy.decide(Event::Registered, now);
-        let lost = self.session.registered(answer, outbox, now);
+        let lost = self.session.registered(answer, send_queue, now);
         // Whoever hears of the connection finds the worker ready.
         self.publish();
         let endpoint = self.connection.endpoint();
