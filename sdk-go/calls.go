@@ -49,7 +49,7 @@ func (d *delays) reset() { d.failures = 0 }
 type caller struct {
 	options    ClientOptions
 	connection connectOptions
-	way        *connection
+	channel    *connection
 	tasks      pb.TasksClient
 	admin      pb.AdminClient
 
@@ -62,14 +62,14 @@ type caller struct {
 }
 
 func newCaller(options ClientOptions, connection connectOptions) (*caller, error) {
-	way, err := newConnection(connection, options.Logger)
+	channel, err := newConnection(connection, options.Logger)
 	if err != nil {
 		return nil, fmt.Errorf("cronoq: %w", err)
 	}
 	life, end := context.WithCancel(context.Background())
 	return &caller{
-		options: options, connection: connection, way: way,
-		tasks: pb.NewTasksClient(way), admin: pb.NewAdminClient(way), life: life, end: end,
+		options: options, connection: connection, channel: channel,
+		tasks: pb.NewTasksClient(channel), admin: pb.NewAdminClient(channel), life: life, end: end,
 	}, nil
 }
 
@@ -93,7 +93,7 @@ func (c *caller) close() error {
 	if !isFirst {
 		return nil
 	}
-	err := c.way.close()
+	err := c.channel.close()
 	c.running.Wait()
 	return err
 }
@@ -158,7 +158,7 @@ func call[Request, Response any](
 	ctx, cancel := c.within(ctx)
 	defer cancel()
 	series := c.newDelays()
-	var trouble *Error
+	var lastError *Error
 	for {
 		if c.isClosed() {
 			return nil, failure(ErrClosed, "the client is closed")
@@ -167,33 +167,33 @@ func call[Request, Response any](
 		if err == nil {
 			return answer, nil
 		}
-		if ctx.Err() != nil || (trouble != nil && errors.Is(err, ErrDeadline)) {
-			return nil, outOfTime(ctx, name, trouble)
+		if ctx.Err() != nil || (lastError != nil && errors.Is(err, ErrDeadline)) {
+			return nil, outOfTime(ctx, name, lastError)
 		}
 		deadline, _ := ctx.Deadline()
 		left := time.Until(deadline)
 		if !mayRepeat(err, isIdempotent) || left < lastTry {
 			return nil, err
 		}
-		trouble = err
+		lastError = err
 		// Near its end the delays shrink, so that the deadline is used up.
 		if !c.pause(ctx, min(series.next(err), left/2)) && ctx.Err() != nil {
-			return nil, outOfTime(ctx, name, trouble)
+			return nil, outOfTime(ctx, name, lastError)
 		}
 	}
 }
 
 // outOfTime says that the caller gave up or the deadline passed, and what stood in the way.
-func outOfTime(ctx context.Context, name string, trouble *Error) *Error {
+func outOfTime(ctx context.Context, name string, lastError *Error) *Error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return &Error{Message: name + ": the caller gave up", kind: context.Canceled, cause: context.Cause(ctx)}
 	}
-	if trouble == nil {
+	if lastError == nil {
 		return failure(ErrDeadline, "%s: the deadline passed", name)
 	}
 	made := failure(ErrUnavailable, "%s: no server answered before the deadline: %s",
-		name, trouble.Message)
-	made.Reason = trouble.Reason
-	made.cause = trouble
+		name, lastError.Message)
+	made.Reason = lastError.Reason
+	made.cause = lastError
 	return made
 }

@@ -139,7 +139,7 @@ type poolBatcher struct {
 	parked      []parkedTask
 	parkedCount int
 	isOld       bool   // The server has no SubmitMany.
-	trouble     *Error // Why the server is unavailable, if it is.
+	lastError   *Error // Why the server is unavailable, if it is.
 	failures    int
 }
 
@@ -188,11 +188,11 @@ func (c *poolBatcher) admitted(waiting *member) (uint64, bool, error) {
 // expire fails a member whose context has ended, with what held it up.
 func (c *poolBatcher) expire(waiting *member) {
 	c.mu.Lock()
-	var trouble *Error
+	var lastError *Error
 	if c.failures > waiting.failuresBefore && waiting.queueFull == nil {
-		trouble = c.trouble
+		lastError = c.lastError
 	}
-	err, hasOwnCall := waiting.explain(outOfTime(waiting.ctx, "submit", trouble)), waiting.hasOwnCall
+	err, hasOwnCall := waiting.explain(outOfTime(waiting.ctx, "submit", lastError)), waiting.hasOwnCall
 	c.mu.Unlock()
 	if !hasOwnCall {
 		c.settle(waiting, 0, false, err)
@@ -215,9 +215,9 @@ func (c *poolBatcher) record(err *Error) {
 	defer c.mu.Unlock()
 	switch {
 	case err == nil:
-		c.trouble = nil
+		c.lastError = nil
 	case errors.Is(err, ErrUnavailable):
-		c.trouble = err
+		c.lastError = err
 		c.failures++
 	}
 }
@@ -308,7 +308,7 @@ func (c *poolBatcher) try(sending *batch) error {
 		return c.take(sending, answer)
 	case errors.Is(err, ErrUnsupported):
 		c.mu.Lock()
-		c.isOld, c.trouble = true, nil
+		c.isOld, c.lastError = true, nil
 		c.mu.Unlock()
 		return nil
 	case errors.Is(err, ErrTooLarge) && len(sending.members) > 1:

@@ -85,7 +85,7 @@ func (s *session) beat(now instant) {
 	}
 	s.hasNamed = len(s.runs) > 0
 	s.beatNumber++
-	beat := &pb.Heartbeats{Number: s.beatNumber, LastLease: s.lastLease, Progress: s.news()}
+	beat := &pb.Heartbeats{Number: s.beatNumber, LastLease: s.lastLease, Progress: s.unsentProgress()}
 	for lease := range s.runs {
 		beat.Leases = append(beat.Leases, lease)
 	}
@@ -94,28 +94,28 @@ func (s *session) beat(now instant) {
 	s.write(&pb.WorkerMessage{Message: &pb.WorkerMessage_Heartbeats{Heartbeats: beat}})
 }
 
-// news is the progress that the server has not heard of, as much as fits beside the leases.
-func (s *session) news() []*pb.LeaseProgress {
+// unsentProgress is the progress that the server has not heard of, as much as fits beside the leases.
+func (s *session) unsentProgress() []*pb.LeaseProgress {
 	if !s.hasProgress {
 		return nil
 	}
 	s.hasProgress = false
 	left := s.room() - len(s.runs)*leaseRoom
-	var news []*pb.LeaseProgress
+	var updates []*pb.LeaseProgress
 	for lease, each := range s.runs {
 		if !each.isNewProgress {
 			continue
 		}
 		word := &pb.LeaseProgress{Lease: lease, Progress: each.progress}
 		left -= proto.Size(word) + progressRoom
-		if left < 0 && len(news) > 0 {
+		if left < 0 && len(updates) > 0 {
 			s.hasProgress = true // The rest goes with the next one.
 			break
 		}
 		each.isNewProgress = false
-		news = append(news, word)
+		updates = append(updates, word)
 	}
-	return news
+	return updates
 }
 
 // setProgress keeps the last word of a run; true if it is the first one since the last heartbeat.

@@ -19,7 +19,7 @@ func (q *queue[T]) put(item T) {
 		q.items = append(q.items, item)
 	}
 	q.mu.Unlock()
-	q.nudge()
+	q.notify()
 }
 
 // close lets take return false once the queue is empty.
@@ -27,10 +27,10 @@ func (q *queue[T]) close() {
 	q.mu.Lock()
 	q.isClosed = true
 	q.mu.Unlock()
-	q.nudge()
+	q.notify()
 }
 
-func (q *queue[T]) nudge() {
+func (q *queue[T]) notify() {
 	select {
 	case q.signal <- struct{}{}:
 	default:
@@ -57,7 +57,7 @@ func (q *queue[T]) take() ([]T, bool) {
 			return items, true
 		}
 		if isClosed {
-			q.nudge() // For whoever takes again.
+			q.notify() // For whoever takes again.
 			return nil, false
 		}
 		<-q.signal

@@ -333,9 +333,9 @@ func (s *session) confirm(receipt *pb.Receipt) {
 func (s *session) report(ends []endedAttempt, now instant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	hasNews := func(end endedAttempt) bool { return end.run.isNewProgress }
+	hasUnsentProgress := func(end endedAttempt) bool { return end.run.isNewProgress }
 	// WP-25: the last progress goes out before the report, in as many as it takes.
-	for s.hasProgress && s.write != nil && slices.ContainsFunc(ends, hasNews) {
+	for s.hasProgress && s.write != nil && slices.ContainsFunc(ends, hasUnsentProgress) {
 		s.beat(now)
 	}
 	s.put(ends)

@@ -72,7 +72,7 @@ var processStart = time.Now()
 
 func monotonic() instant { return time.Since(processStart) }
 
-func nudge(signal chan struct{}) {
+func notify(signal chan struct{}) {
 	select {
 	case signal <- struct{}{}:
 	default:
@@ -91,7 +91,7 @@ func (c *workerConnection) run() {
 		c.mu.Lock()
 		c.isOver, c.isEnded = true, true
 		c.mu.Unlock()
-		nudge(c.resetTimer)
+		notify(c.resetTimer)
 		c.listener.changed()
 	}()
 	next := c.policy.decide(started{}, c.clock())
@@ -262,7 +262,7 @@ func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.Worker
 func (c *workerConnection) accepted(answer *pb.Registered, sendQueue *queue[*pb.WorkerMessage], at string) {
 	c.policy.decide(registered{}, c.clock())
 	lost := c.session.accepted(answer, sendQueue.put, c.clock())
-	nudge(c.resetTimer)
+	notify(c.resetTimer)
 	c.slow.Stop()
 	if !c.outage.connected(at) {
 		c.logger.Info("cronoq: connected", "endpoint", at)
@@ -278,7 +278,7 @@ func (c *workerConnection) take(message *pb.ServerMessage) {
 	got := c.session.receive(message, c.clock())
 	if len(got.begun) > 0 {
 		c.listener.begin(got.begun)
-		nudge(c.resetTimer) // A lease may be shorter than those before.
+		notify(c.resetTimer) // A lease may be shorter than those before.
 	}
 	if len(got.stopped) > 0 {
 		c.listener.stopAttempts(got.stopped)
@@ -342,7 +342,7 @@ func (c *workerConnection) close() {
 	c.mu.Lock()
 	c.isClosing = true
 	c.mu.Unlock()
-	nudge(c.wake)
+	notify(c.wake)
 }
 
 // halfClose ends this side of the stream for good; the server ends the other.
@@ -353,8 +353,8 @@ func (c *workerConnection) halfClose() {
 		c.sendQueue.close()
 	}
 	c.mu.Unlock()
-	nudge(c.wake)
-	nudge(c.resetTimer)
+	notify(c.wake)
+	notify(c.resetTimer)
 }
 
 // abandon ends everything now, whatever the session still owes.
@@ -365,8 +365,8 @@ func (c *workerConnection) abandon() {
 		c.cancel()
 	}
 	c.mu.Unlock()
-	nudge(c.wake)
-	nudge(c.resetTimer)
+	notify(c.wake)
+	notify(c.resetTimer)
 }
 
 // fetchOutput fetches the output of a parent of a lease; it waits out a broken connection.

@@ -191,7 +191,7 @@ func (w *workerRun) codec() Codec { return w.options.Codec }
 
 func (w *workerRun) tellProgress(of *runningAttempt, progress *pb.Progress) {
 	if w.session.setProgress(of, progress) {
-		nudge(w.connection.resetTimer)
+		notify(w.connection.resetTimer)
 	}
 }
 

@@ -14,10 +14,10 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::chance::fraction;
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
 use crate::options::{Backoff, ClientOptions, ConnectOptions};
 use crate::outage::if_slow;
+use crate::random::fraction;
 use crate::reconnect::jittered;
 use crate::transport::{Connection, Live, call_error, is_broken_connection, request_of};
 
@@ -154,18 +154,18 @@ impl Caller {
         ends_at: Instant,
     ) -> Result<A> {
         let mut delays = Delays::new(&self.options);
-        let mut trouble: Option<Error> = None;
+        let mut last_error: Option<Error> = None;
         loop {
             let left = ends_at.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(out_of_time(name, trouble.as_ref()));
+                return Err(out_of_time(name, last_error.as_ref()));
             }
             // On the heap: messages and their futures are large, and calls are made from everywhere.
             let tried = Box::pin(self.try_once(&rpc, message.clone(), left)).await;
             let error = match tried {
                 Ok(answer) => return Ok(answer),
-                Err(error) if error.is_deadline() && trouble.is_some() => {
-                    return Err(out_of_time(name, trouble.as_ref()));
+                Err(error) if error.is_deadline() && last_error.is_some() => {
+                    return Err(out_of_time(name, last_error.as_ref()));
                 }
                 Err(error) => error,
             };
@@ -173,9 +173,9 @@ impl Caller {
             if !may_repeat(&error, is_idempotent) || left < LAST_TRY {
                 return Err(error);
             }
-            trouble = Some(error);
+            last_error = Some(error);
             // Near its end the delays shrink, so that the deadline is used up.
-            let pause = delays.next(trouble.as_ref()).min(left / 2);
+            let pause = delays.next(last_error.as_ref()).min(left / 2);
             let sleep = async {
                 tokio::time::sleep(pause).await;
                 Ok(())
@@ -282,13 +282,15 @@ impl<A> Answers<A> {
 }
 
 /// What to say when the deadline passes: what stood in the way, if anything did.
-pub(crate) fn out_of_time(name: &str, trouble: Option<&Error>) -> Error {
-    match trouble {
+pub(crate) fn out_of_time(name: &str, last_error: Option<&Error>) -> Error {
+    match last_error {
         None => Error::new(ErrorKind::Deadline, format!("{name}: the deadline passed")),
-        Some(trouble) => {
-            let text = format!("{name}: no server answered before the deadline: {trouble}");
-            let reason = trouble.reason();
-            Error::new(ErrorKind::Unavailable, text).with_reason(reason).caused_by(trouble.clone())
+        Some(last_error) => {
+            let text = format!("{name}: no server answered before the deadline: {last_error}");
+            let reason = last_error.reason();
+            Error::new(ErrorKind::Unavailable, text)
+                .with_reason(reason)
+                .caused_by(last_error.clone())
         }
     }
 }

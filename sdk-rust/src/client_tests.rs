@@ -11,7 +11,7 @@ use super::*;
 use crate::errors::ErrorKind;
 use crate::options::Backoff;
 use crate::proto;
-use crate::proto::submit_outcome::Outcome as Told;
+use crate::proto::submit_outcome::Outcome as SubmitOutcome;
 use crate::scripted::{ScriptedServer, endless, many, refusal, soon, status_message};
 use crate::{Dep, TaskSpec};
 
@@ -29,14 +29,14 @@ fn client_of(server: &ScriptedServer) -> Client {
 }
 
 fn admitted(ids: impl IntoIterator<Item = u64>) -> proto::SubmitManyResponse {
-    let told = |id| Told::Response(proto::SubmitResponse { id, ..Default::default() });
+    let told = |id| SubmitOutcome::Response(proto::SubmitResponse { id, ..Default::default() });
     let outcomes = ids.into_iter().map(|id| proto::SubmitOutcome { outcome: Some(told(id)) });
     proto::SubmitManyResponse { outcomes: outcomes.collect() }
 }
 
 fn refused(code: Code, reason: &str) -> proto::SubmitOutcome {
     let status = status_message(code, reason, "tasks[0].kind: refused");
-    proto::SubmitOutcome { outcome: Some(Told::Error(status)) }
+    proto::SubmitOutcome { outcome: Some(SubmitOutcome::Error(status)) }
 }
 
 fn succeeded(id: u64, output: &'static [u8]) -> proto::TaskResult {

@@ -23,7 +23,7 @@ use crate::convert::{missing, write_spec};
 use crate::errors::{Error, ErrorReason, Result};
 use crate::options::MESSAGE_ROOM;
 use crate::proto;
-use crate::proto::submit_outcome::Outcome as Told;
+use crate::proto::submit_outcome::Outcome as SubmitOutcome;
 use crate::spec::TaskSpec;
 use crate::transport::status_error;
 
@@ -94,14 +94,14 @@ struct State {
     /// The server has no `SubmitMany`.
     is_old: bool,
     /// Why the server is unavailable, if it is.
-    trouble: Option<Error>,
+    last_error: Option<Error>,
     failures: u64,
 }
 
 impl State {
     fn record(&mut self, error: &Error) {
         if error.is_unavailable() {
-            self.trouble = Some(error.clone());
+            self.last_error = Some(error.clone());
             self.failures += 1;
         }
     }
@@ -167,8 +167,9 @@ impl Waiting {
             }
         }
         let state = self.batcher.state();
-        let trouble = state.trouble.as_ref().filter(|_| state.failures > self.failures_before);
-        Err(queue_full.unwrap_or_else(|| out_of_time("submit", trouble)))
+        let last_error =
+            state.last_error.as_ref().filter(|_| state.failures > self.failures_before);
+        Err(queue_full.unwrap_or_else(|| out_of_time("submit", last_error)))
     }
 }
 
@@ -273,8 +274,8 @@ impl PoolBatcher {
                 return;
             }
             if !is_unsupported {
-                let trouble = self.state().trouble.clone();
-                tokio::time::sleep(delays.next(trouble.as_ref())).await;
+                let last_error = self.state().last_error.clone();
+                tokio::time::sleep(delays.next(last_error.as_ref())).await;
             }
         }
     }
@@ -293,7 +294,7 @@ impl PoolBatcher {
         let mut state = self.state();
         match answer {
             Ok(answer) => {
-                state.trouble = None;
+                state.last_error = None;
                 drop(state);
                 batch.entries = self.take(entries, answer.outcomes);
                 false
@@ -336,10 +337,10 @@ impl PoolBatcher {
         let mut outcomes = outcomes.into_iter();
         for (index, (member, task)) in entries.into_iter().enumerate() {
             match outcomes.next().and_then(|outcome| outcome.outcome) {
-                Some(Told::Response(admitted)) => {
+                Some(SubmitOutcome::Response(admitted)) => {
                     member.settle(Ok((admitted.id, admitted.duplicate)));
                 }
-                Some(Told::Error(status)) => {
+                Some(SubmitOutcome::Error(status)) => {
                     let error = status_error(&status, &format!("tasks[{index}]."));
                     if error.reason() == Some(ErrorReason::QueueFull) {
                         self.park(member.waiting_for_room(error), task);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 
-use super::{RECEIPTS_SINCE, Said, Session, said};
+use super::{FromWorker, RECEIPTS_SINCE, Session, worker_message};
 use crate::attempt::PROGRESS_BYTES_MAX;
 use crate::proto;
 use crate::reconnect::Moment;
@@ -40,7 +40,7 @@ impl Session {
                 expired.push(Arc::clone(run));
             }
         }
-        self.reckon();
+        self.update_timers();
         if self.beat_due() <= now {
             self.beat(now);
         }
@@ -48,7 +48,7 @@ impl Session {
     }
 
     /// Works out anew when the next heartbeat and the next expiry are due.
-    pub(super) fn reckon(&mut self) {
+    pub(super) fn update_timers(&mut self) {
         let ttls = self.runs.values().map(|run| run.ttl);
         self.shortest_ttl = ttls.min().map_or(self.ttl, |ttl| ttl.min(self.ttl));
         let running = self.runs.values().filter(|run| run.stop().is_none());
@@ -69,7 +69,9 @@ impl Session {
         let has_progress = std::mem::take(&mut self.has_progress);
         if self.version < RECEIPTS_SINCE {
             for lease in self.runs.keys() {
-                self.write(said(Said::Heartbeat(proto::Heartbeat { lease: *lease })));
+                self.write(worker_message(FromWorker::Heartbeat(proto::Heartbeat {
+                    lease: *lease,
+                })));
             }
             self.confirmed_at = now;
             return;
@@ -79,9 +81,9 @@ impl Session {
         }
         self.has_named = !self.runs.is_empty();
         self.beat_number += 1;
-        let progress = if has_progress { self.news() } else { Vec::new() };
+        let progress = if has_progress { self.unsent_progress() } else { Vec::new() };
         self.beats.push_back((self.beat_number, now));
-        self.write(said(Said::Heartbeats(proto::Heartbeats {
+        self.write(worker_message(FromWorker::Heartbeats(proto::Heartbeats {
             leases: self.runs.keys().copied().collect(),
             progress,
             number: self.beat_number,
@@ -90,19 +92,19 @@ impl Session {
     }
 
     /// The progress that the server has not heard of, as much as fits beside the leases.
-    fn news(&mut self) -> Vec<proto::LeaseProgress> {
+    fn unsent_progress(&mut self) -> Vec<proto::LeaseProgress> {
         let mut left = self.room().saturating_sub(self.runs.len() * LEASE_ROOM);
-        let mut news = Vec::new();
+        let mut updates = Vec::new();
         for (lease, run) in &self.runs {
-            if left < PROGRESS_ROOM && !news.is_empty() {
+            if left < PROGRESS_ROOM && !updates.is_empty() {
                 self.has_progress = true; // The rest goes with the next one.
                 break;
             }
-            let Some(progress) = run.take_news() else { continue };
+            let Some(progress) = run.take_unsent_progress() else { continue };
             left = left.saturating_sub(progress.encoded_len() + PROGRESS_ROOM - PROGRESS_BYTES_MAX);
-            news.push(proto::LeaseProgress { lease: *lease, progress: Some(progress) });
+            updates.push(proto::LeaseProgress { lease: *lease, progress: Some(progress) });
         }
-        news
+        updates
     }
 
     /// Some run has new progress; it goes out with a heartbeat soon (WP-25).

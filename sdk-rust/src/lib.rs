@@ -35,7 +35,6 @@
 mod admin;
 mod attempt;
 mod calls;
-mod chance;
 mod client;
 mod coalesce;
 mod convert;
@@ -52,6 +51,7 @@ pub mod otel;
 mod outage;
 mod outcome;
 mod payload;
+mod random;
 mod reconnect;
 mod running_attempt;
 #[cfg(test)]

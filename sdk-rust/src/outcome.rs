@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::payload::Encoded;
 use crate::proto;
-use crate::proto::report::Report as Told;
+use crate::proto::report::Report;
 use crate::running_attempt::Stop;
 
 pub(crate) const MESSAGE_BYTES_MAX: usize = 32 * 1024;
@@ -43,25 +43,25 @@ impl Outcome {
     pub(crate) fn into_report(self, lease: u64) -> proto::Report {
         let told = match self {
             Self::Completed(Encoded { payload, content_type }) => {
-                Told::Complete(proto::Complete { lease, output: payload.into(), content_type })
+                Report::Complete(proto::Complete { lease, output: payload.into(), content_type })
             }
-            Self::Failed { message, is_permanent, retry_after } => Told::Fail(proto::Fail {
+            Self::Failed { message, is_permanent, retry_after } => Report::Fail(proto::Fail {
                 lease,
                 message: clean_message(&message).into_owned(),
                 permanent: is_permanent,
                 retry_after_s: retry_after.map(|wait| wait.as_secs_f64()),
                 interrupted: false,
             }),
-            Self::Interrupted => Told::Fail(proto::Fail {
+            Self::Interrupted => Report::Fail(proto::Fail {
                 lease,
                 message: Stop::Stopped.text().to_owned(),
                 interrupted: true,
                 ..proto::Fail::default()
             }),
             Self::Nacked { reason } => {
-                Told::Nack(proto::Nack { lease, reason: clean_message(&reason).into_owned() })
+                Report::Nack(proto::Nack { lease, reason: clean_message(&reason).into_owned() })
             }
-            Self::Cancelled { .. } => Told::Cancelled(proto::Cancelled { lease }),
+            Self::Cancelled { .. } => Report::Cancelled(proto::Cancelled { lease }),
         };
         proto::Report { report: Some(told) }
     }
@@ -87,10 +87,10 @@ pub(crate) fn single_message(report: proto::Report) -> Option<proto::WorkerMessa
     use proto::worker_message::Message;
 
     let message = match report.report? {
-        Told::Complete(complete) => Message::Complete(complete),
-        Told::Fail(fail) => Message::Fail(fail),
-        Told::Nack(nack) => Message::Nack(nack),
-        Told::Cancelled(cancelled) => Message::Cancelled(cancelled),
+        Report::Complete(complete) => Message::Complete(complete),
+        Report::Fail(fail) => Message::Fail(fail),
+        Report::Nack(nack) => Message::Nack(nack),
+        Report::Cancelled(cancelled) => Message::Cancelled(cancelled),
     };
     Some(proto::WorkerMessage { message: Some(message) })
 }

@@ -38,11 +38,11 @@ pub(crate) struct RunningAttempt {
     pub(crate) arrived_at: Moment,
     pub(crate) ttl: Duration,
     pub(crate) cancelled: CancellationToken,
-    told: Mutex<Told>,
+    shared: Mutex<SharedState>,
 }
 
 #[derive(Default)]
-struct Told {
+struct SharedState {
     stop: Option<Stop>,
     reason: String,
     progress: Option<proto::Progress>,
@@ -59,12 +59,12 @@ impl RunningAttempt {
             arrived_at,
             ttl,
             cancelled: CancellationToken::new(),
-            told: Mutex::default(),
+            shared: Mutex::default(),
         })
     }
 
-    fn told(&self) -> MutexGuard<'_, Told> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn shared(&self) -> MutexGuard<'_, SharedState> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn lease(&self) -> u64 {
@@ -72,15 +72,15 @@ impl RunningAttempt {
     }
 
     pub(crate) fn stop(&self) -> Option<Stop> {
-        self.told().stop
+        self.shared().stop
     }
 
     /// Why it should stop, for people; empty while it need not.
     pub(crate) fn stop_reason(&self) -> String {
-        let told = self.told();
-        match told.stop {
+        let shared = self.shared();
+        match shared.stop {
             None => String::new(),
-            Some(_) if !told.reason.is_empty() => told.reason.clone(),
+            Some(_) if !shared.reason.is_empty() => shared.reason.clone(),
             Some(stop) => stop.text().to_owned(),
         }
     }
@@ -88,29 +88,29 @@ impl RunningAttempt {
     /// Tells the handler to stop.
     pub(crate) fn tell(&self, stop: Stop, reason: &str) {
         {
-            let mut told = self.told();
-            told.stop = Some(stop);
-            reason.clone_into(&mut told.reason);
+            let mut shared = self.shared();
+            shared.stop = Some(stop);
+            reason.clone_into(&mut shared.reason);
         }
         self.cancelled.cancel();
     }
 
     /// Keeps the handler's last word.
     pub(crate) fn set_progress(&self, progress: proto::Progress) {
-        let mut told = self.told();
-        told.progress = Some(progress);
-        told.is_new_progress = true;
+        let mut shared = self.shared();
+        shared.progress = Some(progress);
+        shared.is_new_progress = true;
     }
 
     /// Whether it has said something that no heartbeat has carried.
-    pub(crate) fn has_news(&self) -> bool {
-        self.told().is_new_progress
+    pub(crate) fn has_unsent_progress(&self) -> bool {
+        self.shared().is_new_progress
     }
 
     /// What it said last, if no heartbeat has carried it; told once.
-    pub(crate) fn take_news(&self) -> Option<proto::Progress> {
-        let mut told = self.told();
-        let is_new = std::mem::take(&mut told.is_new_progress);
-        if is_new { told.progress.clone() } else { None }
+    pub(crate) fn take_unsent_progress(&self) -> Option<proto::Progress> {
+        let mut shared = self.shared();
+        let is_new = std::mem::take(&mut shared.is_new_progress);
+        if is_new { shared.progress.clone() } else { None }
     }
 }

@@ -23,8 +23,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::pb;
 
 use crate::proto;
-use crate::proto::server_message::Message as Heard;
-use crate::proto::worker_message::Message as Said;
+use crate::proto::server_message::Message as FromServer;
+use crate::proto::worker_message::Message as FromWorker;
 
 /// No answer takes this long; it only keeps a wrong program from waiting for ever.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -82,38 +82,40 @@ impl WorkStream {
         if answer.slots == 0 {
             answer.slots = self.register.slots;
         }
-        self.send(Heard::Registered(answer));
+        self.send(FromServer::Registered(answer));
     }
 
-    pub(crate) fn send(&self, message: Heard) {
+    pub(crate) fn send(&self, message: FromServer) {
         let message = proto::ServerMessage { message: Some(message) };
         self.outbound.as_ref().expect("the stream has ended").send(Ok(message)).unwrap();
     }
 
     pub(crate) fn lease(&self, leases: impl IntoIterator<Item = proto::Lease>) {
-        self.send(Heard::Leases(proto::LeaseBatch { leases: leases.into_iter().collect() }));
+        self.send(FromServer::Leases(proto::LeaseBatch { leases: leases.into_iter().collect() }));
     }
 
     pub(crate) fn abort(&self, lease: u64) {
-        self.send(Heard::Abort(proto::Abort { lease, reason: "by the test".to_owned() }));
+        self.send(FromServer::Abort(proto::Abort { lease, reason: "by the test".to_owned() }));
     }
 
     pub(crate) fn receipt(&self, reports: u64, heartbeats: u64) {
-        self.send(Heard::Receipt(proto::Receipt { reports, heartbeats }));
+        self.send(FromServer::Receipt(proto::Receipt { reports, heartbeats }));
     }
 
     /// The next message; `None` when the worker ended its side or is gone.
-    pub(crate) async fn next(&mut self) -> Option<Said> {
+    pub(crate) async fn next(&mut self) -> Option<FromWorker> {
         let message = soon(self.inbound.message()).await;
         message.ok().flatten().and_then(|message| message.message)
     }
 
     /// The next message that is no heartbeat; those get their receipts.
-    pub(crate) async fn next_but_beats(&mut self) -> Option<Said> {
+    pub(crate) async fn next_but_beats(&mut self) -> Option<FromWorker> {
         loop {
             match self.next().await {
-                Some(Said::Heartbeats(beat)) if self.confirms_beats => self.receipt(0, beat.number),
-                Some(Said::Heartbeats(_)) => {}
+                Some(FromWorker::Heartbeats(beat)) if self.confirms_beats => {
+                    self.receipt(0, beat.number)
+                }
+                Some(FromWorker::Heartbeats(_)) => {}
                 other => return other,
             }
         }
@@ -123,7 +125,7 @@ impl WorkStream {
     pub(crate) async fn reports(&mut self, count: usize) -> Vec<proto::report::Report> {
         let mut found = Vec::new();
         while found.len() < count {
-            let Some(Said::Reports(message)) = self.next_but_beats().await else {
+            let Some(FromWorker::Reports(message)) = self.next_but_beats().await else {
                 panic!("something else came before {count} reports");
             };
             found.extend(message.reports.into_iter().filter_map(|report| report.report));
@@ -332,7 +334,7 @@ impl proto::workers_server::Workers for Playing {
         let mut inbound = request.into_inner();
         let streams = self.streams.clone();
         let (outbound, answers) = mpsc::unbounded_channel();
-        let Some(proto::WorkerMessage { message: Some(Said::Register(register)) }) =
+        let Some(proto::WorkerMessage { message: Some(FromWorker::Register(register)) }) =
             inbound.message().await?
         else {
             return Err(Status::invalid_argument("the first message is no registration"));

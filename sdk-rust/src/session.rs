@@ -18,8 +18,8 @@ use crate::convert::duration_of;
 use crate::options::MESSAGE_ROOM;
 use crate::outcome::{Outcome, single_message};
 use crate::proto;
-use crate::proto::server_message::Message as Heard;
-use crate::proto::worker_message::Message as Said;
+use crate::proto::server_message::Message as FromServer;
+use crate::proto::worker_message::Message as FromWorker;
 use crate::reconnect::Moment;
 use crate::running_attempt::{RunningAttempt, Stop};
 
@@ -138,7 +138,7 @@ impl Session {
         }
         self.opened_at = now;
         self.saw_not_leader = false;
-        said(Said::Register(register))
+        worker_message(FromWorker::Register(register))
     }
 
     /// Takes the server's acceptance and returns the runs that it did not adopt.
@@ -162,7 +162,7 @@ impl Session {
         self.is_serving = !self.is_draining;
         let adopted: HashSet<u64> = answer.adopted.iter().copied().collect();
         let lost = self.lose_unadopted(&adopted);
-        self.reckon();
+        self.update_timers();
         if adopted.is_empty() && answer.reports_seen == 0 {
             self.begin_anew();
         }
@@ -237,18 +237,18 @@ impl Session {
     pub(crate) fn receive(&mut self, message: proto::ServerMessage, now: Moment) -> Received {
         let mut received = Received::default();
         match message.message {
-            Some(Heard::Leases(batch)) => self.begin(batch.leases, &mut received, now),
-            Some(Heard::Lease(lease)) => self.begin(vec![lease], &mut received, now),
-            Some(Heard::Receipt(receipt)) => self.confirm(receipt),
-            Some(Heard::Aborts(batch)) => self.abort(&batch.aborts, &mut received),
-            Some(Heard::Abort(abort)) => self.abort(&[abort], &mut received),
-            Some(Heard::Shutdown(shutdown)) => {
+            Some(FromServer::Leases(batch)) => self.begin(batch.leases, &mut received, now),
+            Some(FromServer::Lease(lease)) => self.begin(vec![lease], &mut received, now),
+            Some(FromServer::Receipt(receipt)) => self.confirm(receipt),
+            Some(FromServer::Aborts(batch)) => self.abort(&batch.aborts, &mut received),
+            Some(FromServer::Abort(abort)) => self.abort(&[abort], &mut received),
+            Some(FromServer::Shutdown(shutdown)) => {
                 self.saw_not_leader = shutdown.not_leader;
                 self.is_serving = false; // WP-03, WP-45
                 received.shutdown = Some(shutdown);
             }
             // A second acceptance has no meaning; what is unknown is a newer server's.
-            Some(Heard::Registered(_)) | None => {}
+            Some(FromServer::Registered(_)) | None => {}
         }
         received
     }
@@ -303,12 +303,12 @@ impl Session {
 
     /// Reports how runs ended, in as few messages as fit (WP-20, WP-21).
     pub(crate) fn report(&mut self, ended: Vec<(Arc<RunningAttempt>, Outcome)>, now: Moment) {
-        if ended.iter().any(|(run, _)| run.has_news()) {
+        if ended.iter().any(|(run, _)| run.has_unsent_progress()) {
             self.has_progress = true;
             // WP-25: the last progress goes out before the report, in as many as it takes.
             while self.has_progress
                 && self.send_queue.is_some()
-                && ended.iter().any(|(run, _)| run.has_news())
+                && ended.iter().any(|(run, _)| run.has_unsent_progress())
             {
                 self.beat(now);
             }
@@ -385,7 +385,7 @@ impl Session {
         }
         self.report_number += 1;
         let number = self.report_number;
-        let message = said(Said::Reports(proto::Reports { reports, number }));
+        let message = worker_message(FromWorker::Reports(proto::Reports { reports, number }));
         self.write(message.clone());
         self.sent.insert(number, Sent { message, tasks });
     }
@@ -402,7 +402,7 @@ impl Session {
     }
 
     fn put_no_slots(&self) {
-        self.write(said(Said::SetSlots(proto::SetSlots { slots: 0 })));
+        self.write(worker_message(FromWorker::SetSlots(proto::SetSlots { slots: 0 })));
     }
 
     /// Marks every run that was not told to stop yet, and returns them.
@@ -431,7 +431,7 @@ impl Session {
     }
 }
 
-fn said(message: Said) -> proto::WorkerMessage {
+fn worker_message(message: FromWorker) -> proto::WorkerMessage {
     proto::WorkerMessage { message: Some(message) }
 }
 

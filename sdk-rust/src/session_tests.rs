@@ -4,7 +4,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::payload::Encoded;
-use crate::proto::report::Report as Told;
+use crate::proto::report::Report;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -32,7 +32,7 @@ impl Bench {
         Self::new(&accepted())
     }
 
-    fn take(&mut self) -> Vec<Said> {
+    fn take(&mut self) -> Vec<FromWorker> {
         std::iter::from_fn(|| self.written.try_recv().ok())
             .filter_map(|said| said.message)
             .collect()
@@ -40,15 +40,15 @@ impl Bench {
 
     fn lease(&mut self, leases: &[u64], now: Moment) -> Vec<Arc<RunningAttempt>> {
         let leases = leases.iter().map(|lease| lease_of(*lease)).collect();
-        self.receive(Heard::Leases(proto::LeaseBatch { leases }), now).begun
+        self.receive(FromServer::Leases(proto::LeaseBatch { leases }), now).begun
     }
 
-    fn receive(&mut self, message: Heard, now: Moment) -> Received {
+    fn receive(&mut self, message: FromServer, now: Moment) -> Received {
         self.session.receive(proto::ServerMessage { message: Some(message) }, now)
     }
 
     fn receipt(&mut self, reports: u64, heartbeats: u64) {
-        self.receive(Heard::Receipt(proto::Receipt { reports, heartbeats }), at(1));
+        self.receive(FromServer::Receipt(proto::Receipt { reports, heartbeats }), at(1));
     }
 
     /// Breaks the stream and registers again with this answer; tells what was lost.
@@ -58,7 +58,7 @@ impl Bench {
         now: Moment,
     ) -> (Option<proto::Resume>, Vec<u64>) {
         self.session.broken();
-        let Some(Said::Register(register)) = self.session.opening(now).message else {
+        let Some(FromWorker::Register(register)) = self.session.opening(now).message else {
             panic!("the first message is no registration");
         };
         let (send_queue, written) = mpsc::unbounded_channel();
@@ -85,17 +85,17 @@ fn completed(size: usize) -> Outcome {
     Outcome::Completed(Encoded { payload: vec![0; size], content_type: String::new() })
 }
 
-fn reports_in(said: Vec<Said>) -> Vec<(u64, Vec<proto::Report>)> {
+fn reports_in(said: Vec<FromWorker>) -> Vec<(u64, Vec<proto::Report>)> {
     let reports = |said| match said {
-        Said::Reports(reports) => Some((reports.number, reports.reports)),
+        FromWorker::Reports(reports) => Some((reports.number, reports.reports)),
         _ => None,
     };
     said.into_iter().filter_map(reports).collect()
 }
 
-fn beats_in(said: Vec<Said>) -> Vec<proto::Heartbeats> {
+fn beats_in(said: Vec<FromWorker>) -> Vec<proto::Heartbeats> {
     let beats = |said| match said {
-        Said::Heartbeats(beats) => Some(beats),
+        FromWorker::Heartbeats(beats) => Some(beats),
         _ => None,
     };
     said.into_iter().filter_map(beats).collect()
@@ -140,7 +140,7 @@ fn leases_end_by_the_workers_own_clock() {
 fn leases_may_have_a_ttl_of_their_own() {
     let mut bench = Bench::open();
     let lease = proto::Lease { lease_ttl_s: Some(3.0), ..lease_of(1) };
-    bench.receive(Heard::Lease(lease), at(0));
+    bench.receive(FromServer::Lease(lease), at(0));
     assert_eq!(bench.session.next_tick(), at(1));
     assert_eq!(bench.session.tick(at(3)).len(), 1);
 }
@@ -202,14 +202,14 @@ fn outputs_too_large_fail_for_good() {
     let runs = bench.lease(&[1, 2], at(0));
     let sizes = [most, most + 1];
     bench.session.report(runs.into_iter().zip(sizes.map(completed)).collect(), at(1));
-    let told: Vec<Told> = reports_in(bench.take())
+    let told: Vec<Report> = reports_in(bench.take())
         .into_iter()
         .flat_map(|(_, reports)| reports)
         .filter_map(|report| report.report)
         .collect();
-    assert!(matches!(&told[0], Told::Complete(complete) if complete.output.len() == most));
+    assert!(matches!(&told[0], Report::Complete(complete) if complete.output.len() == most));
     let text = format!("output too large ({} > {most})", most + 1);
-    assert!(matches!(&told[1], Told::Fail(fail) if fail.permanent && fail.message == text));
+    assert!(matches!(&told[1], Report::Fail(fail) if fail.permanent && fail.message == text));
 }
 
 /// An aborted lease is reported as cancelled, whatever its handler came to (WP-15, WP-16).
@@ -219,14 +219,14 @@ fn aborted_leases_end_as_cancelled() {
     let run = bench.lease(&[1], at(0)).remove(0);
     let aborts = [1, 99].map(|lease| proto::Abort { lease, reason: "client".to_owned() });
     let batch = proto::AbortBatch { aborts: aborts.to_vec() };
-    assert_eq!(bench.receive(Heard::Aborts(batch.clone()), at(1)).stopped.len(), 1);
-    assert!(bench.receive(Heard::Aborts(batch), at(1)).stopped.is_empty());
+    assert_eq!(bench.receive(FromServer::Aborts(batch.clone()), at(1)).stopped.len(), 1);
+    assert!(bench.receive(FromServer::Aborts(batch), at(1)).stopped.is_empty());
     assert_eq!(run.stop_reason(), "client");
     bench.session.tick(at(10));
     assert_eq!(beats_in(bench.take()).remove(0).leases, [1]);
     bench.session.report(vec![(run, completed(1))], at(11));
     let report = reports_in(bench.take()).remove(0).1.remove(0);
-    assert_eq!(report.report, Some(Told::Cancelled(proto::Cancelled { lease: 1 })));
+    assert_eq!(report.report, Some(Report::Cancelled(proto::Cancelled { lease: 1 })));
 }
 
 /// A resume names every lease without receipt; the adopted go on, the others stop, reports above
@@ -289,9 +289,9 @@ fn progress_goes_out_soon_and_before_the_report() {
     bench.session.report(vec![(run, completed(1))], at(1));
     let said = bench.take();
     assert!(
-        matches!(&said[0], Said::Heartbeats(beat) if beat.progress[0].progress == Some(progress(0.9)))
+        matches!(&said[0], FromWorker::Heartbeats(beat) if beat.progress[0].progress == Some(progress(0.9)))
     );
-    assert!(matches!(&said[1], Said::Reports(_)));
+    assert!(matches!(&said[1], FromWorker::Reports(_)));
 }
 
 /// Heartbeats carry no more progress than fits, and the rest with the next ones (WP-25).
@@ -308,7 +308,7 @@ fn progress_goes_out_as_far_as_it_fits() {
     bench.session.report(runs.into_iter().map(|run| (run, completed(1))).collect(), at(1));
     let said = bench.take();
     assert!(said.iter().all(|said| match said {
-        Said::Heartbeats(beat) =>
+        FromWorker::Heartbeats(beat) =>
             beat.encoded_len() < 4 * 1024 * 1024 && beat.leases.len() == 6_000,
         _ => true,
     }));
@@ -326,9 +326,11 @@ fn draining_asks_for_nothing_and_gives_back() {
     assert_eq!(bench.take().len(), 1);
     assert!(bench.lease(&[1], at(1)).is_empty());
     let report = reports_in(bench.take()).remove(0).1.remove(0);
-    assert!(matches!(report.report, Some(Told::Nack(nack)) if nack.lease == 1));
+    assert!(matches!(report.report, Some(Report::Nack(nack)) if nack.lease == 1));
     bench.resume(&proto::Registered { adopted: vec![1], ..accepted() }, at(2));
-    assert!(bench.take().iter().any(|said| matches!(said, Said::SetSlots(set) if set.slots == 0)));
+    assert!(
+        bench.take().iter().any(|said| matches!(said, FromWorker::SetSlots(set) if set.slots == 0))
+    );
     assert!(!bench.session.is_serving);
 }
 
@@ -340,12 +342,12 @@ fn old_servers_get_single_messages() {
     let runs = bench.lease(&[1, 2], at(0));
     bench.session.tick(at(10));
     let beats = bench.take();
-    assert!(beats.iter().all(|said| matches!(said, Said::Heartbeat(_))) && beats.len() == 2);
+    assert!(beats.iter().all(|said| matches!(said, FromWorker::Heartbeat(_))) && beats.len() == 2);
     // A written heartbeat counts as read.
     assert!(bench.session.tick(at(39)).is_empty());
     bench.take();
     bench.session.report(vec![(Arc::clone(&runs[0]), completed(1))], at(39));
-    assert!(matches!(&bench.take()[..], [Said::Complete(complete)] if complete.lease == 1));
+    assert!(matches!(&bench.take()[..], [FromWorker::Complete(complete)] if complete.lease == 1));
     assert!(bench.session.unconfirmed_tasks().is_empty());
     let answer = proto::Registered { protocol_version: 3, ..accepted() };
     let (_, lost) = bench.resume(&answer, at(40));
@@ -358,7 +360,7 @@ fn a_shutdown_ends_readiness() {
     let mut bench = Bench::open();
     assert!(bench.session.is_serving);
     let shutdown = proto::Shutdown { reason: "update".to_owned(), not_leader: true };
-    assert!(bench.receive(Heard::Shutdown(shutdown), at(1)).shutdown.is_some());
+    assert!(bench.receive(FromServer::Shutdown(shutdown), at(1)).shutdown.is_some());
     assert!(!bench.session.is_serving && bench.session.saw_not_leader);
     assert!(bench.session.is_registered);
 }

@@ -66,8 +66,8 @@ async fn drain_by_signal(signals_again: bool) -> ExitStatus {
         assert!(line.starts_with(start), "{line}");
     }
     program.terminate();
-    assert!(matches!(stream.next_but_beats().await, Some(Said::SetSlots(_))));
-    assert!(matches!(&stream.reports(1).await[0], Told::Fail(fail) if fail.interrupted));
+    assert!(matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(_))));
+    assert!(matches!(&stream.reports(1).await[0], Report::Fail(fail) if fail.interrupted));
     stream.finish().await;
     assert_eq!(soon(lines.recv()).await.unwrap(), "drained");
     if signals_again {
@@ -101,7 +101,7 @@ async fn a_stop_during_registration_still_drains() {
     let mut stream = server.stream().await;
     let serve = async {
         stream.accept();
-        assert!(matches!(stream.next().await, Some(Said::SetSlots(_))));
+        assert!(matches!(stream.next().await, Some(FromWorker::SetSlots(_))));
         stream.finish().await;
     };
     tokio::join!(soon(worker.stop()), serve);

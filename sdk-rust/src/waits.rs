@@ -221,7 +221,7 @@ impl SharedWaits {
             if owed.is_empty() {
                 return;
             }
-            let mut trouble = None;
+            let mut last_error = None;
             let needs_pause = match self.read(number, owed, &mut delays).await {
                 Ok(needs_pause) => needs_pause,
                 Err(error) if error.is_unsupported() => {
@@ -230,7 +230,7 @@ impl SharedWaits {
                     return;
                 }
                 Err(error) if error.is_unavailable() || error.is_deadline() => {
-                    trouble = Some(error);
+                    last_error = Some(error);
                     true
                 }
                 Err(error) => {
@@ -243,7 +243,7 @@ impl SharedWaits {
                 }
             };
             if needs_pause {
-                tokio::time::sleep(delays.next(trouble.as_ref())).await;
+                tokio::time::sleep(delays.next(last_error.as_ref())).await;
             }
         }
     }

@@ -18,7 +18,6 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::attempt::{Attempt, Host};
-use crate::chance::fraction;
 use crate::errors::{Error, ErrorKind, Result, code_name};
 use crate::handlers::{Handlers, execute, text_of};
 use crate::options::{ConnectOptions, WorkerOptions};
@@ -26,7 +25,8 @@ use crate::outage::{self, NO_ANSWER_YET, OutageLog, SLOW_CONNECT};
 use crate::outcome::Outcome;
 use crate::payload::Codec;
 use crate::proto;
-use crate::proto::server_message::Message as Heard;
+use crate::proto::server_message::Message as FromServer;
+use crate::random::fraction;
 use crate::reconnect::{Decision, Event, FATAL_CODES, Moment, ReconnectPolicy, ReconnectSettings};
 use crate::running_attempt::{RunningAttempt, Stop};
 use crate::session::{PROTOCOL_VERSION, Session};
@@ -228,9 +228,9 @@ impl WorkerRun {
     fn on_message(&mut self, message: proto::ServerMessage) {
         if !self.session.is_registered {
             match message.message {
-                Some(Heard::Registered(answer)) => self.on_registered(&answer),
+                Some(FromServer::Registered(answer)) => self.on_registered(&answer),
                 // A refusal may come with word of who leads (RR-07); nothing else has a meaning yet.
-                Some(Heard::Shutdown(_)) => {
+                Some(FromServer::Shutdown(_)) => {
                     self.session.receive(message, self.now());
                 }
                 _ => {}
@@ -378,7 +378,7 @@ impl WorkerRun {
                 let attempt = Attempt { run: Arc::clone(&run), host: Arc::clone(&self.host) };
                 let interceptors = self.options.interceptors.as_slice().into();
                 let work = execute(Arc::clone(handler), attempt, interceptors);
-                let place = Place(Some((Arc::clone(&run), self.ends_sender.clone())));
+                let place = SlotGuard(Some((Arc::clone(&run), self.ends_sender.clone())));
                 let task = self.runtime.spawn(async move { place.end(work.await) });
                 self.active.insert(run.serial, task.abort_handle());
             } else {
@@ -473,9 +473,9 @@ fn log_end(run: &RunningAttempt, outcome: &Outcome) {
 }
 
 /// A handler's place in its slot; however the handler's task ends, its end is told.
-struct Place(Option<(Arc<RunningAttempt>, mpsc::UnboundedSender<Ended>)>);
+struct SlotGuard(Option<(Arc<RunningAttempt>, mpsc::UnboundedSender<Ended>)>);
 
-impl Place {
+impl SlotGuard {
     fn end(mut self, outcome: Outcome) {
         self.tell(outcome);
     }
@@ -488,7 +488,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
         self.tell(Outcome::retryable("the handler was dropped before it ended"));
     }

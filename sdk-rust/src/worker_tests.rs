@@ -14,9 +14,9 @@ use crate::errors::ErrorKind;
 use crate::options::{Backoff, Keepalive, TlsOptions};
 use crate::payload::Payload;
 use crate::proto;
-use crate::proto::report::Report as Told;
-use crate::proto::server_message::Message as Heard;
-use crate::proto::worker_message::Message as Said;
+use crate::proto::report::Report;
+use crate::proto::server_message::Message as FromServer;
+use crate::proto::worker_message::Message as FromWorker;
 use crate::scripted::{
     ScriptedServer, accepted, lease_of, redirect, refusal, server_identity, soon,
 };
@@ -92,7 +92,7 @@ async fn registers_and_runs_what_it_is_given() {
     soon(worker.wait_ready()).await.unwrap();
     stream.lease([lease_of(1)]);
     let report = stream.reports(1).await.remove(0);
-    let Told::Complete(complete) = report else { panic!("{report:?}") };
+    let Report::Complete(complete) = report else { panic!("{report:?}") };
     assert_eq!((complete.lease, &complete.output[..]), (1, &b"\"x\""[..]));
     stopped(&worker, stream).await;
     assert!(!worker.is_ready());
@@ -126,7 +126,7 @@ async fn ends_are_reported_as_what_they_are() {
     let fails: Vec<_> = ends
         .iter()
         .filter_map(|end| match end {
-            Told::Fail(fail) => Some((fail.message.as_str(), fail.permanent, fail.retry_after_s)),
+            Report::Fail(fail) => Some((fail.message.as_str(), fail.permanent, fail.retry_after_s)),
             _ => None,
         })
         .collect();
@@ -137,9 +137,9 @@ async fn ends_are_reported_as_what_they_are() {
         ("invalid digit found in string", false, None),
     ];
     assert_eq!(fails, expected);
-    assert!(matches!(&ends[2], Told::Cancelled(_)));
-    assert!(matches!(&ends[3], Told::Nack(nack) if nack.reason == "elsewhere"));
-    assert!(matches!(&ends[6], Told::Complete(complete) if &complete.output[..] == b"7"));
+    assert!(matches!(&ends[2], Report::Cancelled(_)));
+    assert!(matches!(&ends[3], Report::Nack(nack) if nack.reason == "elsewhere"));
+    assert!(matches!(&ends[6], Report::Complete(complete) if &complete.output[..] == b"7"));
     stopped(&worker, stream).await;
 }
 
@@ -157,9 +157,9 @@ async fn payloads_that_do_not_fit_fail_for_good() {
     let strange = proto::Lease { content_type: "what/ever".to_owned(), ..lease_of(3) };
     stream.lease([lease_of(1), good, strange]);
     let mut ends = stream.reports(3).await;
-    ends.sort_by_key(|end| !matches!(end, Told::Complete(_)));
-    assert!(matches!(&ends[0], Told::Complete(complete) if complete.lease == 2));
-    assert!(ends[1..].iter().all(|end| matches!(end, Told::Fail(fail) if fail.permanent)));
+    ends.sort_by_key(|end| !matches!(end, Report::Complete(_)));
+    assert!(matches!(&ends[0], Report::Complete(complete) if complete.lease == 2));
+    assert!(ends[1..].iter().all(|end| matches!(end, Report::Fail(fail) if fail.permanent)));
     stopped(&worker, stream).await;
 }
 
@@ -173,9 +173,9 @@ async fn unknown_kinds_are_given_back_once() {
     stream.accept();
     let unknown = |lease| proto::Lease { kind: "what".to_owned(), task_id: 7, ..lease_of(lease) };
     stream.lease([unknown(1)]);
-    assert!(matches!(stream.reports(1).await.remove(0), Told::Nack(_)));
+    assert!(matches!(stream.reports(1).await.remove(0), Report::Nack(_)));
     stream.lease([unknown(2)]);
-    assert!(matches!(stream.reports(1).await.remove(0), Told::Fail(fail) if fail.permanent));
+    assert!(matches!(stream.reports(1).await.remove(0), Report::Fail(fail) if fail.permanent));
     stopped(&worker, stream).await;
 }
 
@@ -193,7 +193,7 @@ async fn slots_are_never_exceeded() {
     stream.lease([lease_of(1), lease_of(2), lease_of(3)]);
     assert_eq!(soon(attempts.recv()).await.unwrap().task_id(), 1001);
     stream.abort(2);
-    assert!(matches!(stream.reports(1).await.remove(0), Told::Cancelled(end) if end.lease == 2));
+    assert!(matches!(stream.reports(1).await.remove(0), Report::Cancelled(end) if end.lease == 2));
     assert!(attempts.try_recv().is_err());
     go_on.notify_one();
     assert_eq!(soon(attempts.recv()).await.unwrap().task_id(), 1003);
@@ -222,7 +222,7 @@ async fn aborts_cancel_the_handler() {
     let attempt = soon(attempts.recv()).await.unwrap();
     assert!(!attempt.is_cancelled() && attempt.cancel_reason().is_empty());
     stream.abort(1);
-    assert!(matches!(stream.reports(1).await.remove(0), Told::Cancelled(end) if end.lease == 1));
+    assert!(matches!(stream.reports(1).await.remove(0), Report::Cancelled(end) if end.lease == 1));
     assert_eq!(soon(reasons.recv()).await.unwrap(), (1001, "by the test".to_owned()));
     assert!(attempt.is_cancelled());
     stopped(&worker, stream).await;
@@ -244,7 +244,7 @@ async fn a_broken_stream_is_resumed() {
         soon(attempts.recv()).await.unwrap();
     }
     go_on.notify_one();
-    assert!(matches!(stream.next_but_beats().await, Some(Said::Reports(_))));
+    assert!(matches!(stream.next_but_beats().await, Some(FromWorker::Reports(_))));
     stream.cut();
     let mut second = server.stream().await;
     assert!(!worker.is_ready());
@@ -278,7 +278,7 @@ async fn leases_that_are_not_adopted_stop() {
     soon(attempts.recv()).await.unwrap();
     second.abort(9);
     // The only report is that of the other lease.
-    assert!(matches!(second.reports(1).await.remove(0), Told::Cancelled(end) if end.lease == 9));
+    assert!(matches!(second.reports(1).await.remove(0), Report::Cancelled(end) if end.lease == 9));
     stopped(&worker, second).await;
 }
 
@@ -294,7 +294,7 @@ async fn leases_without_receipts_expire() {
     stream.lease([lease_of(1)]);
     let attempt = soon(attempts.recv()).await.unwrap();
     soon(attempt.cancelled()).await;
-    let Told::Fail(fail) = stream.reports(1).await.remove(0) else { panic!("no failure") };
+    let Report::Fail(fail) = stream.reports(1).await.remove(0) else { panic!("no failure") };
     assert!(!fail.permanent && fail.message.contains("expired"), "{fail:?}");
     stopped(&worker, stream).await;
 }
@@ -331,14 +331,14 @@ async fn heartbeats_survive_a_blocked_runtime() {
     stream.lease([lease_of(1)]);
     loop {
         match stream.next().await {
-            Some(Said::Heartbeats(beat)) => {
+            Some(FromWorker::Heartbeats(beat)) => {
                 assert_eq!(beat.leases, [1]);
                 stream.receipt(0, beat.number);
                 beats.fetch_add(1, Ordering::Release);
             }
-            Some(Said::Reports(reports)) => {
+            Some(FromWorker::Reports(reports)) => {
                 let report = reports.reports[0].report.clone();
-                assert!(matches!(report, Some(Told::Complete(_))), "{report:?}");
+                assert!(matches!(report, Some(Report::Complete(_))), "{report:?}");
                 break;
             }
             other => panic!("{other:?}"),
@@ -367,7 +367,7 @@ async fn blocking_handlers_have_threads_of_their_own() {
     stream.accept();
     stream.lease([lease_of(1)]);
     stream.abort(1);
-    assert!(matches!(stream.reports(1).await.remove(0), Told::Cancelled(_)));
+    assert!(matches!(stream.reports(1).await.remove(0), Report::Cancelled(_)));
     stopped(&worker, stream).await;
 }
 
@@ -386,16 +386,18 @@ async fn a_stop_lets_handlers_finish() {
     soon(attempts.recv()).await.unwrap();
     let serve = async {
         assert!(
-            matches!(stream.next_but_beats().await, Some(Said::SetSlots(set)) if set.slots == 0)
+            matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(set)) if set.slots == 0)
         );
         stream.lease([lease_of(2)]);
-        assert!(matches!(stream.reports(1).await.remove(0), Told::Nack(nack) if nack.lease == 2));
+        assert!(matches!(stream.reports(1).await.remove(0), Report::Nack(nack) if nack.lease == 2));
         for _ in 0..3 {
-            let Some(Said::Heartbeats(beat)) = stream.next().await else { panic!("no heartbeat") };
+            let Some(FromWorker::Heartbeats(beat)) = stream.next().await else {
+                panic!("no heartbeat")
+            };
             stream.receipt(0, beat.number);
         }
         go_on.notify_one();
-        let Some(Said::Reports(message)) = stream.next_but_beats().await else {
+        let Some(FromWorker::Reports(message)) = stream.next_but_beats().await else {
             panic!("no report");
         };
         stream.receipt(message.number, 0);
@@ -441,8 +443,8 @@ async fn a_drain_that_times_out_tells_handlers_to_stop() {
     stream.lease([lease_of(1)]);
     soon(attempts.recv()).await.unwrap();
     let serve = async {
-        assert!(matches!(stream.next_but_beats().await, Some(Said::SetSlots(_))));
-        let Told::Fail(fail) = stream.reports(1).await.remove(0) else { panic!("no failure") };
+        assert!(matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(_))));
+        let Report::Fail(fail) = stream.reports(1).await.remove(0) else { panic!("no failure") };
         assert_eq!((fail.message.as_str(), fail.permanent), ("worker stopped", false));
         stream.finish().await;
     };
@@ -475,8 +477,8 @@ async fn handlers_that_do_not_end_are_reported_without_them() {
     stream.lease([lease_of(1)]);
     soon(begun.notified()).await;
     let serve = async {
-        assert!(matches!(stream.next_but_beats().await, Some(Said::SetSlots(_))));
-        let Told::Fail(fail) = stream.reports(1).await.remove(0) else { panic!("no failure") };
+        assert!(matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(_))));
+        let Report::Fail(fail) = stream.reports(1).await.remove(0) else { panic!("no failure") };
         assert_eq!(fail.message, "worker stopped");
         stream.finish().await;
     };
@@ -568,7 +570,7 @@ async fn other_ends_are_reasons_to_come_again() {
     let mut stream = server.stream().await;
     stream.accept();
     let shutdown = proto::Shutdown { reason: "update".to_owned(), not_leader: true };
-    stream.send(Heard::Shutdown(shutdown));
+    stream.send(FromServer::Shutdown(shutdown));
     stream.end(None);
     let stream = server.stream().await;
     stream.accept();
@@ -611,10 +613,10 @@ async fn progress_is_told_and_handed_on() {
     stream.accept();
     let last = proto::Progress { data: (&b"before"[..]).into(), fraction: Some(0.25) };
     stream.lease([proto::Lease { last_progress: Some(last), ..lease_of(1) }]);
-    let Some(Said::Heartbeats(beat)) = stream.next().await else { panic!("no heartbeat") };
+    let Some(FromWorker::Heartbeats(beat)) = stream.next().await else { panic!("no heartbeat") };
     let told = beat.progress[0].progress.clone().unwrap();
     assert_eq!((&told.data[..], told.fraction), (&b"half"[..], Some(0.5)));
-    let Told::Complete(complete) = stream.reports(1).await.remove(0) else { panic!("no result") };
+    let Report::Complete(complete) = stream.reports(1).await.remove(0) else { panic!("no result") };
     assert_eq!(&complete.output[..], b"0.25");
     stopped(&worker, stream).await;
 }
@@ -641,7 +643,7 @@ async fn outputs_of_parents_are_fetched() {
     let mut stream = server.stream().await;
     stream.accept();
     stream.lease([proto::Lease { parents: vec![77], ..lease_of(1) }]);
-    let Told::Complete(complete) = stream.reports(1).await.remove(0) else { panic!("no result") };
+    let Report::Complete(complete) = stream.reports(1).await.remove(0) else { panic!("no result") };
     assert_eq!(&complete.output[..], b"42");
     let request = proto::GetOutputRequest { lease: 1, task_id: 77 };
     assert_eq!(server.requests::<proto::GetOutputRequest>("get_output"), [request; 2]);
@@ -685,9 +687,11 @@ async fn interceptors_surround_handlers() {
     let mut stream = server.stream().await;
     stream.accept();
     stream.lease([lease_of(1)]);
-    assert!(matches!(stream.reports(1).await.remove(0), Told::Complete(_)));
+    assert!(matches!(stream.reports(1).await.remove(0), Report::Complete(_)));
     stream.lease([proto::Lease { kind: "fail".to_owned(), ..lease_of(2) }]);
-    assert!(matches!(stream.reports(1).await.remove(0), Told::Fail(fail) if fail.message == "no"));
+    assert!(
+        matches!(stream.reports(1).await.remove(0), Report::Fail(fail) if fail.message == "no")
+    );
     assert_eq!(count.load(Ordering::Relaxed), 2);
     assert_eq!(ends.recv().await.unwrap(), None);
     assert_eq!(ends.recv().await.unwrap().unwrap(), "permanent: no");
