@@ -86,9 +86,9 @@ pub(crate) fn replace_timestamps(value: &mut Value) -> usize {
 }
 
 fn timestamp_text(data: &[u8]) -> Option<String> {
-    let (seconds, nanoseconds) = if let Ok(seconds) = data.try_into() {
+    let (seconds, nanoseconds) = if let Ok(seconds) = <[u8; 4]>::try_from(data) {
         (i64::from(u32::from_be_bytes(seconds)), 0)
-    } else if let Ok(packed) = data.try_into() {
+    } else if let Ok(packed) = <[u8; 8]>::try_from(data) {
         // 30 bits of nanoseconds, then 34 bits of seconds.
         let packed = u64::from_be_bytes(packed);
         ((packed % (1 << 34)).cast_signed(), u32::try_from(packed >> 34).ok()?)

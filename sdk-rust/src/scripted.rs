@@ -113,7 +113,7 @@ impl WorkStream {
         loop {
             match self.next().await {
                 Some(FromWorker::Heartbeats(beat)) if self.confirms_beats => {
-                    self.receipt(0, beat.number)
+                    self.receipt(0, beat.number);
                 }
                 Some(FromWorker::Heartbeats(_)) => {}
                 other => return other,
