@@ -544,3 +544,23 @@ async def test_leases_that_may_have_arrived_are_not_offered_again(arrives: bool)
         for task_id in admitted.ids:
             view = await done(rig.ask(partial(Get, target=task_id)))
             assert view.status == (Status.RUNNING if arrives else Status.READY)
+
+
+async def test_no_lease_is_written_after_a_half_close() -> None:
+    """A worker that stops right after its Register costs no attempt."""
+
+    class HalfClosed:
+        async def read(self) -> Any:
+            return grpc.aio.EOF
+
+        async def write(self, _message: workers_pb2.ServerMessage) -> None:
+            pass
+
+    async with real() as rig:
+        session = rig.join()
+        (task_id,) = (await done(rig.submit(task()))).ids
+        registration = frames.Registration("default", 1, "w", (), (), 4, "", None)
+        await WorkerStream(
+            session, registration, HalfClosed(), ReportReader(1 << 22), 1 << 22
+        ).run()
+        assert (await done(rig.ask(partial(Get, target=task_id)))).status == Status.READY
