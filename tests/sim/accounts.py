@@ -6,6 +6,7 @@ looked at after every step, what costs as much as all live tasks after some of t
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from cronoq_server.engine.effects import Dispatch, Lease
@@ -15,7 +16,7 @@ from cronoq_server.engine.placement.fair_queue import COST_MIN
 from cronoq_server.engine.placement.resources import NANO
 from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import STARTED
-from cronoq_server.engine.records import Task
+from cronoq_server.engine.records import Attempt, Task
 from cronoq_server.engine.state import WEIGHT_ONE, State
 from tests.engine.invariants import permits_of_aborted
 
@@ -82,6 +83,8 @@ class Accounts:
             for tenant, weight in pool.tenant_weights
         }
         self._biggest: dict[tuple[str, int, str], int] = {}
+        self._estimates: dict[int, tuple[Attempt, int]] = {}
+        self._corrections: Counter[tuple[str, int, str]] = Counter()
 
     @property
     def _state(self) -> State:
@@ -107,6 +110,8 @@ class Accounts:
             if name not in state.schedules or state.schedules[name].stored.spec != stored.spec:
                 self._broken("an acknowledged call survives", f"schedule {name} is lost")
         self._count_all()
+        for session in state.sessions.values():
+            self._estimates.update({n: (a, a.task.p_cost) for n, a in session.leases.items()})
         del step
 
     def stepped(self, step: Step, now: Now) -> None:
@@ -251,6 +256,7 @@ class Accounts:
 
     def _check_shares(self, started: list[tuple[int, Lease]], now: Now) -> None:
         """While several tenants wait all the time, what they get follows their weights."""
+        self._note_corrections(now)
         state = self._state
         for name, pool in state.pools.items():
             if not pool.settings.fair_share:
@@ -272,6 +278,16 @@ class Accounts:
                 self._use_up(lease, old, now)
             self._forget_the_sated(name, waiting)
 
+    def _note_corrections(self, now: Now) -> None:
+        """An attempt's end replaces its estimate by the time used, which moves its tenant."""
+        for lease, (attempt, estimate) in list(self._estimates.items()):
+            if attempt.task.lease != lease:
+                del self._estimates[lease]
+                spec = attempt.task.spec
+                weight = self._weights.get((spec.pool, spec.tenant), WEIGHT_ONE)
+                error = abs(now.mono - attempt.began - estimate) * WEIGHT_ONE // weight
+                self._corrections[spec.pool, spec.priority, spec.tenant] += error
+
     def _use_up(self, lease: Lease, old: dict[tuple[str, int], dict[str, int]], now: Now) -> None:
         """A tenant whose last old task starts has a break, even if more get in by that start."""
         task = self._state.tasks.get(lease.task_id)
@@ -288,7 +304,7 @@ class Accounts:
         """What a start costs its tenant; remembers the biggest."""
         spec = task.spec
         weight = self._weights.get((spec.pool, spec.tenant), WEIGHT_ONE)
-        cost = max(COST_MIN, task.expected) * WEIGHT_ONE // weight
+        cost = max(COST_MIN, task.p_cost) * WEIGHT_ONE // weight
         name = (spec.pool, spec.priority, spec.tenant)
         self._biggest[name] = max(self._biggest.get(name, 0), cost)
         return cost
@@ -297,6 +313,8 @@ class Accounts:
         task = self._state.tasks.get(lease.task_id)
         if task is None:
             return
+        attempt = self._state.sessions[task.session].leases[task.lease]
+        self._estimates[task.lease] = (attempt, task.p_cost)
         cost, tenant, priority = self._cost(task), task.spec.tenant, task.priority
         if lease.spec.start_in is not None:
             # A slot may have been held for a fixed start, whoever's turn it was; it costs its
@@ -310,6 +328,7 @@ class Accounts:
         mine = self._biggest[pool, priority, tenant]
         for other, got in shares.got.items():
             bound = 2 * (mine + self._biggest[pool, priority, other])
+            bound += sum(self._corrections[pool, priority, each] for each in (tenant, other))
             if shares.got[tenant] - got > bound:
                 self._broken(
                     "fair shares",
