@@ -9,12 +9,9 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from cronoq_server.api.admin_service import AdminService
-from cronoq_server.api.gate import Gate
 from cronoq_server.api.http.openapi import document
 from cronoq_server.api.http.table import all_routes
-from cronoq_server.api.service import Service
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.wiring import build_api
 from cronoq_server.config import LimitsConfig
 from cronoq_server.runtime.driver import Driver
 
@@ -72,11 +69,18 @@ repeated: the first answer is 201, those after it 200 with `"duplicate": true`.
 
 **Waiting.** A wait is answered when the task has ended, or with 504 after `timeout_s`, which is cut
 to `limits.max_wait_s`. A submit for a full queue waits for room (in pools with `overflow = "wait"`)
-as long as its `timeout_s` says, then comes 429. Whoever goes away is forgotten at once.
+as long as its `timeout_s` says, then comes 429. Whoever goes away is forgotten at once. A submit
+with `wait=true` whose task does not end in time is answered with 504: the task is admitted, and
+`details.task_id` and the header `Location` name it.
 
 **Watching.** `GET /v1/watch` sends an event `status` for every end (or change), a `bookmark` when
 nothing happens, each with a cursor as its id, and `error` as the last one. Send the id of the last
-event that was read as `Last-Event-ID`, and no end is missed; some may come twice.
+event that was read as `Last-Event-ID`, and no end is missed; some may come twice. The header
+overrides `after_cursor`. The error `cursor_unknown` resets the id, so the next attempt begins at
+the present; list tasks to find what was missed.
+
+**Shards.** An answer that lacks a shard names it in the header `Cronoq-Unavailable-Shards`, and as
+`unavailable_shards` in JSON that has this field, a watch's bookmarks included.
 
 **Standby.** A server that does not lead answers 503 `not_leader`, with which nothing was executed,
 and closes the connection."""
@@ -104,10 +108,8 @@ def described() -> dict[str, Any]:
     def nobody() -> Driver:
         raise AssertionError("a document is drawn without asking anybody")
 
-    limits = LimitsConfig()
-    service = Service(limits, Gate(limits), nobody)
-    reader = SpecReader(limits, ["default"])
-    return document("", all_routes(service, AdminService(service), reader))
+    api = build_api(LimitsConfig(), ["default"], nobody)
+    return document("", all_routes(api.backend, api.reader))
 
 
 def _operations(told: dict[str, Any], group: str) -> Iterator[tuple[str, str, dict[str, Any]]]:

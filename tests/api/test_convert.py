@@ -6,7 +6,7 @@ import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api import convert
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.specs import SpecReader, read_wait
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     SECOND,
@@ -76,7 +76,7 @@ def test_events_are_split_by_size_and_carry_their_cursor() -> None:
         assert message.ByteSize() <= LIMIT
         assert message.cursor == b"%d" % message.events[-1].id
     assert [event.id for message in messages for event in message.events] == list(range(1, 200))
-    assert [m.cursor for m in convert.single_events(batch, with_cursors=True)] == [
+    assert [event.cursor for message in messages for event in message.events] == [
         cursor for _, cursor in events
     ]
 
@@ -86,8 +86,6 @@ def test_bookmark_is_a_cursor_alone() -> None:
     batch = WatchBatch([], b"here")
     (message,) = convert.event_messages(batch, LIMIT, with_cursors=True)
     assert (message.cursor, len(message.events)) == (b"here", 0)
-    (single,) = convert.single_events(batch, with_cursors=True)
-    assert (single.cursor, single.id) == (b"here", 0)
 
 
 def test_page_is_cut_behind_what_fits() -> None:
@@ -148,7 +146,7 @@ def test_filter_is_read_as_it_was_said() -> None:
         tenants=["t"],
         schedule="s",
     )
-    assert convert.read_filter(request, READER) == TaskFilter(
+    assert READER.filter(request) == TaskFilter(
         ("a",), (3,), ("k",), ("key",), (("a", "1"), ("b", "2")), ("t",), "s"
     )
 
@@ -170,13 +168,13 @@ def test_wrong_filter_is_refused(fields: dict[str, object]) -> None:
     """What could match nothing, or is too long, is an error."""
     request = tasks_pb2.ListTasksRequest(**fields)  # type: ignore[arg-type]
     with pytest.raises(Refused, match=next(iter(fields))):
-        convert.read_filter(request, READER)
+        READER.filter(request)
 
 
 def test_waits_are_cut_to_the_servers_limit() -> None:
     """No wish, a short wish, a long one, and one that is no duration."""
-    assert convert.read_wait(None, "timeout_s", 60) == 60 * SECOND
-    assert convert.read_wait(1.5, "timeout_s", 60) == 1_500_000_000
-    assert convert.read_wait(1e6, "timeout_s", 60) == 60 * SECOND
+    assert read_wait(None, "timeout_s", 60) == 60 * SECOND
+    assert read_wait(1.5, "timeout_s", 60) == 1_500_000_000
+    assert read_wait(1e6, "timeout_s", 60) == 60 * SECOND
     with pytest.raises(Refused, match="timeout_s: must be 0 or more seconds, not -1"):
-        convert.read_wait(-1, "timeout_s", 60)
+        read_wait(-1, "timeout_s", 60)

@@ -59,11 +59,14 @@ async def test_same_key_is_the_same_task(edge: Edge) -> None:
 
 
 async def test_submit_can_wait_for_the_end(edge: Edge) -> None:
-    """A submit that waits carries the result, or none if it has not ended in time."""
-    request = tasks_pb2.SubmitRequest(wait=True, wait_timeout_s=0)
-    unfinished = await edge.tasks.Submit(request)
-    assert unfinished.id
-    assert not unfinished.HasField("result")
+    """A submit that waits carries the result, or times out with the id, be it by the deadline."""
+    for wait_s, deadline_s in ((0, None), (30, 2)):
+        request = tasks_pb2.SubmitRequest(wait=True, wait_timeout_s=wait_s)
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await edge.tasks.Submit(request, timeout=deadline_s)
+        reason, details = reason_of(caught.value)
+        assert (caught.value.code(), reason) == (grpc.StatusCode.DEADLINE_EXCEEDED, "WAIT_TIMEOUT")
+        assert await edge.status(int(details["task_id"])) == task_pb2.TASK_STATUS_READY
     request = tasks_pb2.SubmitRequest(wait=True, task=task_pb2.TaskSpec(kind="b"))
     waiting = asyncio.ensure_future(edge.tasks.Submit(request))
     worker = await edge.worker(kinds=["b"])
@@ -455,3 +458,36 @@ async def test_services_can_be_explored(edge: Edge) -> None:
     names = {service.name for service in answer.list_services_response.service}
     assert {"cronoq.v1.Tasks", "cronoq.v1.Workers", "cronoq.v1.Admin"} <= names
     call.cancel()
+
+
+async def test_an_invalid_name_in_a_wait_fails_alone(edge):
+    """SDKs put the waits of many callers into one request."""
+    good = await edge.submit()
+    await edge.tasks.Cancel(tasks_pb2.CancelRequest(task={"id": good}))
+    request = tasks_pb2.WaitManyRequest(ids=[0, good], keys=["", "k" * 300])
+    whole = tasks_pb2.TaskResults()
+    async for message in edge.tasks.WaitMany(request):
+        whole.MergeFrom(message)
+    assert [result.id for result in whole.results] == [good]
+    assert [error.task for error in whole.errors] == [
+        task_pb2.TaskRef(id=0),
+        *(task_pb2.TaskRef(key=key) for key in request.keys),
+    ]
+    assert {error.status.code for error in whole.errors} == {
+        grpc.StatusCode.INVALID_ARGUMENT.value[0]
+    }
+
+
+async def test_a_full_pool_refuses_in_the_end_and_costs_no_rate(serve):
+    """Without a deadline `max_wait_s` bounds the wait; no repetition is `rate_limited`."""
+    edge = await serve(
+        "[limits]\nmax_wait_s = 0.01\nsubmits_per_second_per_token = 2\n"
+        "[[pools]]\nname = 'default'\nmax_pending = 1\n"
+    )
+    await edge.submit()
+    for _ in range(4):
+        many = await edge.tasks.SubmitMany(tasks_pb2.SubmitManyRequest(tasks=[{}] * 50))
+        assert "no room" in many.outcomes[0].error.message
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await edge.submit()
+        assert reason_of(caught.value)[0] == "QUEUE_FULL"

@@ -26,6 +26,7 @@ class Stage:
     is_leading = False
     is_ready = False
     is_stopping = False
+    takeover_blocker = None
 
     def __init__(self, **limits: Any) -> None:
         self.asked = 0
@@ -554,3 +555,13 @@ def test_names_of_a_certificate_are_those_of_hosts() -> None:
 
     assert connection.certificate_names(Encrypted()) == ("a.example", "b.example")
     assert connection.certificate_names(asyncio.Transport()) == ()
+
+
+async def test_a_standby_that_cannot_take_over_says_so_without_the_cause(stage):
+    """It is alive all the same: a restart does not cure a database."""
+    stage.takeover_blocker = "password of role app"
+    line = await stage.line()
+    line.send("GET", "/healthz")
+    answer = await line.answer()
+    assert (answer.status, b"cannot take over" in answer.body) == (200, True)
+    assert b"password" not in answer.body

@@ -312,7 +312,7 @@ async def test_defect_tells_nothing(
     async def fail(*_: object, **__: object) -> None:
         raise ZeroDivisionError("the cause")
 
-    monkeypatch.setattr(edge.server.service, "get", fail)
+    monkeypatch.setattr(edge.server.api.engine, "get", fail)
     answer = await web.get("/v1/tasks/1")
     assert refused(answer)[:2] == (500, "internal")
     assert "cause" not in answer.text.replace("its log has the cause", "")

@@ -13,14 +13,12 @@ import msgspec
 import pytest
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api.admin_service import AdminService
 from cronoq_server.api.errors import STATUSES
 from cronoq_server.api.http import names, openapi, reading, requests
 from cronoq_server.api.http.routes import Route
 from cronoq_server.api.http.table import all_routes
 from cronoq_server.api.http.writing import error_body
 from cronoq_server.api.rpc import OPERATIONS
-from cronoq_server.api.service import Service
 from cronoq_server.engine import ErrorReason, Refusal
 from tests.api.conftest import Edge
 from tests.campaigns._http_cases import attack_bytes, attack_routes
@@ -33,8 +31,7 @@ LITTLE_PATIENCE = "[limits]\nmax_wait_s = 0.02\n[[pools]]\nname = 'default'\nove
 @pytest.fixture
 def routes(edge: Edge) -> list[Route]:
     """All routes."""
-    service: Service = edge.server.service
-    return all_routes(service, AdminService(service), edge.server.reader)
+    return all_routes(edge.server.api.backend, edge.server.api.reader)
 
 
 def references(value: Any) -> Iterator[str]:

@@ -66,7 +66,7 @@ async def test_watch_goes_on_behind_the_last_event(edge: Edge, web: httpx.AsyncC
         ids = [await submit(web) for _ in range(4)]
         await cancel(web, ids[0])
         last = await watch.status()
-    await until(lambda: edge.server.service.gate.inside("streams") == 0)
+    await until(lambda: edge.server.api.engine.gate.inside("streams") == 0)
     for task_id in ids[1:3]:
         await cancel(web, task_id)
     async with watching(web, "pool=default", last.cursor) as watch:
@@ -136,7 +136,7 @@ async def test_shutdown_ends_the_stream_with_its_reason(edge: Edge, web: httpx.A
 async def test_watcher_who_leaves_is_forgotten(edge: Edge, web: httpx.AsyncClient) -> None:
     """A broken connection frees the stream's place without an event having to come."""
     del web
-    gate = edge.server.service.gate
+    gate = edge.server.api.engine.gate
     line = await Line.open(edge.server.http_address)
     line.send("GET", "/v1/watch")
     await until(lambda: gate.inside("streams") == 1)
@@ -151,11 +151,11 @@ async def test_streams_have_a_bound(serve: Serve, extra: int) -> None:
     async with browsing(edge) as web, watching(web) as watch:
         await watch.next()
         if extra:
-            edge.server.service.gate.enter("streams")
+            edge.server.api.engine.gate.enter("streams")
             answer = await web.get("/v1/watch")
             assert refused(answer)[:2] == (429, "too_many_streams")
             assert answer.headers["retry-after"] == "1"
-            edge.server.service.gate.leave("streams")
+            edge.server.api.engine.gate.leave("streams")
         async with watching(web) as second:
             assert (await second.next()).kind == "bookmark"
 
@@ -207,7 +207,7 @@ async def test_line_breaks_of_others_break_no_line(edge: Edge, web: httpx.AsyncC
 
 async def test_wait_for_many_is_refused_for_what_it_says(web: httpx.AsyncClient) -> None:
     """Ids that are none are refused before anything is waited for; nothing to wait for is done."""
-    assert refused(await web.post("/v1/waits", json={"ids": ["1", "0"]}))[2] == "ids[1]"
+    assert refused(await web.post("/v1/waits", json={"ids": ["1", "x"]}))[2] == "ids[1]"
     assert refused(await web.post("/v1/waits", json={"keys": [""]}))[2] == "keys"
     assert refused(await web.post("/v1/waits", json={"timeout_s": -1}))[2] == "timeout_s"
     assert (await web.post("/v1/waits", json={})).content == b""
@@ -240,3 +240,27 @@ def test_pieces_are_few_and_not_long() -> None:
         1,
     ]
     assert list(streams.pieces([])) == []
+
+
+async def test_a_cursor_of_an_earlier_memory_store_is_refused_and_reset(web, serve):
+    """A browser sends the error's id with the same URL, and gets a working stream."""
+    async with watching(web) as watch:
+        cursor = (await watch.next()).cursor
+    async with browsing(await serve("")) as later:
+        await later.post("/v1/tasks", json={})
+        async with watching(later, f"after_cursor={cursor}") as watch:
+            error = await watch.next()
+        assert error.told["error"]["reason"] == "cursor_unknown"
+        async with watching(later, f"after_cursor={cursor}", error.cursor) as watch:
+            assert (await watch.next()).kind == "bookmark"
+        answer = await later.get("/v1/watch", headers={"last-event-id": cursor})
+        assert answer.text.startswith("event: error\nid: \n")
+
+
+async def test_an_invalid_id_in_a_wait_has_a_line_of_its_own(edge, web):
+    """Its neighbours are waited for all the same."""
+    ids = ["0", "9" * 20, str(await edge.submit())]
+    answer = await web.post("/v1/waits", json={"ids": ids, "timeout_s": 0})
+    lines = [json.loads(line) for line in answer.text.splitlines()]
+    assert [line["id"] for line in lines] == ids
+    assert [line["error"]["code"] for line in lines] == [400, 400, 504]

@@ -204,14 +204,16 @@ async def test_trace_of_the_request_is_the_task_s(edge: Edge, web: httpx.AsyncCl
 
 
 async def test_submit_may_wait_for_the_end(edge: Edge, web: httpx.AsyncClient) -> None:
-    """With `wait` the answer has the result; without an end in time, it has none."""
+    """With `wait` the answer has the result; without an end in time, a 504 names the task."""
     waiting = asyncio.create_task(web.post("/v1/tasks?wait=true", json={}))
     await finish(edge, b'{"n": 1}', "application/json")
     told = (await waiting).json()
     assert told["result"]["status"] == "succeeded"
     assert told["result"]["output"] == {"n": 1}
     late = await web.post("/v1/tasks?wait=true&wait_timeout_s=0", json={})
-    assert (late.status_code, "result" in late.json()) == (201, False)
+    assert refused(late)[:2] == (504, "wait_timeout")
+    admitted = (await web.get(late.headers["location"])).json()
+    assert admitted["id"] == late.json()["error"]["details"]["task_id"]
 
 
 async def test_atomic_batch_is_all_or_nothing(web: httpx.AsyncClient) -> None:
@@ -276,7 +278,7 @@ async def test_parked_submit_of_a_caller_who_left_is_withdrawn(serve: Serve) -> 
         line = await Line.open(edge.server.http_address)
         line.send("POST", "/v1/tasks", submission(key="gone"))
         behind = asyncio.create_task(web.post("/v1/tasks", json={"key": "behind"}))
-        gate = edge.server.service.gate
+        gate = edge.server.api.engine.gate
         await until(lambda: gate.inside("requests") + gate.inside("waiters") == 2)
         line.close()
         await until(lambda: gate.inside("requests") + gate.inside("waiters") == 1)
@@ -308,7 +310,7 @@ async def test_waiting_ends_with_the_task(edge: Edge, web: httpx.AsyncClient) ->
 async def test_wait_of_a_caller_who_left_is_forgotten(edge: Edge, web: httpx.AsyncClient) -> None:
     """A broken connection ends the wait at once: no waiter is left behind."""
     task_id = await submit(web)
-    gate = edge.server.service.gate
+    gate = edge.server.api.engine.gate
     line = await Line.open(edge.server.http_address)
     line.send("GET", f"/v1/tasks/{task_id}/wait?timeout_s=60")
     await until(lambda: gate.inside("waiters") == 1)
@@ -603,3 +605,34 @@ async def test_a_long_name_of_a_field_is_not_told_back_in_full(web: httpx.AsyncC
     assert field.startswith("aaa")
     assert field.endswith("az")
     assert len(answer.content) < 1500
+
+
+async def test_an_unreadable_member_of_a_loose_batch_fails_alone(web):
+    """Each refusal has the index in the whole batch, whichever stage refused it."""
+    tasks = [{"kind": 1}, {"deps": [{"id": 0}]}, {}, {"kind": "\n"}, {"pool": "nowhere"}]
+    outcomes = (await web.post("/v1/batches", json={"tasks": tasks, "atomic": False})).json()
+    assert "id" in outcomes["tasks"].pop(2)
+    errors = [outcome["error"] for outcome in outcomes["tasks"]]
+    assert [error["details"]["index"] for error in errors] == ["0", "1", "3", "4"]
+    assert [error["field"] for error in errors[:3]] == [
+        "tasks[0].kind",
+        "tasks[1].deps[0].id",
+        "tasks[3].kind",
+    ]
+
+
+async def test_jitter_that_is_not_named_is_the_pools(edge, web):
+    """The stored policy says so, and JSON shows it as null."""
+    for given in ({}, {"jitter": True}, {"jitter": False}):
+        task = (await web.post("/v1/tasks", json={"retry": {"max_attempts": 2, **given}})).json()
+        stored = await edge.server.api.engine.get(int(task["id"]))
+        assert stored.spec.retry.inherit_jitter == (not given)
+        detail = (await web.get(f"/v1/tasks/{task['id']}/detail")).json()
+        assert detail["spec"]["retry"]["jitter"] is given.get("jitter")
+
+
+async def test_a_quoted_idempotency_key_loses_its_quotes(web):
+    """The header's standard form is a quoted string; anything else is taken as it is."""
+    for header, key in (('"abc"', "abc"), (r'"a\"b\\"', 'a"b\\'), ('"a"b"', '"a"b"')):
+        answer = await web.post("/v1/tasks", json={}, headers={"idempotency-key": header})
+        assert (await web.get(answer.headers["location"])).json()["key"] == key

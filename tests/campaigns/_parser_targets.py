@@ -22,8 +22,8 @@ from cronoq_server.api import admin_convert, convert, frames, texts
 from cronoq_server.api.http import forms, names, reading, requests, streams
 from cronoq_server.api.http.front import HEADERS, HOLDING, WHO
 from cronoq_server.api.http.routes import Call
-from cronoq_server.api.merged import MergedWatch
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.shards.merging import MergedWatch
+from cronoq_server.api.specs import SpecReader, read_wait
 from cronoq_server.config import ConfigError, LimitsConfig, parse, to_toml
 from cronoq_server.engine import StatusEvent
 from cronoq_server.engine.cron import Calendar, Fold, Gap
@@ -152,7 +152,7 @@ def _numbers(content: bytes) -> None:
     _passes(names.identity, whole & names.SAFE_MAX, "id")
     _passes(names.identity, str(whole & texts.ID_MAX), "id")
     _passes(admin_convert.read_rate, real)
-    _passes(convert.read_wait, real, "timeout_s", 60.0)
+    _passes(read_wait, real, "timeout_s", 60.0)
 
 
 # --- places to go on from -------------------------------------------------------------------------
@@ -175,7 +175,7 @@ def places(content: bytes) -> None:
 
 
 def _merged(content: bytes) -> MergedWatch:
-    return MergedWatch(content, bookmarks=False)
+    return MergedWatch(content, 4096, bookmarks=False)
 
 
 QUERIES: Final = (requests.ListQuery, requests.WatchQuery, requests.SubmitQuery, requests.NextQuery)
@@ -231,7 +231,9 @@ def _is_written_as_loopback(host: str) -> bool:
 
 BODIES: Final[dict[type[Any], Callable[[Any], Any]]] = {
     requests.NewTask: lambda task: _task(task),
-    requests.NewBatch: lambda batch: reading.batch_message(batch.tasks),
+    requests.BatchHead: lambda batch: reading.add_members(
+        tasks_pb2.SubmitManyRequest(), batch.tasks
+    ),
     requests.TaskFilter: reading.filter_message,
     requests.BulkOrder: lambda order: names.whole(order.after, "after", texts.ID_MAX),
     requests.WaitOrder: lambda order: names.identities(order.ids, "ids"),
@@ -310,7 +312,8 @@ def events(content: bytes) -> None:
     progress = Progress(head, 0.5 if head else None)
     change = StatusEvent(len(body) + 1, "default", text[:64], 4, 1, 5, text, progress)
     after = cursors.encode(1, len(body), 1)
-    told = streams.sse(WatchBatch([(change, after), (change, after)], after))
+    batch = WatchBatch([(change, after), (change, after)], after)
+    told = b"".join(map(streams.sse, convert.event_messages(batch, 4096, with_cursors=True)))
     found = read_events(told.decode())
     assert [(name, given) for name, given, _ in found] == [
         ("status", streams.cursor_text(after))

@@ -21,6 +21,7 @@ from cronoq_server.sharding import (
     FanOut,
     Forward,
     Local,
+    OnName,
     OnResource,
     Refuse,
     Router,
@@ -218,8 +219,10 @@ def heard(
             return Heard(there, there)
         case Refuse(reason):
             return Heard(there, reason.name)
-        case FanOut(ask):
+        case FanOut(ask, _, barred):
             is_reached = owner in [shard.name for shard in ask]
+            if barred and isinstance(about, OnName) and not is_reached:
+                return Heard(there, "SHARD_UNAVAILABLE")
         case Local():
             is_reached = owner == asked
     return Heard(there, there if is_reached or owner is None else _absent(method, there))

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api.passing import Passing, current
+from cronoq_server.api.call_context import CallContext, current
 from tests.api.conftest import joining
 from tests.sharding.conftest import Cluster, by_id, by_key, get, spec
 from tests.sharding.test_forwarding import refused
@@ -173,9 +173,9 @@ async def test_a_listing_holds_only_what_the_token_may_see(guarded: Cluster) -> 
 
 def test_a_calls_credential_is_never_printed() -> None:
     """Neither by accident in a log nor in a traceback's locals that are shown by repr."""
-    baggage = Passing.__new__(Passing)
-    baggage.authorization = "Bearer very-secret-token"
-    token = current.set(baggage)
-    assert "very-secret" not in repr(baggage)
+    context = CallContext()
+    context.authorization = "Bearer very-secret-token"
+    token = current.set(context)
+    assert "very-secret" not in repr(context)
     assert "very-secret" not in repr(token)
     current.reset(token)

@@ -12,6 +12,7 @@ from grpc_status import rpc_status
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.engine.ids import shard_of
+from tests.api.conftest import reason_of
 from tests.sharding.conftest import SHARDS, Cluster, by_id, by_key, get, spec
 
 EVERYWHERE = [(server, pool) for server in SHARDS for pool in ("default", "llm", "site")]
@@ -224,8 +225,10 @@ async def test_a_task_with_as_many_tags_as_may_be_is_told_by_every_server(
 async def test_a_schedule_name_in_two_shards_needs_its_pool(cluster: Cluster) -> None:
     """Names are unique within a shard; with the pool it is clear which one is meant."""
     edge = cluster.edges["web"]
-    for pool in ("default", "llm"):
+    for home, pool in (("cpu", "default"), ("gpu", "llm")):
         put = admin_pb2.RecurringRequest(name="s", cron="0 3 * * *", template=spec(pool))
+        # As an older server forwards it: without a look at the other shards.
+        await cluster.edges[home].admin.AddRecurring(put, metadata=[("cronoq-forwarded", "web")])
         await edge.admin.AddRecurring(put)
     code, reason, _ = await refused(
         edge.admin.GetRecurring(admin_pb2.GetRecurringRequest(name="s"))
@@ -245,3 +248,64 @@ async def test_pools_are_paused_where_they_run(cluster: Cluster) -> None:
     assert {pool.name: pool.paused for pool in listed.pools} == {
         "default": False, "mail": False, "llm": True, "site": False,
     }  # fmt: skip
+
+
+async def test_a_schedule_is_not_put_into_a_second_shard(cluster):
+    """It would run in both. Within its shard it may change its pool."""
+
+    def put(edge, pool):
+        return edge.admin.AddRecurring(
+            admin_pb2.RecurringRequest(name="s", cron="0 3 * * *", template=spec(pool))
+        )
+
+    for edge in cluster.edges.values():
+        await put(edge, "default")
+        await put(edge, "mail")
+        with pytest.raises(grpc.aio.AioRpcError, match="exists in shard 'cpu'"):
+            await put(edge, "llm")
+    assert len((await edge.admin.ListRecurring(task_pb2.Empty())).schedules) == 1
+
+
+async def test_a_forwarded_submit_that_waits_in_vain_names_its_task(cluster):
+    """The caller's deadline does not lose the id."""
+    edge = cluster.edges["cpu"]
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await edge.tasks.Submit(tasks_pb2.SubmitRequest(task=spec("llm"), wait=True), timeout=2)
+    reason, details = reason_of(caught.value)
+    assert (reason, shard_of(int(details["task_id"]))) == ("WAIT_TIMEOUT", 2)
+
+
+async def test_an_endpoint_that_leads_to_another_shard_is_not_believed(shards, monkeypatch):
+    """Neither by a probe, nor by a call that gets there between two probes."""
+    endpoint = Cluster.endpoint
+    monkeypatch.setattr(
+        Cluster,
+        "endpoint",
+        lambda self, name: (
+            endpoint(self, "gpu").replace("localhost", "127.0.0.1")
+            if name == "web"
+            else endpoint(self, name)
+        ),
+    )
+    cluster = await shards("", "localhost")
+    edge, peers = cluster.edges["cpu"], cluster.servers["cpu"].peers
+    while not peers.answering()["gpu"]:
+        await peers.probe()
+    await peers.probe()
+    assert peers.missing() == ["web"]
+    task_id = await edge.submit(pool="llm")
+    peers._peers["web"].answers = True
+    page = await edge.tasks.ListTasks(tasks_pb2.ListTasksRequest())
+    assert ([task.id for task in page.tasks], page.unavailable_shards) == ([task_id], ["web"])
+
+
+async def test_joined_pages_respect_the_message_limit(shards):
+    """Each shard's part fits alone; together they would not."""
+    limit = 256 * 1024
+    edge = (await shards(f"[limits]\nmax_message_bytes = {limit}\n")).edges["cpu"]
+    tags = {f"{number:0256}": "v" * 256 for number in range(30)}
+    ids = [await edge.submit(pool=pool, tags=tags) for pool in ["default"] * 10 + ["llm"] * 10]
+    first = await edge.tasks.ListTasks(tasks_pb2.ListTasksRequest())
+    second = await edge.tasks.ListTasks(tasks_pb2.ListTasksRequest(after=first.next_after))
+    assert first.ByteSize() <= limit
+    assert [task.id for task in (*first.tasks, *second.tasks)] == ids

@@ -11,6 +11,7 @@ import httpx
 import pytest
 
 from cronoq_server.engine.ids import shard_of
+from tests.api.web import refused, watching
 from tests.sharding.conftest import POOLS, SHARDS, Cluster
 from tests.sharding.test_forwarding import finish_one
 
@@ -146,3 +147,34 @@ async def test_refusals_lead_to_the_owner(shards: Any) -> None:
         assert details["endpoint"] == cluster.endpoint("gpu")
         page = (await client.get("/v1/tasks", headers=headers)).json()
         assert page["unavailable_shards"] == ["gpu", "web"]
+
+
+async def test_every_read_names_a_missing_shard(cluster):
+    """In a header, and in the JSON where there is some."""
+    async with web(cluster, "cpu") as client:
+        await client.put("/v1/schedules/s", json={"cron": "0 3 * * *", "template": {}})
+        await submit(client, key="k")
+        await finish_one(cluster, "default", b"done")
+        await cluster.stop("web")
+        await cluster.agree("web")
+        output = await client.get("/v1/task-by-key/output?key=k")
+        assert output.headers["cronoq-unavailable-shards"] == "web"
+        assert (await client.get("/v1/schedules/s")).json()["unavailable_shards"] == ["web"]
+        async with watching(client) as watch:
+            assert (await watch.next()).told == {"unavailable_shards": ["web"]}
+
+
+async def test_another_shards_refusals_have_the_names_of_the_json(cluster):
+    """With the index in the whole batch, not in that shard's part."""
+    bad = {"pool": "llm", "deps": [{"key": ""}]}
+    async with web(cluster, "cpu") as client:
+        assert refused(await client.post("/v1/tasks", json=bad))[2] == "deps[0].key"
+        answer = await client.post("/v1/batches", json={"tasks": [{}, bad], "atomic": False})
+        assert answer.json()["tasks"][1]["error"]["field"] == "tasks[1].deps[0].key"
+
+
+async def test_a_batch_too_large_to_forward_is_too_large(shards):
+    """It is no missing shard, which callers would try again."""
+    async with web(await shards("[limits]\nmax_message_bytes = 262144\n"), "cpu") as client:
+        tasks = [{"pool": "llm", "payload_text": "x" * 100_000}] * 30
+        assert refused(await client.post("/v1/batches", json={"tasks": tasks}))[1] == "too_large"

@@ -7,54 +7,56 @@ from collections.abc import AsyncGenerator
 
 import pytest
 
-from cronoq_server.api.merged import MergedWatch, merged_results
+from cronoq_server._proto.tasks_pb2 import StatusEvents
+from cronoq_server.api.shards.merging import MergedWatch, interleaved
 from cronoq_server.engine import ErrorReason, Refusal, Results
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.watchers import WatchBatch
 
 
 async def test_a_defect_in_one_watch_reaches_the_reader() -> None:
     """Not only refusals: whatever ends a stream ends the whole."""
 
-    async def broken() -> AsyncGenerator[WatchBatch, None]:
-        yield WatchBatch([], b"a")
+    async def broken() -> AsyncGenerator[StatusEvents, None]:
+        yield StatusEvents(cursor=b"a")
         raise ZeroDivisionError
 
-    merged = MergedWatch(b"", bookmarks=True)
+    merged = MergedWatch(b"", 4096, bookmarks=True)
     merged.add(1, broken())
-    assert (await anext(merged)).cursor
+    batches = merged.batches()
+    assert (await anext(batches)).cursor
     with pytest.raises(ZeroDivisionError):
-        await anext(merged)
-    await merged.aclose()
+        await anext(batches)
 
 
 async def test_a_watch_without_a_shard_ends_when_that_one_is_back() -> None:
     """What was told before it stays told; the reader hears why, and begins anew."""
     back: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
 
-    async def told() -> AsyncGenerator[WatchBatch, None]:
-        yield WatchBatch([], b"a")
+    async def told() -> AsyncGenerator[StatusEvents, None]:
+        yield StatusEvents(cursor=b"a")
         await asyncio.Event().wait()
 
     async def returned() -> Refusal:
         return await back
 
-    merged = MergedWatch(b"", bookmarks=True)
+    merged = MergedWatch(b"", 4096, bookmarks=True)
     merged.end_with(returned)
     merged.add(1, told())
-    assert (await anext(merged)).cursor
+    batches = merged.batches()
+    assert (await anext(batches)).cursor
     back.set_result(Refusal(ErrorReason.SHARD_UNAVAILABLE, "it answers again"))
     with pytest.raises(Refused) as caught:
-        await anext(merged)
+        await anext(batches)
     assert caught.value.refusal.reason is ErrorReason.SHARD_UNAVAILABLE
-    await merged.aclose()
 
 
 async def test_a_watch_of_shards_that_can_not_be_asked_begins_all_the_same() -> None:
     """Its reader gets the bookmark that it asked for, with the cursor that it came with."""
-    begun = await anext(MergedWatch(b"", bookmarks=True))
-    assert begun.events == []
-    assert (await anext(MergedWatch(begun.cursor, bookmarks=True))).cursor == begun.cursor
+    begun = await anext(MergedWatch(b"", 4096, bookmarks=True).batches())
+    assert not begun.events
+    assert (
+        await anext(MergedWatch(begun.cursor, 4096, bookmarks=True).batches())
+    ).cursor == begun.cursor
 
 
 async def test_a_defect_in_one_wait_reaches_the_reader() -> None:
@@ -70,9 +72,22 @@ async def test_a_defect_in_one_wait_reaches_the_reader() -> None:
     heard = []
 
     async def hear() -> None:
-        async for results in merged_results([told(), broken()]):
+        async for results in interleaved([told(), broken()]):
             heard.append(results)
 
     with pytest.raises(ZeroDivisionError):
         await hear()
     assert heard
+
+
+async def test_events_of_an_older_server_get_a_cursor_that_loses_nothing():
+    """It sends one cursor per message; a message that cursors make too large is split."""
+
+    async def older():
+        yield StatusEvents(cursor=b"a")
+        yield StatusEvents(events=[{"id": 1}, {"id": 2}], cursor=b"b")
+
+    merged = MergedWatch(b"", 20, bookmarks=True)
+    merged.add(1, older())
+    cursors = [batch.cursor async for batch in merged.batches()]
+    assert [MergedWatch(one, 20, bookmarks=True).start(1) for one in cursors] == [b"a", b"a", b"b"]

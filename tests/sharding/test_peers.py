@@ -195,3 +195,22 @@ async def test_calls_that_met_a_standby_together_share_one_new_connection() -> N
         calls = (peer.call(METHOD, NOTHING, task_pb2.Empty, (), None) for _ in range(50))
         assert len(await asyncio.gather(*calls)) == 50
         assert made == 2
+
+
+async def test_a_probe_that_times_out_ends_the_calls_under_way():
+    """They have no deadline of their own, and keepalive would take half a minute."""
+    shows = Shows(waits=True)
+    async with AsyncExitStack() as stack:
+        port = await stack.enter_async_context(answering(SERVING, shows))
+        way = await stack.enter_async_context(Gateway([port], is_peer=lambda _: True).open())
+        peer = await stack.enter_async_context(peer_at(way.address, timeout_s=1))
+        calls = asyncio.gather(
+            peer.call(METHOD, NOTHING, task_pb2.Empty, (), None),
+            hear_out(peer),
+            return_exceptions=True,
+        )
+        await shows.asked.acquire()
+        await shows.asked.acquire()
+        way.delay = 1.5
+        await peer.probe()
+        assert [error.code() for error in await calls] == [grpc.StatusCode.UNAVAILABLE] * 2

@@ -25,19 +25,17 @@ from cronoq_server.api.auth import Authenticator
 from cronoq_server.api.console import pages
 from cronoq_server.api.console.history import History
 from cronoq_server.api.console.pages import About, Shown
-from cronoq_server.api.grpc_api import all_handlers
 from cronoq_server.api.http.gateway import HttpServer, application
 from cronoq_server.api.http.profiling import Profiler
 from cronoq_server.api.listener import SERVICES, TESTING, Listener, claim
 from cronoq_server.api.metrics import Metrics
-from cronoq_server.api.specs import SpecReader
 from cronoq_server.api.testing_api import ClockService
 from cronoq_server.api.tls import Certificates
 from cronoq_server.api.tracing import Tracing
 from cronoq_server.assembly import (
+    api_of,
     engine_settings,
     replica_settings,
-    services,
     store_settings,
     told_of_leader,
     topology,
@@ -108,8 +106,7 @@ class Server:
         metrics: What Prometheus is told.
         authenticator: Knows who callers are.
         history: What the console's charts are drawn from.
-        service: What callers ask.
-        reader: Reads the tasks that they submit.
+        api: What callers ask.
         certificates: What the server shows of itself; None without TLS.
         peers: The servers of other shards; None without shards.
     """
@@ -151,15 +148,14 @@ class Server:
             self._shards_answering,
             self._process_gauges,
         )
-        self.reader = SpecReader(config.limits, [pool.name for pool in config.pools])
-        self.service, admin, self.peers = services(config, self.leader, self.reader)
+        self.api, self.peers = api_of(config, self.leader)
         self._tracing: Tracing | None = None
         if config.server.otlp_endpoint is not None:
             self.follow(Tracing.to_collector(config.server.otlp_endpoint, __version__))
         self.history = History()
         self._defect: BaseException | None = None
         self.authenticator = Authenticator(config.auth)
-        handlers = all_handlers(self.service, admin, self.reader, self.authenticator)
+        handlers = self.api.grpc_handlers(self.authenticator)
         names: tuple[str, ...] = SERVICES
         if isinstance(clock, ManualClock):
             handlers.append(ClockService(clock, self.leader).handler(self.authenticator))
@@ -175,9 +171,8 @@ class Server:
             config,
             application(
                 __version__,
-                self.service,
-                admin,
-                self.reader,
+                self.api.backend,
+                self.api.reader,
                 self.metrics.render,
                 pages.routes(self.history, self._about(), self.authenticator),
                 Profiler() if config.server.profiling else None,
@@ -240,7 +235,7 @@ class Server:
 
     def follow(self, tracing: Tracing) -> None:
         """Has what happens to traced tasks recorded from now on; said before or while serving."""
-        self._tracing = self.service.tracing = tracing
+        self._tracing = self.api.engine.tracing = tracing
         with contextlib.suppress(Refused):  # nobody leads yet
             self._follow_dispatches(self.leader(), tracing)
 
@@ -267,8 +262,7 @@ class Server:
         if self.certificates is not None:
             self.certificates.replace(config.server.tls)
         self.authenticator.replace(config.auth)
-        self.service.replace_limits(config.limits)
-        self.reader.replace_limits(config.limits)
+        self.api.replace_limits(config.limits)
         self._http.replace_limits(config.limits)
         self._config = config
         self._tell_engine()

@@ -9,17 +9,10 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
-from typing import NamedTuple
 
-from cronoq_server.api.admin_service import AdminService
-from cronoq_server.api.gate import Gate
-from cronoq_server.api.remote import Remote
-from cronoq_server.api.service import Service
-from cronoq_server.api.sharded import ShardedService
-from cronoq_server.api.sharded_admin import ShardedAdminService
-from cronoq_server.api.specs import SpecReader
-from cronoq_server.api.spread import Spread
-from cronoq_server.config import MIB, Address, Config, PoolConfig, ResourceConfig, own_shard
+from cronoq_server.api.listener import RECEIVE_MARGIN
+from cronoq_server.api.wiring import Api, build_api
+from cronoq_server.config import Address, Config, PoolConfig, ResourceConfig, own_shard
 from cronoq_server.engine import (
     SECOND,
     AutoscaleSettings,
@@ -36,6 +29,7 @@ from cronoq_server.sharding import Router, Shard, Topology
 from cronoq_server.sharding.peers import (
     EPOCH_KEY,
     REPLICA_KEY,
+    SHARD_KEY,
     Connect,
     Peers,
     PeerSettings,
@@ -120,7 +114,7 @@ def peer_settings(config: Config) -> PeerSettings:
     tls = config.server.peer_tls
     return PeerSettings(
         timeout_s=config.sharding.peer_timeout_s,
-        message_bytes_max=config.limits.max_message_bytes + MIB,
+        message_bytes_max=config.limits.max_message_bytes + RECEIVE_MARGIN,
         ca=tls.ca,
         cert=tls.cert,
         key=tls.key,
@@ -139,52 +133,30 @@ def told_of_leader(config: Config, epoch: int, address: Address) -> list[tuple[s
         return []
     if address.host in ("", "0.0.0.0", "::"):
         address = Address(socket.gethostname(), address.port)
-    return [(EPOCH_KEY, str(epoch)), (REPLICA_KEY, str(address))]
+    return [
+        (SHARD_KEY, topology(config).own.name),
+        (EPOCH_KEY, str(epoch)),
+        (REPLICA_KEY, str(address)),
+    ]
 
 
-class Services(NamedTuple):
-    """What callers ask.
-
-    Attributes:
-        tasks: About tasks.
-        admin: About everything else.
-        peers: The other shards' servers, to be run beside them; None without shards.
-    """
-
-    tasks: Service
-    admin: AdminService
-    peers: Peers | None
-
-
-def services(
-    config: Config,
-    leader: Callable[[], Driver],
-    reader: SpecReader,
-    connect: Connect = open_channel,
-) -> Services:
-    """The services of one server, alone or among shards.
+def api_of(
+    config: Config, leader: Callable[[], Driver], connect: Connect = open_channel
+) -> tuple[Api, Peers | None]:
+    """The API of one server, and the other shards' servers to probe; None without shards.
 
     Args:
         config: The server's settings.
         leader: The driver of this moment; raises `Refused` when this process does not lead.
-        reader: Reads the specs that come back from other shards.
         connect: Makes a channel to another shard's servers.
     """
-    limits, gate = config.limits, Gate(config.limits)
-    owners = topology(config)
+    owners, pools = topology(config), [pool.name for pool in config.pools]
     if not owners.is_sharded:
-        alone = Service(limits, gate, leader)
-        return Services(alone, AdminService(alone), None)
+        return build_api(config.limits, pools, leader), None
     others = [shard for shard in owners.shards if shard is not owners.own]
     peers = Peers(others, peer_settings(config), connect)
-    remotes = {
-        shard.name: Remote(peers.of(shard), reader, owners.own.name, limits.request_timeout_s)
-        for shard in others
-    }
     router = Router(owners, peers.answers, insecure_peer_http=config.server.insecure_peer_http)
-    spread = Spread(router, remotes)
-    tasks = ShardedService(limits, gate, leader, spread)
-    return Services(tasks, ShardedAdminService(tasks, spread), peers)
+    return build_api(config.limits, pools, leader, (router, peers)), peers
 
 
 def postgres_settings(config: Config) -> PostgresSettings:

@@ -48,6 +48,8 @@ def _owned(config: Config, shard: Shard) -> tuple[str, ...]:
 
 def _led(peer: Peer) -> tuple[str, str]:
     """Where the replica that leads listens, and its epoch."""
+    if peer.other_shard:
+        return (f"leads to shard {peer.other_shard}", "-")
     if peer.leader is None:
         return ("nobody leads" if peer.stands_by else "does not answer", "-")
     return (peer.leader.replica or "answers", peer.leader.epoch or "-")

@@ -9,7 +9,7 @@ from grpc.aio import AioRpcError
 from grpc_status import rpc_status
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api.passing import MISSING_KEY
+from cronoq_server.api.call_context import MISSING_KEY
 from cronoq_server.engine.model import FIRST_TERMINAL, SECOND, ErrorReason
 from cronoq_server.sharding.answers import read_status
 from tests.sim.shards.cluster import CERTIFICATE, TOKENS, Cluster, ShardWorld
@@ -195,7 +195,8 @@ class Callers:
         request = tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key))
         told = await self.call(TASKS + "Get", request, task_pb2.TaskInfo, who=who)
         self.promises.naming(told, "get by key")
-        self.promises.serves(told, "get by key", self.promises.asked(told))
+        if who != "cert" or told.entry in before:  # or a shard out of reach might have the key
+            self.promises.serves(told, "get by key", self.promises.asked(told))
         found = 0 if told.message is None else told.message.id
         self.promises.located(told, key, before, found, changes=False)
 

@@ -17,11 +17,9 @@ from grpc_health.v1 import health_pb2
 
 from cronoq_server import config as configuration
 from cronoq_server.api.auth import Authenticator
+from cronoq_server.api.call_context import FORWARDED_KEY, current
 from cronoq_server.api.errors import abort
-from cronoq_server.api.grpc_api import all_handlers
-from cronoq_server.api.passing import FORWARDED_KEY, current
-from cronoq_server.api.specs import SpecReader
-from cronoq_server.assembly import pool_settings, services
+from cronoq_server.assembly import api_of, pool_settings
 from cronoq_server.config import Config, localized
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, EngineSettings, Instant
 from cronoq_server.runtime.driver import Driver, DriverSettings
@@ -106,14 +104,13 @@ class Front:
     """What answers calls in one process: the services of a server among shards.
 
     Attributes:
-        services: The services.
+        api: Its calls.
         answered: Calls that it answered, by method.
     """
 
     def __init__(self, cluster: Cluster, process: ShardProcess) -> None:
         world = process.world
         config = config_of(len(cluster.worlds), world.index)
-        reader = SpecReader(config.limits, [pool.name for pool in config.pools])
 
         def connect(shard: Shard, _settings: PeerSettings) -> Any:
             return PeerLine(cluster.wires, world.number, cluster.named(shard.name))
@@ -123,13 +120,10 @@ class Front:
                 raise Refused(NOT_LEADER)
             return process.driver
 
-        self.services = services(config, leader, reader, connect)
-        tasks, admin = self.services.tasks, self.services.admin
-        self._handlers = all_handlers(tasks, admin, reader, Authenticator(config.auth))
+        self.api, self.peers = api_of(config, leader, connect)
+        self._handlers = self.api.grpc_handlers(Authenticator(config.auth))
         self._methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         self._process = process
-        assert self.services.peers is not None
-        self.peers = self.services.peers
         self._probing = world.spawn(self.peers.run())
 
     def close(self) -> None:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import msgspec
 
-from cronoq_server.api import sharded
-from cronoq_server.api.merged import MergedWatch
-from cronoq_server.api.passing import Passing
-from cronoq_server.api.remote import Remote
+from cronoq_server.api.call_context import CallContext
+from cronoq_server.api.shards import routing
+from cronoq_server.api.shards.merging import MergedWatch
+from cronoq_server.api.shards.remote import RemoteShard
 from cronoq_server.runtime.watch_stream import WatchStream
 from cronoq_server.sharding.answers import reason_of
 from cronoq_server.sharding.peers import Peer
@@ -48,29 +48,29 @@ def forwards_further(patch: Patch) -> None:
 
 def lends_its_own_token(patch: Patch) -> None:
     """A call is passed on with a credential that opens everything."""
-    metadata = Remote._metadata
+    metadata = RemoteShard._metadata
 
-    def stronger(self: Remote) -> Any:
+    def stronger(self: RemoteShard) -> Any:
         mark = [pair for pair in metadata(self) if pair[0] != "authorization"]
         return (*mark, ("authorization", f"Bearer {TOKENS['ops'][1]}"))
 
-    patch(Remote, "_metadata", stronger)
+    patch(RemoteShard, "_metadata", stronger)
 
 
 def shard_lost_in_a_list(patch: Patch) -> None:
     """A listing goes from the first shard to the third."""
-    from_cursor = sharded._from_cursor
+    from_cursor = routing._from_cursor
 
     def skip(*given: Any, **more: Any) -> Any:
         left = from_cursor(*given, **more)
         return left[:1] + left[2:]
 
-    patch(sharded, "_from_cursor", skip)
+    patch(routing, "_from_cursor", skip)
 
 
 def page_begun_anew(patch: Patch) -> None:
     """A cursor within a shard begins that shard from its start."""
-    patch(sharded, "_holds", lambda _shard, _cursor: False)
+    patch(routing, "_holds", lambda _shard, _cursor: False)
 
 
 def cursor_of_the_wrong_shard(patch: Patch) -> None:
@@ -97,7 +97,7 @@ def first_cursor_ahead(patch: Patch) -> None:
 
 def missing_not_named(patch: Patch) -> None:
     """Nobody hears which shards an answer lacks."""
-    patch(Passing, "lacks", lambda _self, _shards: None)
+    patch(CallContext, "add_missing", lambda _self, _shards: None)
 
 
 def key_of_the_own_shard(patch: Patch) -> None:

@@ -15,11 +15,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
-from cronoq_server.api.auth import Principal, Role
-from cronoq_server.api.frames import Registration
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, ErrorReason, Status
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.sharding import OnWork
 from tests.sim.clockwork import Stalled
 from tests.sim.oracle import Violation
 from tests.sim.play import COLLECT_EVERY, Outcome
@@ -29,8 +26,6 @@ from tests.sim.shards.promises import Promises
 from tests.sim.shards.watching import Watcher
 from tests.sim.shards.wire import TimedLoop
 from tests.sim.worker import Temper, Worker
-
-WORKING: Final = Principal("worker", Role.WORKER)
 
 HEALING_MAX: Final[Duration] = 1800 * SECOND
 """Longest time that a healed world may take to come to rest."""
@@ -63,22 +58,17 @@ class ShardWorker(Worker):
 
     def _is_sent_on(self, process: ShardProcess) -> bool:
         """Whether this server says that the worker's place is with its pool's shard."""
-        service = process.front.services.tasks
         broken = self._owner.known.broken
         try:
-            if process.world is self._owner:
-                service._spread.route(OnWork(self.pool), WORKING)  # type: ignore[attr-defined]
-                return True
-            session = service.join(
-                WORKING, Registration(self.pool, 1, self.name, (), (), 4, "sim", None)
-            )
+            process.front.api.backend.check_worker(self.pool)
         except Refused as refused:
             refusal = refused.refusal
             sent_to = dict(refusal.details).get("shard")
             if refusal.reason is not ErrorReason.WRONG_SHARD or sent_to != self._owner.name:
                 broken("a worker is sent to its pool's shard", f"{self.pool}: {refusal}")
             return process.world is not self._owner
-        session.lost(True, ())
+        if process.world is self._owner:
+            return True
         broken("no worker joins a shard that does not own its pool", f"{self.pool}: {process}")
         return False
 

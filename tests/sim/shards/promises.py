@@ -216,7 +216,7 @@ class Promises:
         elif told.reason is ErrorReason.TASK_UNKNOWN:
             if before:
                 self.broken("a key that is there is found", text)
-            if away:
+            if away or told.who == "cert":
                 self.broken("a key is unknown only if all shards say so", text)
         elif told.reason is ErrorReason.KEY_AMBIGUOUS and len(after) < 2:
             self.broken("only a key of two shards is refused", text)

@@ -8,7 +8,7 @@ import msgspec
 from grpc.aio import AioRpcError
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.passing import MISSING_KEY
+from cronoq_server.api.call_context import MISSING_KEY
 from cronoq_server.engine.model import FIRST_TERMINAL, SECOND, ErrorReason, Instant
 from cronoq_server.runtime import cursors
 from tests.sim.shards.promises import Told

@@ -219,6 +219,10 @@ class Asking:
         finally:
             self.call.leave()
 
+    def cancel(self) -> None:
+        """Gives the call up."""
+        self.call.cancel()
+
     async def trailing_metadata(self) -> Pairs:
         """What came with the end, once the answer was awaited."""
         return self.call.trailing
@@ -243,7 +247,7 @@ class Hearing:
 
     def cancel(self) -> None:
         """Hears no more."""
-        self.call.leave()
+        self.call.cancel()
 
 
 class Call:
@@ -320,6 +324,11 @@ class Call:
         self._end(None)
         if self._task is not None and not self._wires.is_cut(self.origin, self.target):
             self._wires.timeline.after(self._wires.delay(), self._task.cancel)
+
+    def cancel(self) -> None:
+        """Like `leave`, while somebody may still wait for an answer."""
+        self._fail("cancelled")
+        self.leave()
 
     def lose(self) -> None:
         """The line was cut: nothing arrives any more, and both sides notice, each in its time."""

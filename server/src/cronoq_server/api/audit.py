@@ -15,7 +15,7 @@ from cronoq_server.api.auth import Operation, Principal
 origin: ContextVar[str] = ContextVar("origin", default="")
 """Where the call that is being served came from: the transport says so."""
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cronoq_server.api.audit")  # operators filter by this name
 
 
 def record(who: Principal, operation: Operation, **facts: Any) -> None:

@@ -1,8 +1,8 @@
 """Who calls, and what they may do: the one set of rules for every transport.
 
 A transport hands `Authenticator.identify` what the connection says of its caller, and gets a
-`Principal` or a refusal. What a principal may do is decided by `require` and its neighbours, which
-the services call before they look at anything else. Rules a change must keep:
+`Principal` or a refusal. The transport checks the role with `require`; each call checks the pools
+that it names with `require_pools`. Rules a change must keep:
 
 1. Credentials are checked before anything that depends on pools, shards, tasks or leadership.
 2. Whoever has no valid credential hears the same, whatever was wrong with it.
@@ -127,6 +127,10 @@ class Principal(msgspec.Struct, frozen=True):
     labels: Mapping[str, frozenset[str]] | None = None
     tenant: str | None = None
     by_certificate: bool = False
+
+    def may_use(self, pool: str) -> bool:
+        """Whether the credential covers a pool, existing or not."""
+        return self.pools is None or pool in self.pools
 
 
 ANONYMOUS: Final = Principal("anonymous")
@@ -297,12 +301,28 @@ def denial(who: Principal, operation: Operation, pool: str | None = None) -> Ref
     if who.pools is None:
         return None
     if pool is not None and pool not in who.pools:
-        text = f"pool: this credential may not use pool {pool!r}"
-        return Refusal(ErrorReason.POOL_NOT_ALLOWED, text, (("pool", pool),))
+        return pool_not_allowed(pool)
     if operation in SHARED:
         text = f"this credential is limited to some pools, and may not {operation} of all"
         return Refusal(ErrorReason.POOL_NOT_ALLOWED, text)
     return None
+
+
+def require_pools(who: Principal, *pools: str) -> None:
+    """Makes sure that somebody may use every pool that is named.
+
+    Raises:
+        Refused: One of them is not theirs.
+    """
+    for pool in pools:
+        if not who.may_use(pool):
+            raise Refused(pool_not_allowed(pool))
+
+
+def pool_not_allowed(pool: str) -> Refusal:
+    """The refusal of a pool that a credential does not cover."""
+    text = f"pool: this credential may not use pool {pool!r}"
+    return Refusal(ErrorReason.POOL_NOT_ALLOWED, text, (("pool", pool),))
 
 
 def require_labels(who: Principal, labels: Sequence[tuple[str, str]]) -> None:

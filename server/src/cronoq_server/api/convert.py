@@ -1,11 +1,10 @@
-"""How engine values look on the wire, and what callers' questions mean to the engine.
+"""How engine values look on the wire.
 
 Rules a change must keep:
 
 1. What is empty or absent is not set: every set field costs time on both sides.
 2. No message is built larger than the limit: pages, results and events are split by size.
 3. Repeated fields are filled by `add()` and attribute sets, which cost half of nested constructors.
-4. Validation of tasks is in `specs`, the rules of single texts and numbers in `texts`.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api import texts
 from cronoq_server.api.errors import to_status
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.messages.task_fields import FIELDS, fill_reference
 from cronoq_server.engine import (
-    SECOND,
+    SCHEDULE_TAG,
     Admitted,
     Page,
     Pairs,
@@ -25,82 +24,18 @@ from cronoq_server.engine import (
     Progress,
     Refusal,
     Result,
-    RetryPolicy,
-    Status,
     StatusEvent,
     TaskDetail,
-    TaskFilter,
     TaskRef,
     TaskSpec,
     TaskView,
 )
 from cronoq_server.runtime.watchers import WatchBatch
 
-NAMES_MAX = 1000
-"""Most entries of one list in a filter."""
-
-WAIT_MANY_MAX = 100_000
-SCHEDULE_TAG = "cronoq.schedule"
-
-_STATUSES = range(Status.BLOCKED, Status.SHED + 1)
 _RESULT_BYTES = 64
+_ERRORS_BYTES = 16 * 1024
 _EVENT_BYTES = 1536
 _WORST_CHARACTER = 4
-
-
-# Questions
-
-
-def read_filter(
-    request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter, reader: SpecReader
-) -> TaskFilter:
-    """Which tasks a listing is about.
-
-    Raises:
-        Refused: A name, status or tag breaks its rule.
-    """
-    for field in ("pools", "statuses", "kinds", "keys", "tags", "tenants"):
-        count = len(getattr(request, field))
-        if count > NAMES_MAX:
-            text = f"has {count} entries, the limit is {NAMES_MAX}"
-            raise texts.invalid(field, text, NAMES_MAX)
-    return TaskFilter(
-        pools=tuple(texts.name(pool, "pools") for pool in request.pools),
-        statuses=tuple(texts.choice(status, _STATUSES, "statuses") for status in request.statuses),
-        kinds=tuple(texts.word(kind, "kinds") for kind in request.kinds),
-        keys=tuple(reader.key(key, "keys") for key in request.keys),
-        tags=texts.pairs(request.tags, "tags", NAMES_MAX),
-        tenants=tuple(texts.name(tenant, "tenants") for tenant in request.tenants),
-        schedule=texts.name(request.schedule, "schedule") if request.schedule else "",
-    )
-
-
-def read_references(
-    request: tasks_pb2.WaitManyRequest | tasks_pb2.WatchRequest, reader: SpecReader
-) -> tuple[tuple[int, ...], tuple[str, ...]]:
-    """The ids and the keys that a request names.
-
-    Raises:
-        Refused: There are too many, an id is 0, or a key breaks its rule.
-    """
-    count = len(request.ids) + len(request.keys)
-    if count > WAIT_MANY_MAX:
-        text = f"names {count} tasks, the limit is {WAIT_MANY_MAX}"
-        raise texts.invalid("ids", text, WAIT_MANY_MAX)
-    ids = tuple(request.ids)
-    if 0 in ids:
-        raise texts.invalid(f"ids[{ids.index(0)}]", "must be above 0")
-    return ids, tuple(reader.key(key, "keys") for key in request.keys)
-
-
-def read_wait(seconds: float | None, field: str, most_s: float) -> int:
-    """How long a caller wants to wait, in nanoseconds, cut to the server's limit.
-
-    Raises:
-        Refused: It is no duration.
-    """
-    most = round(most_s * SECOND)
-    return most if seconds is None else min(most, texts.duration(seconds, field))
 
 
 # Tasks
@@ -117,14 +52,6 @@ def fill_progress(target: task_pb2.Progress, progress: Progress) -> None:
     target.data = progress.content
     if progress.fraction is not None:
         target.fraction = progress.fraction
-
-
-def fill_reference(target: task_pb2.TaskRef, ref: TaskRef) -> None:
-    """Names a task by id or key."""
-    if isinstance(ref, str):
-        target.key = ref
-    else:
-        target.id = ref
 
 
 def fill_info(target: task_pb2.TaskInfo, view: TaskView) -> None:
@@ -174,12 +101,12 @@ def fill_result(target: task_pb2.TaskResult, result: Result, *, with_output: boo
     target.status = result.status  # type: ignore[assignment]
     if result.message:
         target.message = result.message
+    if result.content_type:
+        target.content_type = result.content_type
     if result.output is not None:
         target.output_available = True
         if with_output:
             target.output = result.output
-        if result.content_type:
-            target.content_type = result.content_type
     elif result.fetch:
         target.output_available = True
 
@@ -201,64 +128,11 @@ def fill_event(target: task_pb2.StatusEvent, event: StatusEvent) -> None:
 
 
 def fill_spec(target: task_pb2.TaskSpec, spec: TaskSpec) -> None:
-    """Copies a spec, as `specs` reads it."""
-    for attribute, field in _TEXTS.items():
-        value = getattr(spec, attribute)
-        if value:
-            setattr(target, field, value)
-    for attribute, field in _DURATIONS.items():
-        value = getattr(spec, attribute)
+    """Copies a spec."""
+    for name, field in FIELDS.items():
+        value = getattr(spec, field.attribute)
         if value is not None:
-            setattr(target, field, value / SECOND)
-    for attribute, field in _INSTANTS.items():
-        value = getattr(spec, attribute)
-        if value is not None:
-            setattr(target, field, value)
-    if spec.retry is not None:
-        _fill_retry(target.retry, spec.retry)
-    for edge in spec.dependencies:
-        dep = target.deps.add()
-        fill_reference(dep.target, edge.target)
-        dep.cond = int(edge.condition)  # type: ignore[assignment]
-    for name, amount in spec.resources:
-        target.resources[name] = amount
-    fill_pairs(target.tags, spec.tags)
-    fill_pairs(target.labels, spec.labels)
-    fill_pairs(target.trace_context, spec.trace_context)
-
-
-_TEXTS = {
-    "payload": "payload",
-    "content_type": "content_type",
-    "kind": "kind",
-    "pool": "pool",
-    "priority": "priority",
-    "key": "key",
-    "on_miss": "on_miss",
-    "tenant": "tenant",
-}
-_DURATIONS = {
-    "deadline_in": "deadline_in_s",
-    "start_in": "start_in_s",
-    "tolerance": "tolerance_s",
-    "duration_hint": "duration_hint_s",
-    "timeout": "timeout_s",
-    "delay": "delay_s",
-    "expires_in": "expires_in_s",
-}
-_INSTANTS = {
-    "deadline_at": "deadline_unix_ns",
-    "start_at": "start_unix_ns",
-    "not_before": "not_before_unix_ns",
-}
-
-
-def _fill_retry(target: task_pb2.RetryPolicy, retry: RetryPolicy) -> None:
-    target.max_attempts = retry.max_attempts
-    target.initial_backoff_s = retry.initial_backoff / SECOND
-    target.multiplier = retry.multiplier
-    target.max_backoff_s = retry.max_backoff / SECOND
-    target.jitter = retry.jitter
+            field.type.write(target, name, value)
 
 
 # Answers
@@ -284,7 +158,8 @@ def submit_many_response(
             continue
         position, task_id = next(asked)
         if position in errors:
-            outcome.error.CopyFrom(to_status(errors[position], submitting=True))
+            refusal = texts.at_index(errors[position], index)
+            outcome.error.CopyFrom(to_status(refusal, submitting=True))
         else:
             outcome.response.id = task_id
             outcome.response.duplicate = position in duplicates
@@ -369,20 +244,20 @@ def result_messages(
         yield message
 
 
-def wait_error(target: tasks_pb2.WaitError, ref: TaskRef, refusal: Refusal) -> None:
-    """Why one task of a wait has no result."""
-    fill_reference(target.task, ref)
-    target.status.CopyFrom(to_status(refusal))
-
-
 def error_messages(
     refusals: Sequence[tuple[TaskRef, Refusal]],
 ) -> Iterator[tasks_pb2.TaskResults]:
     """Errors of a wait, in messages of a safe size."""
-    for start in range(0, len(refusals), 100):
-        message = tasks_pb2.TaskResults()
-        for ref, refusal in refusals[start : start + 100]:
-            wait_error(message.errors.add(), ref, refusal)
+    message, size = tasks_pb2.TaskResults(), 0
+    for ref, refusal in refusals:
+        error = message.errors.add()
+        fill_reference(error.task, ref)
+        error.status.CopyFrom(to_status(refusal))
+        size += error.ByteSize()
+        if size >= _ERRORS_BYTES:
+            yield message
+            message, size = tasks_pb2.TaskResults(), 0
+    if size:
         yield message
 
 
@@ -399,23 +274,12 @@ def event_messages(
         if size and size + length > bytes_max:
             yield message
             message, size = tasks_pb2.StatusEvents(), 0
-        fill_event(message.events.add(), event)
+        entry = message.events.add()
+        fill_event(entry, event)
         if with_cursors:
-            message.cursor = after
+            message.cursor = entry.cursor = after
         size += length
     yield message
-
-
-def single_events(batch: WatchBatch, *, with_cursors: bool) -> Iterator[task_pb2.StatusEvent]:
-    """One message per event, and one with the cursor alone if there is none."""
-    if not batch.events:
-        yield task_pb2.StatusEvent(cursor=batch.cursor)
-    for event, after in batch.events:
-        message = task_pb2.StatusEvent()
-        fill_event(message, event)
-        if with_cursors:
-            message.cursor = after
-        yield message
 
 
 def output_response(result: Result) -> workers_pb2.Output:

@@ -57,3 +57,9 @@ class SubmitRates:
         self._buckets[caller] = (left, now)
         if len(self._buckets) > CALLERS_KEPT:
             self._buckets.popitem(last=False)
+
+    def refund(self, caller: str, tasks: int) -> None:
+        """Gives back what was taken for tasks that found no room."""
+        if caller in self._buckets:
+            left, since = self._buckets[caller]
+            self._buckets[caller] = (left + tasks, since)

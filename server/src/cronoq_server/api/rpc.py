@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from contextvars import ContextVar
 from typing import Any, TypeAlias
 
 import grpc
@@ -29,8 +28,16 @@ from cronoq_server.api.auth import (
     Principal,
     require,
 )
+from cronoq_server.api.backend import Backend, Call, Stream
+from cronoq_server.api.call_context import (
+    FORWARDED_KEY,
+    FORWARDED_TO_KEY,
+    CallContext,
+    caller,
+    current,
+    missing_metadata,
+)
 from cronoq_server.api.errors import PROTOCOL_METADATA, abort
-from cronoq_server.api.passing import FORWARDED_KEY, Passing, current, missing_metadata
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 
@@ -99,29 +106,47 @@ class Malformed(msgspec.Struct, frozen=True):
 Parse: TypeAlias = Callable[[bytes], Message | Malformed]
 
 
-_caller: ContextVar[Principal] = ContextVar("caller", default=ANONYMOUS)
-"""Who makes the call that this task, or one that it began, is serving."""
+def bodies_of(backend: Backend) -> dict[str, Body]:
+    """A backend's calls and streams as gRPC methods."""
 
+    def unary(call: Call) -> Body:
+        return lambda request, _context: call(request)
 
-def caller(_context: Context) -> Principal:
-    """Who makes this call."""
-    return _caller.get()
+    def streaming(stream: Stream, *, headers_first: bool) -> Body:
+        async def body(request: Any, context: Context) -> None:
+            async with stream(request) as messages:
+                if headers_first:
+                    await context.send_initial_metadata((*PROTOCOL_METADATA, *missing_metadata()))
+                async for message in messages:
+                    await context.write(message)
+
+        return body
+
+    bodies = {name: unary(call) for name, call in backend.calls.items()}
+    for name, stream in backend.streams.items():
+        # Headers tell a watcher that its stream is open; a wait saves that write.
+        bodies[name] = streaming(stream, headers_first=name != "WaitMany")
+    return bodies
 
 
 def service_handler(
-    file: FileDescriptor, name: str, bodies: Mapping[str, Body], authenticator: Authenticator
+    file: FileDescriptor,
+    name: str,
+    bodies: Mapping[str, Body],
+    authenticator: Authenticator,
+    shard: str = "",
 ) -> grpc.GenericRpcHandler:
-    """The handler of one service, with a body for each method that is offered."""
+    """The handler of one service at a server of `shard`, with a body for each method offered."""
     service = file.services_by_name[name]
     methods = {
-        method.name: _method(method, bodies.get(method.name), authenticator)
+        method.name: _method(method, bodies.get(method.name), authenticator, shard)
         for method in service.methods
     }
     return grpc.method_handlers_generic_handler(service.full_name, methods)
 
 
 def _method(
-    method: MethodDescriptor, body: Body | None, authenticator: Authenticator
+    method: MethodDescriptor, body: Body | None, authenticator: Authenticator, shard: str
 ) -> grpc.RpcMethodHandler[Any, Any]:
     build: Any = {
         (False, False): grpc.unary_unary_rpc_method_handler,
@@ -130,7 +155,7 @@ def _method(
     }[method.client_streaming, method.server_streaming]
     parse = parser(message_factory.GetMessageClass(method.input_type))
     handler: grpc.RpcMethodHandler[Any, Any] = build(
-        _guarded(body or _unsupported, method, authenticator, parse),
+        _guarded(body or _unsupported, method, authenticator, parse, shard),
         # A single message is parsed once its sender is known; a stream's are read after that.
         request_deserializer=parse if method.client_streaming else None,
         response_serializer=message_factory.GetMessageClass(method.output_type).SerializeToString,
@@ -195,7 +220,7 @@ def _varint(content: bytes, at: int) -> tuple[int, int]:
 
 
 def _guarded(
-    body: Body, method: MethodDescriptor, authenticator: Authenticator, parse: Parse
+    body: Body, method: MethodDescriptor, authenticator: Authenticator, parse: Parse, shard: str
 ) -> Body:
     """Around every body: the protocol's number, who calls, requests that are none, refusals."""
     submitting, operation = method.name in SUBMITS, OPERATIONS[method.name]
@@ -206,15 +231,14 @@ def _guarded(
         try:
             who = identify(authenticator, context)
             require(who, operation)
-            _caller.set(who)
-            passing = baggage(context)
-            current.set(passing)
+            call_context = _call_context(who, context, shard)
+            current.set(call_context)
             audit.origin.set(context.peer())
             message = request if method.client_streaming else parse(request)
             if isinstance(message, Malformed):
                 raise Refused(malformed(message))
             answer = await serve(message, context)
-            if passing.missing:
+            if call_context.missing:
                 context.set_trailing_metadata((*PROTOCOL_METADATA, *missing_metadata()))
             return answer
         except Refused as refused:
@@ -229,7 +253,7 @@ def _held(body: Body, authenticator: Authenticator) -> Body:
     async def serve(request: Any, context: Context) -> Any:
         task = asyncio.current_task()
         assert task is not None
-        with authenticator.holding(caller(context), task.cancel) as hold:
+        with authenticator.holding(caller(), task.cancel) as hold:
             try:
                 return await body(request, context)
             except asyncio.CancelledError:
@@ -263,15 +287,22 @@ def identify(authenticator: Authenticator, context: Context) -> Principal:
     return authenticator.identify(authorization, [name.decode("latin-1") for name in names])
 
 
-def baggage(context: Context) -> Passing:
-    """What a call brings along for other servers."""
+def _call_context(who: Principal, context: Context, shard: str) -> CallContext:
+    """The context of a call that reached a server of `shard`.
+
+    Raises:
+        Refused: It was forwarded to another shard, whose endpoint leads here.
+    """
     authorization, forwarded = None, False
     for key, value in context.invocation_metadata() or ():
         if key == "authorization":
             authorization = value if isinstance(value, str) else value.decode("latin-1")
         elif key == FORWARDED_KEY:
             forwarded = True
-    return Passing(authorization, context.time_remaining(), forwarded=forwarded)
+        elif key == FORWARDED_TO_KEY and value != shard:
+            text = f"the endpoint of shard {value!r} leads to a server that does not belong to it"
+            raise Refused(Refusal(ErrorReason.SHARD_UNAVAILABLE, f"{text}; nothing was executed"))
+    return CallContext(who, authorization, context.time_remaining(), forwarded=forwarded)
 
 
 def malformed(request: Malformed) -> Refusal:

@@ -1,4 +1,4 @@
-"""Which task specs are admitted: reads `TaskSpec` messages into the engine's values.
+"""Validates requests about tasks and reads them into the engine's values.
 
 A submit of many tasks is the hottest input of the server, so there are two ways in. The plain
 way reads the six common fields of each task and adds up what they would take on the wire; if the
@@ -10,27 +10,26 @@ Nothing here depends on what exists: pools, keys and resources are the engine's 
 
 from __future__ import annotations
 
-import copy
-import dataclasses
-import math
-import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from cronoq_server._proto import task_pb2
+from google.protobuf.message import Message
+
+from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api import texts
+from cronoq_server.api.messages.task_fields import EXCLUSIVE, FIELDS, read_reference
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
-    Dependency,
-    EdgeCondition,
+    SECOND,
     ErrorReason,
-    Pairs,
     Refusal,
-    RetryPolicy,
+    Status,
+    TaskFilter,
     TaskRef,
     TaskSpec,
 )
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.runtime.watchers import WatchFilter
 
 RESERVED_BYTES = 64 * 1024
 """What a message leaves free for all but one task's or output's own bytes."""
@@ -38,23 +37,21 @@ RESERVED_BYTES = 64 * 1024
 DEFAULT_KIND = "default"
 DEFAULT_POOL = "default"
 DEFAULT_PRIORITY = 3
-MULTIPLIER_MAX = 1e6
 WORDS_KEPT = 4096
 """Distinct kinds, pools and media types that are remembered as checked."""
 
-_PRIORITIES = range(5)
-_MISS_POLICIES = range(4)
-_CONDITIONS = {
-    0: EdgeCondition.ON_SUCCESS,
-    1: EdgeCondition.ON_SUCCESS,
-    2: EdgeCondition.ON_COMPLETE,
-    3: EdgeCondition.ON_FAILURE,
+NAMES_MAX = 1000
+"""Most entries of one list in a filter."""
+
+REFERENCES_MAX = 100_000
+"""Most tasks that a wait or a watch may name."""
+
+_STATUSES = range(Status.BLOCKED, Status.SHED + 1)
+_BY_DESCRIPTOR = {
+    descriptor: (field.attribute, field.type.read, descriptor.name)
+    for descriptor in task_pb2.TaskSpec.DESCRIPTOR.fields
+    for field in [FIELDS[descriptor.name]]
 }
-_EXCLUSIVE = (
-    ("deadline_in_s", "deadline_unix_ns", "deadline_in", "deadline_at"),
-    ("start_in_s", "start_unix_ns", "start_in", "start_at"),
-    ("delay_s", "not_before_unix_ns", "delay", "not_before"),
-)
 
 
 class _Words(dict[str, tuple[str, int]]):
@@ -79,16 +76,17 @@ class _Words(dict[str, tuple[str, int]]):
 
 
 class SpecReader:
-    """Reads task specs under one server's limits.
+    """Reads task specs, references and filters under one server's limits.
 
     Attributes:
         task_bytes_max: Most bytes of one task, payload included.
+        limits: The current bounds on what callers may ask for.
     """
 
     def __init__(self, limits: LimitsConfig, pools: Sequence[str]) -> None:
         """Prepares for a server with these pools; the only one is the default one."""
         self.task_bytes_max = limits.max_message_bytes - RESERVED_BYTES
-        self._limits = limits
+        self.limits = limits
         self.default_pool = pools[0] if len(pools) == 1 else DEFAULT_POOL
         self._kinds = _Words(lambda text: texts.word(text, "kind"), DEFAULT_KIND)
         self._pools = _Words(lambda text: texts.name(text, "pool"), self.default_pool)
@@ -96,15 +94,7 @@ class SpecReader:
 
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Takes other bounds from now on; that on bytes stays."""
-        self._limits = limits
-
-    def unbounded(self) -> SpecReader:
-        """One for specs that have been admitted: elsewhere, or with what the server adds."""
-        reader = copy.copy(self)
-        reader.task_bytes_max = sys.maxsize
-        numbers = ("max_key_len", "max_tags", "max_deps", "max_resources")
-        reader._limits = dataclasses.replace(self._limits, **dict.fromkeys(numbers, sys.maxsize))
-        return reader
+        self.limits = limits
 
     def pool(self, text: str, field: str = "pool") -> str:
         """The pool that a caller means; empty is the default one.
@@ -120,12 +110,7 @@ class SpecReader:
         Raises:
             Refused: Neither id nor key is given, or the key breaks its rule.
         """
-        which = message.WhichOneof("ref")
-        if which == "key":
-            return texts.key(message.key, f"{field}.key", self._limits.max_key_len)
-        if which is None or not message.id:
-            raise texts.invalid(field, "must name a task by an id above 0 or by a key")
-        return message.id
+        return read_reference(message, field, self.limits)
 
     def key(self, text: str, field: str) -> str:
         """Checks a key that a caller looks for.
@@ -133,7 +118,75 @@ class SpecReader:
         Raises:
             Refused: It breaks a rule.
         """
-        return texts.key(text, field, self._limits.max_key_len)
+        return texts.key(text, field, self.limits.max_key_len)
+
+    def filter(self, request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter) -> TaskFilter:
+        """Which tasks a listing is about.
+
+        Raises:
+            Refused: A name, status or tag breaks its rule.
+        """
+        for field in ("pools", "statuses", "kinds", "keys", "tags", "tenants"):
+            count = len(getattr(request, field))
+            if count > NAMES_MAX:
+                text = f"has {count} entries, the limit is {NAMES_MAX}"
+                raise texts.invalid(field, text, NAMES_MAX)
+        return TaskFilter(
+            pools=tuple(texts.name(pool, "pools") for pool in request.pools),
+            statuses=tuple(
+                texts.choice(status, _STATUSES, "statuses") for status in request.statuses
+            ),
+            kinds=tuple(texts.word(kind, "kinds") for kind in request.kinds),
+            keys=tuple(self.key(key, "keys") for key in request.keys),
+            tags=texts.pairs(request.tags, "tags", NAMES_MAX),
+            tenants=tuple(texts.name(tenant, "tenants") for tenant in request.tenants),
+            schedule=texts.name(request.schedule, "schedule") if request.schedule else "",
+        )
+
+    def references(
+        self, request: tasks_pb2.WaitManyRequest | tasks_pb2.WatchRequest
+    ) -> tuple[tuple[int, ...], tuple[str, ...], list[tuple[TaskRef, Refusal]]]:
+        """The valid ids and keys that a request names, and the refusals of the others.
+
+        Raises:
+            Refused: There are too many.
+        """
+        count = len(request.ids) + len(request.keys)
+        if count > REFERENCES_MAX:
+            text = f"names {count} tasks, the limit is {REFERENCES_MAX}"
+            raise texts.invalid("ids", text, REFERENCES_MAX)
+        ids, keys = tuple(request.ids), []
+        errors: list[tuple[TaskRef, Refusal]] = []
+        if 0 in ids:
+            errors = [
+                (0, texts.invalid(f"ids[{index}]", "must be above 0").refusal)
+                for index, task_id in enumerate(ids)
+                if not task_id
+            ]
+            ids = tuple(task_id for task_id in ids if task_id)
+        for key in request.keys:
+            try:
+                keys.append(self.key(key, "keys"))
+            except Refused as refused:
+                errors.append((key, refused.refusal))
+        return ids, tuple(keys), errors
+
+    def watch_filter(self, request: tasks_pb2.WatchRequest) -> WatchFilter:
+        """Which events a watch is about.
+
+        Raises:
+            Refused: An id, key or pool is invalid.
+        """
+        ids, keys, errors = self.references(request)
+        for _, refusal in errors:
+            raise Refused(refusal)
+        pools = tuple(texts.name(pool, "pools") for pool in request.pools)
+        return WatchFilter(pools, ids, keys, request.all_transitions)
+
+    def timeout(self, request: Message, field: str = "timeout_s") -> int:
+        """How long a request wants to wait; see `read_wait`."""
+        seconds = getattr(request, field) if request.HasField(field) else None
+        return read_wait(seconds, field, self.limits.max_wait_s)
 
     def read(self, message: task_pb2.TaskSpec, field: str = "task") -> TaskSpec:
         """Reads one spec.
@@ -145,12 +198,12 @@ class SpecReader:
         if size > self.task_bytes_max:
             raise texts.too_large(field, size, self.task_bytes_max)
         values: dict[str, Any] = {"kind": DEFAULT_KIND, "pool": self.default_pool}
-        fields = _BY_DESCRIPTOR
+        fields, limits = _BY_DESCRIPTOR, self.limits
         try:
             for descriptor, value in message.ListFields():
                 attribute, read, name = fields[descriptor]
-                values[attribute] = read(self, value, name)
-            for first, second, relative, absolute in _EXCLUSIVE:
+                values[attribute] = read(value, name, limits)
+            for first, second, relative, absolute in EXCLUSIVE:
                 if absolute in values and relative in values:
                     raise texts.conflict(first, second)
         except Refused as refused:
@@ -170,11 +223,13 @@ class SpecReader:
         specs = []
         for index, spec in enumerate(self.read_many(messages, size)):
             if isinstance(spec, Refusal):
-                raise Refused(at_index(self._refusal(messages[index], f"tasks[{index}]"), index))
+                raise Refused(
+                    texts.at_index(self._refusal(messages[index], f"tasks[{index}]"), index)
+                )
             specs.append(spec)
         edges = sum(len(spec.dependencies) for spec in specs)
-        if edges > self._limits.max_deps_per_batch:
-            limit = self._limits.max_deps_per_batch
+        if edges > self.limits.max_deps_per_batch:
+            limit = self.limits.max_deps_per_batch
             raise texts.invalid("tasks", f"have {edges} deps, the limit is {limit}", limit)
         return specs
 
@@ -184,7 +239,7 @@ class SpecReader:
         Raises:
             Refused: It may not.
         """
-        limit = self._limits.max_tasks_per_batch
+        limit = self.limits.max_tasks_per_batch
         if not count:
             raise texts.invalid("tasks", f"must have 1 to {limit} members, not none", limit)
         if count > limit:
@@ -221,7 +276,7 @@ class SpecReader:
         try:
             return self.read(message)
         except Refused as refused:
-            return at_index(refused.refusal, index)
+            return texts.at_index(refused.refusal, index)
 
     def _refusal(self, message: task_pb2.TaskSpec, name: str) -> Refusal:
         """Why a spec that was refused is, in words that tell which of a batch it is."""
@@ -237,7 +292,7 @@ class SpecReader:
         """Reads specs that set nothing but the common fields; None if one might have."""
         specs: list[TaskSpec | Refusal] = []
         kinds, pools, types = self._kinds, self._pools, self._types
-        key_max = min(self._limits.max_key_len, 127)
+        key_max = min(self.limits.max_key_len, 127)
         most, total = self.task_bytes_max, 0
         for message in messages:
             kind, taken = kinds[message.kind]
@@ -268,135 +323,15 @@ class SpecReader:
             specs.append(TaskSpec(pool, kind, payload, content_type, priority, key))
         return specs if total == size else None
 
-    # How single fields are read: each takes the field's value and what messages call it.
 
-    def _as_is(self, value: Any, _field: str) -> Any:
-        return value
+def read_wait(seconds: float | None, field: str, most_s: float) -> int:
+    """How long a caller wants to wait, in nanoseconds, cut to the server's limit.
 
-    def _content_type(self, value: str, field: str) -> str:
-        return texts.word(value, field)
-
-    def _kind(self, value: str, field: str) -> str:
-        entry = self._kinds.get(value)
-        return entry[0] if entry is not None else texts.word(value, field)
-
-    def _pool(self, value: str, field: str) -> str:
-        entry = self._pools.get(value)
-        return entry[0] if entry is not None else texts.name(value, field)
-
-    def _priority(self, value: int, field: str) -> int:
-        return texts.choice(value, _PRIORITIES, field) or DEFAULT_PRIORITY
-
-    def _on_miss(self, value: int, field: str) -> int:
-        return texts.choice(value, _MISS_POLICIES, field) or 1
-
-    def _seconds(self, value: float, field: str) -> int:
-        return texts.duration(value, field)
-
-    def _instant(self, value: int, field: str) -> int:
-        return texts.instant(value, field)
-
-    def _retry(self, value: task_pb2.RetryPolicy, field: str) -> RetryPolicy:
-        multiplier = value.multiplier
-        if not math.isfinite(multiplier) or not 0 <= multiplier <= MULTIPLIER_MAX:
-            text = f"must be from 0 to {MULTIPLIER_MAX:g}, not {multiplier:g}"
-            raise texts.invalid(f"{field}.multiplier", text, MULTIPLIER_MAX)
-        return RetryPolicy(
-            max_attempts=value.max_attempts,
-            initial_backoff=texts.duration(value.initial_backoff_s, f"{field}.initial_backoff_s"),
-            multiplier=multiplier,
-            max_backoff=texts.duration(value.max_backoff_s, f"{field}.max_backoff_s"),
-            jitter=value.jitter,
-        )
-
-    def _dependencies(self, value: Sequence[task_pb2.Dep], field: str) -> tuple[Dependency, ...]:
-        limit = self._limits.max_deps
-        if len(value) > limit:
-            raise texts.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
-        edges = []
-        for index, edge in enumerate(value):
-            at = f"{field}[{index}]"
-            texts.choice(edge.cond, _CONDITIONS, f"{at}.cond")
-            target = self.reference(edge.target, f"{at}.target")
-            edges.append(Dependency(target, _CONDITIONS[edge.cond]))
-        return tuple(edges)
-
-    def _resources(self, value: Mapping[str, int], field: str) -> tuple[tuple[str, int], ...]:
-        limit = self._limits.max_resources
-        if len(value) > limit:
-            raise texts.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
-        amounts = []
-        for entry in sorted(value):
-            at = f"{field}[{texts.shown(entry)}]"
-            texts.resource(entry, at)
-            if value[entry] < 1:
-                raise texts.invalid(at, "must be at least 1", 1)
-            amounts.append((entry, value[entry]))
-        return tuple(amounts)
-
-    def _pairs(self, value: Mapping[str, str], field: str) -> Pairs:
-        return texts.pairs(value, field, self._limits.max_tags)
-
-    def _tenant(self, value: str, field: str) -> str:
-        return texts.name(value, field)
-
-    def _trace(self, value: Mapping[str, str], field: str) -> Pairs:
-        if len(value) > texts.TRACE_ENTRIES_MAX:
-            limit = texts.TRACE_ENTRIES_MAX
-            raise texts.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
-        return tuple(
-            (
-                texts.word(entry, field),
-                texts.word(
-                    value[entry],
-                    f"{field}[{texts.shown(entry)}]",
-                    empty=True,
-                    limit=texts.TRACE_VALUE_MAX,
-                ),
-            )
-            for entry in sorted(value)
-        )
-
-
-_FIELDS: dict[str, tuple[str, Callable[[SpecReader, Any, str], Any]]] = {
-    "payload": ("payload", SpecReader._as_is),
-    "content_type": ("content_type", SpecReader._content_type),
-    "kind": ("kind", SpecReader._kind),
-    "pool": ("pool", SpecReader._pool),
-    "priority": ("priority", SpecReader._priority),
-    "key": ("key", SpecReader.key),
-    "deadline_in_s": ("deadline_in", SpecReader._seconds),
-    "deadline_unix_ns": ("deadline_at", SpecReader._instant),
-    "start_in_s": ("start_in", SpecReader._seconds),
-    "start_unix_ns": ("start_at", SpecReader._instant),
-    "tolerance_s": ("tolerance", SpecReader._seconds),
-    "on_miss": ("on_miss", SpecReader._on_miss),
-    "duration_hint_s": ("duration_hint", SpecReader._seconds),
-    "timeout_s": ("timeout", SpecReader._seconds),
-    "retry": ("retry", SpecReader._retry),
-    "deps": ("dependencies", SpecReader._dependencies),
-    "resources": ("resources", SpecReader._resources),
-    "tags": ("tags", SpecReader._pairs),
-    "labels": ("labels", SpecReader._pairs),
-    "tenant": ("tenant", SpecReader._tenant),
-    "trace_context": ("trace_context", SpecReader._trace),
-    "delay_s": ("delay", SpecReader._seconds),
-    "not_before_unix_ns": ("not_before", SpecReader._instant),
-    "expires_in_s": ("expires_in", SpecReader._seconds),
-}
-"""Every field of the message: the engine's name for it and how it is read."""
-
-_BY_DESCRIPTOR = {
-    descriptor: (*_FIELDS[descriptor.name], descriptor.name)
-    for descriptor in task_pb2.TaskSpec.DESCRIPTOR.fields
-}
-
-
-def at_index(refusal: Refusal, index: int) -> Refusal:
-    """A refusal of one member, with its index in the details."""
-    if any(name == "index" for name, _ in refusal.details):
-        return refusal
-    return Refusal(refusal.reason, refusal.message, (*refusal.details, ("index", str(index))))
+    Raises:
+        Refused: It is no duration.
+    """
+    most = round(most_s * SECOND)
+    return most if seconds is None else min(most, texts.duration(seconds, field))
 
 
 def _field_size(length: int) -> int:

@@ -8,18 +8,16 @@ that is not there. For callers without a tenant nothing is asked and nothing cha
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeAlias
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
-from cronoq_server.api.auth import Operation, Principal, denial
+from cronoq_server.api.auth import Principal, pool_not_allowed
+from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.engine import ErrorReason, Refusal, TaskFilter, TaskRef, TaskSpec, TaskView
 from cronoq_server.runtime.refusals import Refused, task_unknown
-
-Look: TypeAlias = Callable[[TaskRef], Awaitable[TaskView]]
-"""Shows a task in the caller's pools; raises `Refused` if there is none."""
-
+from cronoq_server.runtime.watchers import WatchFilter
 
 LOOKUPS_AT_ONCE: Final = 1000
 
@@ -29,15 +27,26 @@ NAME_TASKS = Refusal(
 )
 
 
-def permitted(who: Principal, spec: TaskSpec) -> TaskSpec | Refusal:
-    """A spec as its caller may submit it, or why they may not."""
-    if who.pools is None and who.tenant is None:
-        return spec
-    return denial(who, Operation.SUBMIT, spec.pool) or own_spec(who, spec)
+async def permitted(
+    engine: EngineClient, who: Principal, specs: Sequence[TaskSpec | Refusal]
+) -> tuple[list[TaskSpec], dict[int, Refusal]]:
+    """The specs that a caller may submit, in order, and the refusals of the others by index."""
+    if who.pools is not None or who.tenant is not None:
+        specs = [one if isinstance(one, Refusal) else _own_spec(who, one) for one in specs]
+    refused = {index: one for index, one in enumerate(specs) if isinstance(one, Refusal)}
+    allowed = {index: one for index, one in enumerate(specs) if isinstance(one, TaskSpec)}
+    if who.tenant is not None:
+        # The engine has the last word: things may have changed when it comes to the submit.
+        for index, refusal in (await _foreign_names(engine, who, allowed)).items():
+            refused[index] = refusal
+            del allowed[index]
+    return list(allowed.values()), refused
 
 
-def own_spec(who: Principal, spec: TaskSpec) -> TaskSpec | Refusal:
+def _own_spec(who: Principal, spec: TaskSpec) -> TaskSpec | Refusal:
     """A spec for the caller's tenant, who need not name it; or why it is refused."""
+    if not who.may_use(spec.pool):
+        return pool_not_allowed(spec.pool)
     if who.tenant is None or spec.tenant == who.tenant:
         return spec
     if spec.tenant:
@@ -64,76 +73,98 @@ def _other(tenant: str, field: str) -> Refusal:
     return Refusal(ErrorReason.TENANT_NOT_ALLOWED, text, (("tenant", tenant),))
 
 
-async def own_task(who: Principal, target: TaskRef, look: Look) -> TaskRef:
-    """The name under which a task may be dealt with: its id, if the caller has a tenant.
+async def own_id(engine: EngineClient, who: Principal, target: TaskRef) -> int:
+    """The id of a task that the caller may see.
 
     Raises:
         Refused: There is no such task, or it is another tenant's.
     """
-    if who.tenant is None:
-        return target
-    view = await look(target)
-    if view.spec.tenant != who.tenant:
-        raise Refused(task_unknown(target))
+    found = _visible_id(who, target, await _view(engine, who, target))
+    if isinstance(found, Refusal):
+        raise Refused(found)
+    return found
+
+
+async def own_ids(
+    engine: EngineClient, who: Principal, targets: Sequence[TaskRef]
+) -> list[tuple[TaskRef, int | Refusal]]:
+    """Like `own_id` for many tasks; a refusal stands in place of the id."""
+    views = await _views(engine, who, targets)
+    return [(target, _visible_id(who, target, views[target])) for target in targets]
+
+
+def _visible_id(who: Principal, target: TaskRef, view: TaskView | None) -> int | Refusal:
+    if view is None or who.tenant not in (None, view.spec.tenant):
+        return task_unknown(target)
     return view.task_id
 
 
-async def foreign_names(
-    who: Principal, specs: Sequence[TaskSpec], look: Look
+async def own_watch(engine: EngineClient, who: Principal, wanted: WatchFilter) -> WatchFilter:
+    """The same watch by ids of the caller's own tasks: events don't say whose they are.
+
+    Raises:
+        Refused: A caller with a tenant names no task, or one that is not its own.
+    """
+    if who.tenant is None:
+        return wanted
+    if not wanted.ids and not wanted.keys:
+        raise Refused(NAME_TASKS)
+    ids = []
+    for _, found in await own_ids(engine, who, (*wanted.ids, *wanted.keys)):
+        if isinstance(found, Refusal):
+            raise Refused(found)
+        ids.append(found)
+    return WatchFilter(wanted.pools, tuple(ids), (), wanted.all_transitions)
+
+
+async def _foreign_names(
+    engine: EngineClient, who: Principal, specs: dict[int, TaskSpec]
 ) -> dict[int, Refusal]:
     """Which specs name what is not their caller's, as key or as parent, by index.
 
     A parent that nobody knows is refused as well, even where keys are awaited or ids of long ago
     count as satisfied: it could be told from a foreign one otherwise, or become one.
     """
-    keys = {spec.key for spec in specs if spec.key}
-    parents = {dependency.target for spec in specs for dependency in spec.dependencies} - keys
-    owners = await _owners([*keys, *parents], look)
+    keys = {spec.key for spec in specs.values() if spec.key}
+    parents = {edge.target for spec in specs.values() for edge in spec.dependencies} - keys
+    views = await _views(engine, who, [*keys, *parents])
+    owners = {name: None if view is None else view.spec.tenant for name, view in views.items()}
     refused: dict[int, Refusal] = {}
-    for index, spec in enumerate(specs):
+    for index, spec in specs.items():
         if spec.key and owners[spec.key] not in (None, who.tenant):
             refused[index] = key_in_use(spec.key)
             continue
         for dependency in spec.dependencies:
             target = dependency.target
             if target not in keys and owners[target] != who.tenant:
-                named = f"key {target!r}" if isinstance(target, str) else f"id {target}"
                 # Word for word what the engine says of a parent that is not there.
-                text = f"dependencies: there is no task with {named}"
+                text = f"dependencies: there is {task_unknown(target).message}"
                 refused[index] = Refusal(ErrorReason.DEPENDENCY_UNKNOWN, text)
                 break
     return refused
 
 
-async def _owners(targets: Sequence[TaskRef], look: Look) -> dict[TaskRef, str | None]:
-    """The tenants of tasks, asked for together."""
-    owners: dict[TaskRef, str | None] = {}
+async def _views(
+    engine: EngineClient, who: Principal, targets: Sequence[TaskRef]
+) -> dict[TaskRef, TaskView | None]:
+    views: dict[TaskRef, TaskView | None] = {}
     for start in range(0, len(targets), LOOKUPS_AT_ONCE):
         some = targets[start : start + LOOKUPS_AT_ONCE]
-        found = await asyncio.gather(*(_owner(target, look) for target in some))
-        owners.update(zip(some, found, strict=True))
-    return owners
+        found = await asyncio.gather(*(_view(engine, who, target) for target in some))
+        views.update(zip(some, found, strict=True))
+    return views
 
 
-async def _owner(target: TaskRef, look: Look) -> str | None:
-    """The tenant of a task, empty if it has none; None = there is no such task."""
+async def _view(engine: EngineClient, who: Principal, target: TaskRef) -> TaskView | None:
+    """A task in the caller's pools, of whichever tenant; None = there is no such task."""
     try:
-        view = await look(target)
+        return await engine.look_up(target, who.pools)
     except Refused as refused:
         if refused.refusal.reason is ErrorReason.TASK_UNKNOWN:
             return None
         raise
-    return view.spec.tenant
 
 
 def key_in_use(key: str) -> Refusal:
     """A key that another tenant's task has."""
     return Refusal(ErrorReason.KEY_IN_USE, f"key: {key!r} is in use by a task that you may not see")
-
-
-def at_index(count: int, index: int, refusal: Refusal) -> Refusal:
-    """A refusal that names the index of its task, if there are several."""
-    if count == 1:
-        return refusal
-    details = (*refusal.details, ("index", str(index)))
-    return Refusal(refusal.reason, f"tasks[{index}]: {refusal.message}", details)

@@ -64,6 +64,24 @@ def within(outer: str, refusal: Refusal) -> Refused:
     return Refused(Refusal(refusal.reason, f"{outer}.{refusal.message}", details))
 
 
+def at_index(refusal: Refusal, index: int) -> Refusal:
+    """The refusal of one of many tasks, with its index in place of any that it had."""
+    details, message = dict(refusal.details), refusal.message
+    before = f"tasks[{details.get('index')}]"
+    if message.startswith(before):
+        message = f"tasks[{index}]{message.removeprefix(before)}"
+    details["index"] = str(index)
+    return Refusal(refusal.reason, message, tuple(details.items()))
+
+
+def in_batch(refusal: Refusal, index: int, count: int) -> Refusal:
+    """The refusal of a batch for one member, which it names if there are several."""
+    if count == 1:
+        return refusal
+    named = Refusal(refusal.reason, f"tasks[{index}]: {refusal.message}", refusal.details)
+    return at_index(named, index)
+
+
 def too_large(field: str, size: int, limit: int) -> Refused:
     """A refusal of something that has too many bytes."""
     return Refused(

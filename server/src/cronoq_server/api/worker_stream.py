@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import grpc
@@ -23,10 +23,10 @@ from google.protobuf.message import Message
 
 from cronoq_server._proto import workers_pb2
 from cronoq_server.api import frames, texts
-from cronoq_server.api.auth import Principal
+from cronoq_server.api.auth import Principal, require_labels
+from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.errors import PROTOCOL_METADATA
 from cronoq_server.api.frames import Registration, ReportReader
-from cronoq_server.api.service import Service
 from cronoq_server.api.specs import SpecReader
 from cronoq_server.engine import (
     CancelAttempt,
@@ -39,6 +39,7 @@ from cronoq_server.engine import (
     NotJoined,
     Receipt,
     Report,
+    WorkerJoined,
 )
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.sessions import Outbound, Session, ShutdownNotice, leases_of
@@ -57,10 +58,13 @@ log = logging.getLogger(__name__)
 class WorkApi:
     """Serves worker streams."""
 
-    def __init__(self, service: Service, reader: SpecReader) -> None:
-        self._service = service
+    def __init__(
+        self, engine: EngineClient, reader: SpecReader, check_pool: Callable[[str], None]
+    ) -> None:
+        self._engine = engine
+        self._check_pool = check_pool
         self._reader = reader
-        self._reports = ReportReader(service.limits.max_message_bytes)
+        self._reports = ReportReader(engine.limits.max_message_bytes)
 
     async def serve(self, who: Principal, context: Context) -> None:
         """Serves one stream to its end.
@@ -68,23 +72,45 @@ class WorkApi:
         Raises:
             Refused: The worker was not let in, or broke the protocol.
         """
-        with self._service.gate.stream():
+        with self._engine.gate.stream():
             await context.send_initial_metadata(PROTOCOL_METADATA)
             message = await self._first(context)
             if message is None:
                 return
-            registration = frames.read_register(
-                message, self._reader, self._service.limits.max_tags
-            )
-            session = self._service.join(who, registration)
+            registration = frames.read_register(message, self._reader, self._engine.limits.max_tags)
+            session = self._join(who, registration)
             stream = WorkerStream(
                 session,
                 registration,
                 context,
                 self._reports,
-                self._service.limits.max_message_bytes,
+                self._engine.limits.max_message_bytes,
             )
             await stream.run()
+
+    def _join(self, who: Principal, registration: Registration) -> Session:
+        """Opens a worker's session; the engine's answer comes by its outbound queue.
+
+        Raises:
+            Refused: This server does not lead, or stops.
+        """
+        self._check_pool(registration.pool)
+        require_labels(who, registration.labels)
+        return self._engine.leader().sessions.open(
+            lambda number, token: WorkerJoined(
+                session=number,
+                pool=registration.pool,
+                slots=registration.slots,
+                name=registration.name,
+                labels=registration.labels,
+                kinds=registration.kinds,
+                protocol=registration.version,
+                credential=who.name,
+                token=token if registration.batches else b"",
+                sdk=registration.sdk,
+                resume=registration.resume,
+            )
+        )
 
     async def _first(self, context: Context) -> workers_pb2.Register | None:
         """The first message; None if the worker closes without one."""

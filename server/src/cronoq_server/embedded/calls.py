@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 
-from cronoq_server._proto import admin_pb2
-from cronoq_server.api.admin_convert import read_schedule
-from cronoq_server.api.admin_service import AdminService
-from cronoq_server.api.auth import ANONYMOUS
-from cronoq_server.api.service import Service
-from cronoq_server.api.specs import SpecReader
+from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
+from cronoq_server.api.wiring import Api
 from cronoq_server.engine import (
     Page,
     Result,
@@ -20,63 +16,63 @@ from cronoq_server.engine import (
     TaskSpec,
     TaskView,
 )
-from cronoq_server.runtime import Refused, WatchFilter
+from cronoq_server.runtime import WatchFilter
 
 
 class Calls:
     """Every method raises `Refused`. The type hints are also the format of forwarded calls."""
 
-    def __init__(self, service: Service, reader: SpecReader) -> None:
-        self._service = service
-        self._admin = AdminService(service)
-        self._reader = reader
+    def __init__(self, api: Api) -> None:
+        self._engine = api.engine
+        self._calls = api.backend.calls  # changes go through these, for the audit log
 
     async def submit(self, specs: list[TaskSpec], mode: SubmitMode) -> list[int]:
         """Admits checked tasks and returns their ids."""
-        return (await self._service.submit(ANONYMOUS, specs, mode, None)).ids
+        return (await self._engine.submit(specs, mode)).ids
 
     async def get(self, target: TaskRef) -> TaskView:
         """Shows a task."""
-        return await self._service.get(ANONYMOUS, target)
+        return await self._engine.get(target)
 
     async def wait(self, target: TaskRef, timeout: int) -> Result:
         """Waits for a task's end, at most `timeout` nanoseconds."""
-        return await self._service.wait(ANONYMOUS, target, timeout)
+        return await self._engine.wait(target, timeout)
 
     async def cancel(self, target: TaskRef) -> bool:
         """Cancels a task."""
-        return await self._service.cancel(ANONYMOUS, target)
+        request = tasks_pb2.CancelRequest(task=await self._reference(target))
+        return bool((await self._calls["Cancel"](request)).cancelled)
 
     async def retry(self, target: TaskRef) -> bool:
         """Requeues an ended task."""
-        return await self._service.retry(ANONYMOUS, target)
+        request = tasks_pb2.RetryRequest(task=await self._reference(target))
+        return bool((await self._calls["Retry"](request)).retried)
 
     async def delete(self, target: TaskRef) -> bool:
         """Deletes an ended task."""
-        return await self._service.delete(ANONYMOUS, target)
+        request = tasks_pb2.DeleteRequest(task=await self._reference(target))
+        return bool((await self._calls["Delete"](request)).deleted)
 
     async def page(self, wanted: TaskFilter, after: int) -> Page:
         """Lists one page of tasks."""
-        return await self._service.list_tasks(ANONYMOUS, wanted, after=after, limit=0)
+        return await self._engine.list_tasks(wanted, after)
 
     async def put_schedule(self, request: bytes) -> None:
         """Puts the schedule of a serialized `RecurringRequest`."""
         message = admin_pb2.RecurringRequest.FromString(request)
-        spec, calendar = read_schedule(message, self._reader, self._service.limits.max_key_len)
-        await self._admin.put_schedule(ANONYMOUS, spec, calendar, paused=False)
+        await self._calls["AddRecurring"](message)
 
     async def remove_schedule(self, name: str) -> bool:
         """Removes a schedule."""
-        return await self._admin.remove_schedule(ANONYMOUS, name, "")
+        request = admin_pb2.RemoveRecurringRequest(name=name)
+        return bool((await self._calls["RemoveRecurring"](request)).removed)
 
     async def watch(self, wanted: WatchFilter) -> AsyncGenerator[StatusEvent, None]:
         """Streams status changes."""
-        stream = await self._service.watch(ANONYMOUS, wanted, b"", bookmarks=False)
-        try:
-            for _, refusal in stream.refusals:
-                raise Refused(refusal)
+        async with self._engine.watch(wanted) as stream:
             async for batch in stream:
                 for event, _ in batch.events:
                     yield event
-        finally:
-            await stream.aclose()
+
+    async def _reference(self, target: TaskRef) -> task_pb2.TaskRef:
+        return task_pb2.TaskRef(id=(await self._engine.get(target)).task_id)

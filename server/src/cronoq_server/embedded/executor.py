@@ -16,8 +16,7 @@ from typing import Any, Final, cast
 
 from cronoq import _embedding as sdk
 from cronoq_server.api import convert, frames, texts
-from cronoq_server.api.auth import ANONYMOUS
-from cronoq_server.api.service import Service
+from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.specs import RESERVED_BYTES
 from cronoq_server.embedded.errors import SchedulerError, refusals
 from cronoq_server.embedded.handlers import EmbeddedAttempt, Handlers
@@ -64,7 +63,7 @@ class Executor:
         self,
         pool: str,
         handlers: Handlers,
-        service: Service,
+        engine: EngineClient,
         *,
         slots: int,
         clock: Clock,
@@ -74,7 +73,7 @@ class Executor:
         self.codec = handlers.codec
         self._pool = pool
         self._handlers = handlers
-        self._service = service
+        self._engine = engine
         self._slots = slots
         self._clock = clock
         self._threads = sdk.HandlerThreads(slots) if use_threads else None
@@ -255,7 +254,7 @@ class Executor:
     def _report_of(self, lease: int, outcome: sdk.Outcome) -> Report:
         match outcome:
             case sdk.Completed(output=output):
-                limit = self._service.limits.max_message_bytes - RESERVED_BYTES
+                limit = self._engine.limits.max_message_bytes - RESERVED_BYTES
                 if len(output) > limit:
                     return Failed(lease, f"output too large ({len(output)} > {limit} bytes)", True)
                 return Completed(lease, output, texts.clean(outcome.content_type, texts.LABEL_MAX))
@@ -296,7 +295,7 @@ class Executor:
     async def fetch_output(self, lease: int, task_id: int) -> sdk.workers_pb2.Output:
         """A parent's status and output."""
         with refusals():
-            result = await self._service.get_output(ANONYMOUS, lease, operator.index(task_id))
+            result = await self._engine.parent_result(lease, operator.index(task_id))
         return cast("sdk.workers_pb2.Output", convert.output_response(result))
 
     async def _prefetch(

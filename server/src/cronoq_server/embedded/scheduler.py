@@ -23,9 +23,7 @@ from cronoq._embedding import seconds
 from cronoq.errors import OutputUnavailableError
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2
-from cronoq_server.api.gate import Gate
-from cronoq_server.api.service import Service
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.wiring import build_api
 from cronoq_server.assembly import (
     engine_settings,
     nanoseconds,
@@ -139,9 +137,9 @@ class Scheduler:
         # The driver outlasts the grace period, so that it records which attempts were interrupted.
         rules = msgspec.structs.replace(rules, grace=rules.grace + nanoseconds(2 * STOP_GRACE_S))
         self._replica = Replica(self._store, self._clock, self._engine, rules, self)
-        self._reader = SpecReader(config.limits, [pool.name for pool in config.pools])
-        service = Service(config.limits, Gate(config.limits), self._replica.leader)
-        local = Calls(service, self._reader)
+        api = build_api(config.limits, [pool.name for pool in config.pools], self._replica.leader)
+        self._reader = api.reader
+        local = Calls(api)
         self._forwarder = (
             Forwarder(socket_path(forward, config), local, self._replica) if forward else None
         )
@@ -150,7 +148,7 @@ class Scheduler:
             Executor(
                 pool.name,
                 Handlers(pool.name, pool.handler, self._codec, interceptors),
-                service,
+                api.engine,
                 slots=pool.slots,
                 clock=self._clock,
                 use_threads=clock is None,

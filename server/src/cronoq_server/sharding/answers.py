@@ -45,6 +45,12 @@ def refusal_of(error: grpc.aio.AioRpcError, shard: Shard) -> Refusal:
         message = f"shard {shard.name!r} did not answer in time; the outcome is unknown"
     elif error.code() is grpc.StatusCode.UNAUTHENTICATED:
         return Refusal(ErrorReason.UNAUTHENTICATED, "a shard did not accept the credential")
+    elif error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in str(
+        error.details()
+    ):
+        # gRPC itself refused it; trying again would not help.
+        message = f"the message exceeds max_message_bytes on the way to shard {shard.name!r}"
+        return Refusal(ErrorReason.TOO_LARGE, message)
     else:
         message = f"shard {shard.name!r} can't be reached; the outcome of a change is unknown"
     return Refusal(ErrorReason.SHARD_UNAVAILABLE, message, (("shard", shard.name),))

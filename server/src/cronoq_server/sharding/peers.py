@@ -9,6 +9,8 @@ Rules a change must keep:
 3. Nothing here waits for a peer unless a call for it does; probes run by themselves.
 4. A call whose channel is closed under it ends as one whose peer was lost. Left as it comes, it
    would look to its caller as if that one had been cancelled, and who reads would hear no end.
+5. A probe that times out ends the calls under way, so a peer that hangs holds nobody for longer.
+6. A server that says it belongs to another shard counts as no answer.
 """
 
 from __future__ import annotations
@@ -16,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -25,6 +26,7 @@ import msgspec
 from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from cronoq_server.config import read_pem
 from cronoq_server.engine.model import ErrorReason
 from cronoq_server.sharding.answers import reason_of
 from cronoq_server.sharding.topology import Shard
@@ -39,9 +41,10 @@ PROBES_MAX: Final = 3
 RETIRED_FOR_S: Final = 3600.0
 """How long calls on a channel that was replaced may go on."""
 
+SHARD_KEY: Final = "cronoq-shard"
 EPOCH_KEY: Final = "cronoq-epoch"
 REPLICA_KEY: Final = "cronoq-replica"
-"""Metadata of a leader's answer to a probe: its epoch, and where that replica itself listens."""
+"""Metadata of a leader's answer to a probe: its shard, epoch and own address."""
 
 Metadata = tuple[tuple[str, str], ...]
 
@@ -124,6 +127,7 @@ class Peer:
         answers: Whether it answered its last probe, as a leader.
         leader: Who did; None = nobody.
         stands_by: Whether the last probe reached servers, none of which leads.
+        other_shard: The shard whose server the last probe reached instead; empty = none.
         timeout_s: How long reaching it, or its part in a read of many, may take, seconds.
     """
 
@@ -135,11 +139,12 @@ class Peer:
         self.answers = False
         self.leader: Leader | None = None
         self.stands_by = False
+        self.other_shard = ""
         self.timeout_s = settings.timeout_s
         self._settings = settings
         self._connect = connect
         self._channel = connect(shard, settings)
-        self._calls: set[grpc.aio.Call] = set()
+        self._calls: dict[grpc.aio.Call, None] = {}  # ordered, so that simulations repeat
         self._retired: set[asyncio.Task[None]] = set()
 
     async def call(
@@ -170,7 +175,7 @@ class Peer:
             channel = self._channel
             ask = channel.unary_unary(method, type(request).SerializeToString, answer.FromString)
             call = ask(request, timeout=left, metadata=metadata)
-            self._calls.add(call)
+            self._calls[call] = None
             try:
                 return await call
             except grpc.aio.AioRpcError as error:
@@ -179,7 +184,7 @@ class Peer:
             except asyncio.CancelledError as error:
                 raise _end_of(error) from None
             finally:
-                self._calls.discard(call)
+                del self._calls[call]
             self._replace(channel)
             await asyncio.sleep(AGAIN_AFTER_S)
 
@@ -200,7 +205,7 @@ class Peer:
             channel = self._channel
             ask = channel.unary_stream(method, type(request).SerializeToString, answer.FromString)
             call = ask(request, timeout=left, metadata=metadata)
-            self._calls.add(call)
+            self._calls[call] = None
             try:
                 async for message in call:
                     heard = True
@@ -212,7 +217,7 @@ class Peer:
             except asyncio.CancelledError as error:
                 raise _end_of(error) from None
             finally:
-                self._calls.discard(call)
+                del self._calls[call]
                 call.cancel()
             self._replace(channel)
             await asyncio.sleep(AGAIN_AFTER_S)
@@ -240,6 +245,7 @@ class Peer:
 
     async def _ask_who_leads(self) -> Leader | None:
         """Asks whoever is reached now; None = nobody, or one that stands by, which is noted."""
+        known, self.other_shard = self.other_shard, ""
         call = health_pb2_grpc.HealthStub(self._channel).Check(
             health_pb2.HealthCheckRequest(service="cronoq.v1.Tasks"),
             timeout=self._settings.timeout_s,
@@ -248,17 +254,34 @@ class Peer:
             answer = await call
             told = {str(key): str(value) for key, value in await call.trailing_metadata()}
         except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                self._cancel_calls()
             # A server without that service answers, and that is enough.
             return Leader() if error.code() is grpc.StatusCode.UNIMPLEMENTED else None
         if answer.status != health_pb2.HealthCheckResponse.SERVING:
             self.stands_by = True
             return None
+        reached = told.get(SHARD_KEY, self.shard.name)  # older servers don't say
+        if reached != self.shard.name:
+            self.other_shard = reached
+            if reached != known:
+                log.warning(
+                    "shard %s: its endpoint %s leads to a server of shard %s",
+                    self.shard.name,
+                    self.shard.endpoint,
+                    reached,
+                    extra={"action": "peer_unconnectable", "shard": self.shard.name},
+                )
+            return None
         return Leader(told.get(EPOCH_KEY, ""), told.get(REPLICA_KEY, ""))
+
+    def _cancel_calls(self) -> None:
+        for call in self._calls:  # on channels that were replaced as on the present one
+            call.cancel()
 
     async def close(self) -> None:
         """Ends every call."""
-        for call in self._calls:  # on channels that were replaced as on the present one
-            call.cancel()
+        self._cancel_calls()
         for task in list(self._retired):
             task.cancel()
         await asyncio.gather(*self._retired, return_exceptions=True)
@@ -362,4 +385,4 @@ def _end_of(error: asyncio.CancelledError) -> BaseException:
 
 def _content(path: str | None) -> bytes | None:
     """What a file holds now: certificates are read anew with each connection."""
-    return None if path is None else Path(path).read_bytes()
+    return None if path is None else read_pem(path)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from cronoq_server.api.admin_service import AdminService
-from cronoq_server.api.http import requests, responses
+from cronoq_server.api.backend import Backend
+from cronoq_server.api.http import requests, responses, writing
 from cronoq_server.api.http.admin_routes import AdminRoutes
 from cronoq_server.api.http.routes import ID, NOW, Answers, Route, answered
-from cronoq_server.api.specs import SpecReader
 
 SCHEDULES: Final = "Recurring schedules"
 CAPACITY: Final = "Pools, resources, workers"
@@ -34,9 +33,9 @@ NEW_SCHEDULE: Final = {
 }
 
 
-def operator_routes(service: AdminService, reader: SpecReader) -> list[Route]:
+def operator_routes(backend: Backend) -> list[Route]:
     """Every route of operators."""
-    admin = AdminRoutes(service, reader)
+    admin = AdminRoutes(backend)
     return [*_schedules(admin), *_capacity(admin)]
 
 
@@ -46,7 +45,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/schedules",
-            serve=admin.list_schedules,
+            serve=admin.listing("ListRecurring", writing.schedules),
             summary="List the schedules",
             group=SCHEDULES,
             answers=answered(
@@ -183,7 +182,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/pools",
-            serve=admin.list_pools,
+            serve=admin.listing("ListPools", writing.pools),
             summary="List the pools with their figures",
             group=CAPACITY,
             answers=answered(responses.Pools, None, "All of them."),
@@ -192,7 +191,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="POST",
             path="/v1/pools/{name}/pause",
-            serve=admin.pause_pool(paused=True),
+            serve=admin.pause_pool,
             summary="Stop a pool from starting attempts",
             group=CAPACITY,
             answers={204: DONE},
@@ -202,7 +201,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="POST",
             path="/v1/pools/{name}/resume",
-            serve=admin.pause_pool(paused=False),
+            serve=admin.resume_pool,
             summary="Let a pool start attempts again",
             group=CAPACITY,
             answers={204: DONE},
@@ -212,7 +211,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/resources",
-            serve=admin.list_resources,
+            serve=admin.listing("ListResources", writing.resources),
             summary="List the resources and how much of them is out",
             group=CAPACITY,
             answers=answered(responses.Resources, None, "All of them."),
@@ -233,7 +232,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/workers",
-            serve=admin.list_workers,
+            serve=admin.listing("ListWorkers", writing.workers),
             summary="List the workers that are connected",
             group=CAPACITY,
             answers=answered(responses.Workers, None, "All of them."),
@@ -242,7 +241,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/snapshot",
-            serve=admin.snapshot,
+            serve=admin.listing("Snapshot", writing.snapshot),
             summary="Show figures of everything",
             group=CAPACITY,
             answers=answered(responses.Snapshot, None, "At this moment."),

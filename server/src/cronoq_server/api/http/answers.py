@@ -75,6 +75,8 @@ def refusal(refused: Refusal, *, code: int | None = None, submitting: bool = Fal
     if refused.reason is ErrorReason.UNAUTHENTICATED:
         headers.append((b"www-authenticate", b'Bearer realm="cronoq"'))
     for name, value in refused.details:
+        if name == "task_id" and refused.reason is ErrorReason.WAIT_TIMEOUT:
+            headers.append((b"location", b"/v1/tasks/%d" % int(value)))
         header = _SHARD_HEADERS.get(name)
         if header is not None and _HEADER_SAFE.fullmatch(value):
             headers.append((header, value.encode()))

@@ -17,10 +17,10 @@ from urllib.parse import urlsplit
 
 from cronoq_server.api import audit, texts
 from cronoq_server.api.auth import Hold, Principal
+from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.connection import CERTIFICATE_NAMES
-from cronoq_server.api.passing import Passing, current
 from cronoq_server.config import MIB
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
@@ -93,6 +93,10 @@ class Role(Protocol):
     def is_stopping(self) -> bool:
         """Whether it was asked to stop."""
 
+    @property
+    def takeover_blocker(self) -> str | None:
+        """Why a standby could not take over; None = it could, or it leads."""
+
 
 class Front:
     """Stands before the routes.
@@ -149,7 +153,7 @@ class Front:
             authorization = headers.get("authorization")
             scope[WHO] = self._identify(authorization, scope.get(CERTIFICATE_NAMES, ()))
             scope[HOLDING] = self.holding
-            current.set(Passing(authorization))
+            current.set(CallContext(scope[WHO], authorization))
             scope[BODY] = await self._body(headers, receive)
         except Refused as refused:
             await answer(closing(answers.refusal(refused.refusal)), scope, send)
@@ -206,15 +210,16 @@ class Front:
 
 
 def probe(role: Role, path: str, method: str) -> Reply:
-    """What probes hear."""
+    """What probes hear. They need no credential, so a cause is left to the log."""
+    note = b"" if role.takeover_blocker is None else b"cannot take over; the log has the cause\n"
     if method not in ("GET", "HEAD"):
         reply = Reply(b"only GET and HEAD\n", 405, [(b"allow", b"GET, HEAD")])
     elif path == "/healthz":
-        reply = Reply(b"alive\n")
+        reply = Reply(b"alive\n" + note)
     elif role.is_ready:
         reply = Reply(b"ready\n")
     else:
-        reply = Reply(b"not ready\n", 503)
+        reply = Reply(b"not ready\n" + note, 503)
     reply.add(b"content-type", b"text/plain; charset=utf-8")
     return reply
 

@@ -18,8 +18,8 @@ from starlette.routing import BaseRoute
 from starlette.routing import Route as StarletteRoute
 
 from cronoq_server.api import errors
-from cronoq_server.api.admin_service import AdminService
 from cronoq_server.api.auth import Authenticator, Operation, require
+from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.front import (
@@ -41,7 +41,6 @@ from cronoq_server.api.http.listener import HttpListener
 from cronoq_server.api.http.openapi import document
 from cronoq_server.api.http.profiling import PROFILE, Profiler, read_seconds
 from cronoq_server.api.http.table import WATCH, all_routes
-from cronoq_server.api.service import Service
 from cronoq_server.api.specs import SpecReader
 from cronoq_server.config import Address, Config, LimitsConfig
 from cronoq_server.engine import ErrorReason, Refusal
@@ -85,8 +84,7 @@ class _Application(FastAPI):
 
 def application(
     version: str,
-    service: Service,
-    admins: AdminService,
+    backend: Backend,
     reader: SpecReader,
     metrics: Render,
     further: Sequence[BaseRoute] = (),
@@ -96,9 +94,8 @@ def application(
 
     Args:
         version: Of the server.
-        service: What they ask about tasks.
-        admins: What they ask about everything else.
-        reader: Reads task specs.
+        backend: Answers the calls.
+        reader: Knows the limits of requests.
         metrics: Makes a scrape.
         further: Routes of others, such as pages; they find the caller in the request's scope.
         profiler: Takes profiles for operators; None = there is no such route.
@@ -111,7 +108,7 @@ def application(
         openapi_url=None,
         redirect_slashes=False,
     )
-    routes = all_routes(service, admins, reader)
+    routes = all_routes(backend, reader)
     for route in routes:
         _add(app, route.path, route.method, route.__call__)
     described = document(version, routes)

@@ -1,8 +1,7 @@
 """From what callers say in JSON to the messages that gRPC callers send.
 
-Only the shape is checked here. Everything else is left to `specs`, `convert`, `texts` and
-`admin_convert`, which read the messages built here as they read those of the wire. Their refusals
-are told in the names that the JSON has.
+Only the shape is checked here; the calls validate these messages like those of the wire. Their
+refusals are reported with the field names that the JSON has.
 """
 
 from __future__ import annotations
@@ -23,7 +22,10 @@ from cronoq_server.api.http.requests import (
     NewTask,
     SchedulePreview,
     TaskFilter,
+    TaskOptions,
 )
+from cronoq_server.api.messages import task_fields
+from cronoq_server.api.specs import REFERENCES_MAX
 from cronoq_server.engine import Refusal
 from cronoq_server.runtime.refusals import Refused
 
@@ -34,9 +36,6 @@ LARGE_BYTES: Final = 64 * 1024
 
 ENTRIES_MAX: Final = 10_000
 """More entries than this are in no list that a limit allows."""
-
-REFERENCES_MAX: Final = 100_000
-"""Most tasks that a wait or a watch may name."""
 
 TOLD_MAX: Final = 400
 """Longest account, in characters, of what is wrong with a shape."""
@@ -53,21 +52,10 @@ _WORDS: Final = {
     "object": "an object",
     "array": "a list",
 }
-_PLAIN: Final = (
-    "kind",
-    "pool",
-    "key",
-    "tenant",
-    "deadline_in_s",
-    "start_in_s",
-    "tolerance_s",
-    "duration_hint_s",
-    "timeout_s",
-    "delay_s",
-    "expires_in_s",
+_OPTIONS: Final = ("kind", "pool", *TaskOptions.__struct_fields__)
+_INSTANTS: Final = tuple(
+    name for name, field in task_fields.FIELDS.items() if field.type is task_fields.INSTANT
 )
-_INSTANTS: Final = ("deadline_unix_ns", "start_unix_ns", "not_before_unix_ns")
-_RENAMED: Final = ((re.compile(r"^task\."), ""), (re.compile(r"(deps\[\d+\])\.target"), r"\1"))
 
 
 def body(content: bytes, shape: type[T]) -> T:
@@ -120,21 +108,6 @@ def _check_entries(content: bytes | msgspec.Raw, field: str = "") -> None:
             _check_entries(part, f"{field}.{name}" if field else name)
 
 
-def members(contents: Sequence[msgspec.Raw]) -> list[NewTask]:
-    """The tasks of a batch, whose number has been found to be within its limit.
-
-    Raises:
-        Refused: One has another shape; the field is named with its index.
-    """
-    tasks = []
-    for index, content in enumerate(contents):
-        try:
-            tasks.append(_TASK.decode(content))
-        except msgspec.ValidationError as error:
-            raise misshapen(error, f"tasks[{index}]", f"tasks[{index}].") from error
-    return tasks
-
-
 def misshapen(error: msgspec.ValidationError, whole: str, within: str = "") -> Refused:
     """A refusal of something that has another shape.
 
@@ -165,29 +138,29 @@ def _in_words(match: re.Match[str]) -> str:
 
 
 def renamed(refusal: Refusal, index: int | None = None) -> Refusal:
-    """A refusal in the JSON's names: what was read as `task`, or a member of a batch, is its own.
+    """A refusal with its field named as in the JSON, which has no `task.`, `spec.` or `.target`.
 
     Args:
-        refusal: As it was raised.
-        index: The member of a batch whose fields the refusal names as if it stood alone.
+        refusal: As this server or another shard raised it.
+        index: The member of a batch that the refusal calls `task`.
     """
-    message, details = _rename(refusal.message), []
-    for name, value in refusal.details:
-        details.append((name, _rename(value) if name in ("field", "other") else value))
-    if index is not None and any(name == "field" for name, _ in details):
-        at = f"tasks[{index}]"
-        message = f"{at}.{message}"
-        details = [
-            (name, f"{at}.{value}" if name in ("field", "other") else value)
-            for name, value in details
-        ]
-    return Refusal(refusal.reason, message, tuple(details))
+    details, message = dict(refusal.details), refusal.message
+    field = details.get("field")
+    if field is None:
+        return refusal
+    for name in details.keys() & {"field", "other"}:
+        details[name] = _json_path(details[name], index)
+    if message.startswith(field):
+        message = details["field"] + message.removeprefix(field)
+    return Refusal(refusal.reason, message, tuple(details.items()))
 
 
-def _rename(text: str) -> str:
-    for pattern, replacement in _RENAMED:
-        text = pattern.sub(replacement, text, count=1)
-    return text
+def _json_path(field: str, index: int | None) -> str:
+    field = field.replace("].target", "]", 1)
+    root, dot, rest = field.partition(".")
+    if root == "task" and index is not None:
+        return f"tasks[{index}]{dot}{rest}"
+    return rest if rest and root in ("task", "spec") else field
 
 
 # Tasks
@@ -202,9 +175,12 @@ def fill_task(target: task_pb2.TaskSpec, task: NewTask) -> None:
     target.payload, target.content_type = forms.read(
         task.payload, task.payload_text, task.payload_base64, task.content_type
     )
-    for name in _PLAIN:
+    for name in _OPTIONS:
         value = getattr(task, name)
-        if value is not None and value != "":
+        if isinstance(value, dict):
+            if value:
+                getattr(target, name).update(value)
+        elif value is not None and value != "":
             setattr(target, name, value)
     target.priority = names.PRIORITIES[task.priority]  # type: ignore[assignment]
     target.on_miss = names.MISS_POLICIES[task.on_miss]  # type: ignore[assignment]
@@ -213,13 +189,11 @@ def fill_task(target: task_pb2.TaskSpec, task: NewTask) -> None:
         if value is not None:
             setattr(target, name, names.instant(value, name))
     if task.retry is not None:
-        for name in task.retry.__struct_fields__:
-            setattr(target.retry, name, getattr(task.retry, name))
+        target.retry.CopyFrom(task_pb2.RetryPolicy(**msgspec.structs.asdict(task.retry)))
+        if task.retry.jitter is None:
+            target.retry.inherit_jitter = target.retry.jitter = True
     for index, dep in enumerate(task.deps):
         _fill_dep(target.deps.add(), dep, f"deps[{index}]")
-    target.resources.update(task.resources)
-    for name in ("tags", "labels", "trace_context"):
-        getattr(target, name).update(getattr(task, name))
 
 
 def _fill_dep(target: task_pb2.Dep, dep: NewDep, field: str) -> None:
@@ -232,21 +206,23 @@ def _fill_dep(target: task_pb2.Dep, dep: NewDep, field: str) -> None:
     target.cond = names.CONDITIONS[dep.cond]  # type: ignore[assignment]
 
 
-def batch_message(tasks: list[NewTask]) -> tasks_pb2.SubmitBatchRequest:
-    """The message that a batch would be.
-
-    Raises:
-        Refused: A member has no sense; the index is in the details.
-    """
-    message = tasks_pb2.SubmitBatchRequest()
-    for index, task in enumerate(tasks):
+def add_members(
+    request: tasks_pb2.SubmitBatchRequest | tasks_pb2.SubmitManyRequest,
+    contents: Sequence[msgspec.Raw],
+) -> dict[int, Refusal]:
+    """Adds the members that can be read, and returns the refusals of the others by index."""
+    refusals = {}
+    for index, content in enumerate(contents):
         try:
-            fill_task(message.tasks.add(), task)
-        except Refused as refused:
-            details = (*refused.refusal.details, ("index", str(index)))
-            refusal = msgspec.structs.replace(refused.refusal, details=details)
-            raise Refused(renamed(refusal, index)) from refused
-    return message
+            fill_task(request.tasks.add(), _TASK.decode(content))
+            continue
+        except msgspec.ValidationError as error:
+            refused = misshapen(error, f"tasks[{index}]", f"tasks[{index}].")
+        except Refused as error:
+            refused = texts.within(f"tasks[{index}]", error.refusal)
+        del request.tasks[-1]
+        refusals[index] = texts.at_index(refused.refusal, index)
+    return refusals
 
 
 # Questions

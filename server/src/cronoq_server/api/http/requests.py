@@ -49,10 +49,38 @@ class Retry(Request, kw_only=True):
     initial_backoff_s: Annotated[float, Meta(description="Seconds before the second.")] = 0.0
     multiplier: Annotated[float, Meta(description="Growth from one to the next.")] = 0.0
     max_backoff_s: Annotated[float, Meta(description="Bound on the seconds.")] = 0.0
-    jitter: Annotated[bool, Meta(description="Draw from zero to the backoff.")] = True
+    jitter: Annotated[
+        bool | None, Meta(description="Draw from zero to the backoff. Absent: the pool's.")
+    ] = None
 
 
-class NewTask(Request, kw_only=True):
+class TaskOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The options of a task that look the same in requests and responses."""
+
+    key: Annotated[
+        str,
+        Meta(description="Unique while the task lives or is retained; makes a repeat harmless."),
+    ] = ""
+    deadline_in_s: Annotated[float | None, Meta(description="Wished end, from now.")] = None
+    start_in_s: Annotated[float | None, Meta(description="Fixed start, from now.")] = None
+    tolerance_s: Annotated[float | None, Meta(description="How late a fixed start may be.")] = None
+    duration_hint_s: Annotated[float | None, Meta(description="Expected run time.")] = None
+    timeout_s: Annotated[float | None, Meta(description="Longest run time of an attempt.")] = None
+    resources: Annotated[dict[str, Uint32], Meta(description="Amounts taken while it runs.")] = {}
+    tags: Annotated[dict[str, str], Meta(description="Kept and shown; filters find them.")] = {}
+    labels: Annotated[dict[str, str], Meta(description="What its worker must offer.")] = {}
+    tenant: Annotated[str, Meta(description="On whose account it runs.")] = ""
+    trace_context: Annotated[
+        dict[str, str],
+        Meta(description="W3C trace context. Absent: that of the request's headers."),
+    ] = {}
+    delay_s: Annotated[float | None, Meta(description="Not before, from now.")] = None
+    expires_in_s: Annotated[
+        float | None, Meta(description="Ends as `missed` if it has not started by then.")
+    ] = None
+
+
+class NewTask(TaskOptions, forbid_unknown_fields=True):
     """A task to submit. At most one of the three forms of its payload may be given."""
 
     kind: Annotated[str, Meta(description="Selects the handler. Absent: `default`.")] = ""
@@ -71,33 +99,12 @@ class NewTask(Request, kw_only=True):
     payload_base64: Annotated[str | None, Meta(description="Any bytes, in base64.")] = None
     content_type: Annotated[str, Meta(description="Media type of the payload.")] = ""
     priority: Annotated[PriorityName, Meta(description="Its class.")] = "normal"
-    key: Annotated[
-        str,
-        Meta(description="Unique while the task lives or is retained; makes a repeat harmless."),
-    ] = ""
-    deadline_in_s: Annotated[float | None, Meta(description="Wished end, from now.")] = None
     deadline_unix_ns: Annotated[Whole | None, Meta(description="Wished end.")] = None
-    start_in_s: Annotated[float | None, Meta(description="Fixed start, from now.")] = None
     start_unix_ns: Annotated[Whole | None, Meta(description="Fixed start.")] = None
-    tolerance_s: Annotated[float | None, Meta(description="How late a fixed start may be.")] = None
     on_miss: Annotated[MissPolicyName, Meta(description="If the start is missed.")] = "run_late"
-    duration_hint_s: Annotated[float | None, Meta(description="Expected run time.")] = None
-    timeout_s: Annotated[float | None, Meta(description="Longest run time of an attempt.")] = None
     retry: Annotated[Retry | None, Meta(description="Absent: the pool's policy.")] = None
     deps: Annotated[list[NewDep], Meta(description="Tasks that must end before.")] = []
-    resources: Annotated[dict[str, Uint32], Meta(description="Amounts taken while it runs.")] = {}
-    tags: Annotated[dict[str, str], Meta(description="Kept and shown; filters find them.")] = {}
-    labels: Annotated[dict[str, str], Meta(description="What its worker must offer.")] = {}
-    tenant: Annotated[str, Meta(description="On whose account it runs.")] = ""
-    trace_context: Annotated[
-        dict[str, str],
-        Meta(description="W3C trace context. Absent: that of the request's headers."),
-    ] = {}
-    delay_s: Annotated[float | None, Meta(description="Not before, from now.")] = None
     not_before_unix_ns: Annotated[Whole | None, Meta(description="Not before.")] = None
-    expires_in_s: Annotated[
-        float | None, Meta(description="Ends as `missed` if it has not started by then.")
-    ] = None
 
 
 class NewBatch(Request, kw_only=True):
@@ -270,7 +277,7 @@ class WatchQuery(Request, kw_only=True):
     key: list[str] = []
     all_transitions: Annotated[bool, Meta(description="Not only ends.")] = False
     after_cursor: Annotated[
-        str, Meta(description="Resume behind this; the header `Last-Event-ID` does the same.")
+        str, Meta(description="Resume behind this; the header `Last-Event-ID` overrides it.")
     ] = ""
 
 

@@ -1,4 +1,4 @@
-"""What the server says in JSON: the shapes of answers, and how the engine's values fill them.
+"""What the server says in JSON: the shapes of answers.
 
 A field that has nothing to say is absent. Fields that a reader builds on are always there.
 """
@@ -21,6 +21,7 @@ from cronoq_server.api.http.names import (
     PriorityName,
     StatusName,
 )
+from cronoq_server.api.http.requests import TaskOptions
 
 Counted: TypeAlias = Annotated[int, Meta(ge=0)]
 Shards: TypeAlias = Annotated[
@@ -191,44 +192,31 @@ class Dep(Answer, kw_only=True):
 
 
 class RetryPolicy(Answer, kw_only=True):
-    """When a failed attempt is tried again; 0: the pool's."""
+    """When a failed attempt is tried again; 0 or null: the pool's."""
 
     max_attempts: Counted
     initial_backoff_s: float
     multiplier: float
     max_backoff_s: float
-    jitter: bool
+    jitter: bool | None
 
 
-class Spec(Answer, kw_only=True):
+class Spec(TaskOptions):
     """What was asked for, as it was said. Its payload has one of three forms, by its type."""
 
     kind: str
     pool: str
+    priority: PriorityName
+    on_miss: MissPolicyName
     payload: Annotated[Raw | UnsetType, Meta(description="If it is JSON.")] = UNSET
     payload_text: Annotated[str | None, Meta(description="If it is a text.")] = None
     payload_base64: Annotated[str | None, Meta(description="If it is neither.")] = None
     content_type: str | None = None
-    priority: PriorityName
-    key: str | None = None
-    deadline_in_s: float | None = None
     deadline_unix_ns: Digits | None = None
-    start_in_s: float | None = None
     start_unix_ns: Digits | None = None
-    tolerance_s: float | None = None
-    on_miss: MissPolicyName
-    duration_hint_s: float | None = None
-    timeout_s: float | None = None
     retry: RetryPolicy | None = None
-    deps: list[Dep] = []
-    resources: dict[str, Counted] = {}
-    tags: dict[str, str] = {}
-    labels: dict[str, str] = {}
-    tenant: str | None = None
-    trace_context: dict[str, str] = {}
-    delay_s: float | None = None
+    deps: list[Dep] = msgspec.field(default_factory=list)
     not_before_unix_ns: Digits | None = None
-    expires_in_s: float | None = None
 
 
 class TaskDetail(Answer, kw_only=True):
@@ -288,6 +276,7 @@ class ScheduleDetail(Answer, kw_only=True):
     template: Spec
     skipped: Annotated[Counted, Meta(description="Occurrences passed over.")]
     chain_broken: bool
+    unavailable_shards: Shards = []
 
 
 class Schedules(Answer, kw_only=True):

@@ -18,6 +18,7 @@ from starlette.responses import Response
 
 from cronoq_server.api import texts
 from cronoq_server.api.auth import Principal, require
+from cronoq_server.api.call_context import missing_metadata
 from cronoq_server.api.http import answers, reading
 from cronoq_server.api.http.front import BODY, HEADERS, HOLDING, WHO, Holding, Unreadable
 from cronoq_server.api.http.requests import NoQuery
@@ -161,7 +162,7 @@ class Route:
         body: What its body has to say; None = there is none.
         example: A body, as JSON would have it.
         headers: Request headers that it knows, with what they mean.
-        mirrors: Methods of the gRPC contract that it offers.
+        mirrors: Methods of the gRPC contract that it offers; the first decides which role may call.
         submits: Whether it submits tasks.
         body_is_optional: Whether the body may be left out.
     """
@@ -177,7 +178,7 @@ class Route:
     body: type | None = None
     example: Any = None
     headers: Mapping[str, str] = field(default_factory=dict)
-    mirrors: tuple[str, ...] = ()
+    mirrors: tuple[str, ...]
     submits: bool = False
     body_is_optional: bool = False
 
@@ -186,14 +187,15 @@ class Route:
         scope = request.scope
         try:
             call = Call(scope)
-            if self.mirrors:
-                require(call.who, OPERATIONS[self.mirrors[0]])
+            require(call.who, OPERATIONS[self.mirrors[0]])
             response = await self.serve(call)
         except Refused as refused:
             refusal = reading.renamed(refused.refusal)
             response = answers.refusal(refusal, submitting=self.submits)
         except Unreadable as unreadable:
             response = answers.refusal(unreadable.refusal, code=unreadable.code)
+        for name, value in missing_metadata():
+            response.raw_headers.append((name.encode(), value.encode()))
         if isinstance(response, answers.Reply):
             accepts = "gzip" in scope[HEADERS].get("accept-encoding", "")
             return await answers.finish(response, accepts)

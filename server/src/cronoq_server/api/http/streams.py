@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from typing import Any, Final
 
@@ -17,22 +17,23 @@ import msgspec
 from starlette.responses import Response
 
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.api import convert, texts
+from cronoq_server.api import texts
 from cronoq_server.api.auth import UNAUTHENTICATED
+from cronoq_server.api.backend import Backend
+from cronoq_server.api.call_context import missing_shards
 from cronoq_server.api.http import answers, names, responses, writing
 from cronoq_server.api.http.requests import NoQuery, WaitOrder, WatchQuery
 from cronoq_server.api.http.routes import Call
-from cronoq_server.api.service import Service
-from cronoq_server.api.specs import SpecReader
-from cronoq_server.engine import ErrorReason, Refusal, Results
+from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.watchers import WatchBatch, WatchFilter
 
 EVENTS: Final = "text/event-stream"
 LINES: Final = "application/x-ndjson"
 PIECE_BYTES: Final = 64 * 1024
 CURSOR_MAX: Final = 12_288
 ENDS_STREAM: Final = (ErrorReason.CURSOR_UNKNOWN, ErrorReason.WATCH_TOO_SLOW)
+FROM_NOW: Final = "now"
+"""An event id that overrides the cursor in a URL, which a browser sends again with each attempt."""
 
 Write = Callable[[bytes], Awaitable[None]]
 
@@ -67,93 +68,102 @@ class Stream(Response):
 class StreamRoutes:
     """Serves the routes that stream."""
 
-    def __init__(self, service: Service, reader: SpecReader) -> None:
-        self._service = service
-        self._reader = reader
+    def __init__(self, backend: Backend) -> None:
+        self._streams = backend.streams
 
     async def watch(self, call: Call) -> Response:
         """Status events as server-sent events."""
         query = call.query(WatchQuery)
-        message = tasks_pb2.WatchRequest(
+        # A browser reconnects with the same URL, so the header is the newer of the two.
+        if last := call.headers.get("last-event-id"):
+            cursor = read_cursor(last, "last-event-id")
+        else:
+            cursor = read_cursor(query.after_cursor, "after_cursor")
+        request = tasks_pb2.WatchRequest(
+            pools=[texts.name(pool, "pool") for pool in query.pool],
             ids=names.identities(query.id, "id"),
             keys=query.key,
+            all_transitions=query.all_transitions,
+            after_cursor=cursor,
+            bookmarks=True,
         )
-        ids, keys = convert.read_references(message, self._reader)
-        pools = tuple(texts.name(pool, "pool") for pool in query.pool)
-        wanted = WatchFilter(pools, ids, keys, query.all_transitions)
-        field = "after_cursor" if query.after_cursor else "last-event-id"
-        cursor = read_cursor(query.after_cursor or call.headers.get("last-event-id", ""), field)
-        events = self._events(call, wanted, cursor)
+        restart_id = FROM_NOW if query.after_cursor else ""
+        batches = self._messages(call, "WatchBatches", request)
         try:
-            first: WatchBatch | Refusal = await anext(events)
+            await anext(batches)
+            first = sse(await anext(batches), missing_shards())
         except Refused as refused:
             if refused.refusal.reason not in ENDS_STREAM:
                 raise
-            first = refused.refusal
+            first = sse_error(refused.refusal, restart_id)
 
         async def produce(write: Write) -> None:
-            async with aclosing(events):
-                if isinstance(first, Refusal):
-                    await write(sse_error(first))
-                    return
-                await write(sse(first))
+            async with aclosing(batches):
+                await write(first)
                 try:
-                    async for batch in events:
-                        await write(sse(batch))
+                    async for batch in batches:
+                        await write(sse(batch, missing_shards()))
                 except Refused as refused:
-                    await write(sse_error(refused.refusal))
+                    await write(sse_error(refused.refusal, restart_id))
 
         return Stream(EVENTS, produce)
-
-    async def _events(
-        self, call: Call, wanted: WatchFilter, cursor: bytes
-    ) -> AsyncGenerator[WatchBatch, None]:
-        task = asyncio.current_task()
-        assert task is not None
-        with self._service.gate.stream(), call.holding(call.who, task.cancel) as hold:
-            stream = await self._service.watch(call.who, wanted, cursor, bookmarks=True)
-            try:
-                for _, refusal in stream.refusals:
-                    raise Refused(refusal)
-                async for batch in stream:
-                    yield batch
-            except asyncio.CancelledError:
-                if not hold.is_revoked:
-                    raise
-                task.uncancel()
-                raise Refused(UNAUTHENTICATED) from None
-            finally:
-                await stream.aclose()
 
     async def wait_many(self, call: Call) -> Response:
         """Results of many tasks, one per line, as they come."""
         call.query(NoQuery)
         order = call.body(WaitOrder)
-        message = tasks_pb2.WaitManyRequest(ids=names.identities(order.ids, "ids"), keys=order.keys)
-        ids, keys = convert.read_references(message, self._reader)
-        timeout = convert.read_wait(order.timeout_s, "timeout_s", self._service.limits.max_wait_s)
-        outputs = not order.without_output
-        ends = self._service.wait_many(call.who, ids, keys, timeout, outputs=outputs)
+        request = tasks_pb2.WaitManyRequest(
+            keys=order.keys, timeout_s=order.timeout_s, without_output=order.without_output
+        )
+        invalid = []
+        for index, given in enumerate(order.ids):
+            try:
+                request.ids.append(names.identity(given, f"ids[{index}]"))
+            except Refused as refused:
+                error = writing.error_body(refused.refusal)
+                invalid.append(responses.WaitLine(id=str(given), error=error))
+        messages = self._messages(call, "WaitMany", request)
+        await anext(messages)
 
         async def produce(write: Write) -> None:
-            async with aclosing(ends) as stream:
+            async def write_lines(lines: Iterable[responses.WaitLine]) -> None:
+                for piece in pieces(one_line(line) + b"\n" for line in lines):
+                    await write(piece)
+
+            async with aclosing(messages):
+                await write_lines(invalid)
                 try:
-                    async for results in stream:
-                        for piece in pieces(_lines(results, outputs=outputs)):
-                            await write(piece)
+                    async for message in messages:
+                        await write_lines(_lines(message))
                 except Refused as refused:
-                    line = responses.WaitLine(error=writing.error_body(refused.refusal))
-                    await write(one_line(line) + b"\n")
+                    error = writing.error_body(refused.refusal)
+                    await write_lines([responses.WaitLine(error=error)])
 
         return Stream(LINES, produce)
 
+    async def _messages(
+        self, call: Call, method: str, request: object
+    ) -> AsyncGenerator[Any, None]:
+        """None once the stream is open, then its messages until the credential is revoked."""
+        task = asyncio.current_task()
+        assert task is not None
+        with call.holding(call.who, task.cancel) as hold:
+            try:
+                async with self._streams[method](request) as messages:
+                    yield None
+                    async for message in messages:
+                        yield message
+            except asyncio.CancelledError:
+                if not hold.is_revoked:
+                    raise
+                task.uncancel()
+                raise Refused(UNAUTHENTICATED) from None
 
-def _lines(results: Results, *, outputs: bool) -> Iterator[bytes]:
-    for one in results.results:
-        told = responses.WaitLine(result=writing.result(one, with_output=outputs))
-        yield one_line(told) + b"\n"
-    for ref, refusal in results.refusals:
-        yield one_line(writing.wait_error(ref, refusal)) + b"\n"
+
+def _lines(message: tasks_pb2.TaskResults) -> Iterator[responses.WaitLine]:
+    for result in message.results:
+        yield responses.WaitLine(result=writing.result(result))
+    yield from map(writing.wait_error, message.errors)
 
 
 def pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
@@ -187,6 +197,8 @@ def read_cursor(text: str, field: str) -> bytes:
     Raises:
         Refused: It is none that this server could have given.
     """
+    if text == FROM_NOW:
+        return b""
     if len(text) > CURSOR_MAX:
         raise texts.invalid(field, f"has {len(text)} characters, the limit is {CURSOR_MAX}")
     try:
@@ -200,18 +212,27 @@ def cursor_text(cursor: bytes) -> str:
     return base64.urlsafe_b64encode(cursor).decode()
 
 
-def sse(batch: WatchBatch) -> bytes:
-    """Events with their cursors as ids; none: a bookmark."""
+def sse(batch: tasks_pb2.StatusEvents, missing: Sequence[str] = ()) -> bytes:
+    """Events with their cursors as ids; without events a bookmark, which names missing shards."""
     if not batch.events:
-        return f"event: bookmark\nid: {cursor_text(batch.cursor)}\ndata: {{}}\n\n".encode()
-    parts = []
-    for change, after in batch.events:
-        told = one_line(writing.event(change))
-        parts.append(b"event: status\nid: %s\ndata: %s\n\n" % (cursor_text(after).encode(), told))
-    return b"".join(parts)
+        content = msgspec.json.encode({"unavailable_shards": missing} if missing else {})
+        return _sse_event("bookmark", cursor_text(batch.cursor), content)
+    return b"".join(
+        _sse_event("status", cursor_text(event.cursor), one_line(writing.event(event)))
+        for event in batch.events
+    )
 
 
-def sse_error(refusal: Refusal) -> bytes:
-    """The last event of a stream that this side ends."""
-    told = one_line(responses.Error(error=writing.error_body(refusal)))
-    return b"event: error\ndata: %s\n\n" % told
+def sse_error(refusal: Refusal, restart_id: str) -> bytes:
+    """The last event of a stream that the server ends.
+
+    An unknown cursor is replaced by `restart_id`, or a browser would send it again for ever.
+    """
+    content = one_line(responses.Error(error=writing.error_body(refusal)))
+    if refusal.reason is ErrorReason.CURSOR_UNKNOWN:
+        return _sse_event("error", restart_id, content)
+    return b"event: error\ndata: %s\n\n" % content
+
+
+def _sse_event(kind: str, event_id: str, content: bytes) -> bytes:
+    return b"event: %s\nid: %s\ndata: %s\n\n" % (kind.encode(), event_id.encode(), content)

@@ -7,13 +7,12 @@ from typing import Final
 
 from starlette.responses import Response
 
-from cronoq_server.api.admin_service import AdminService
+from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import requests, responses
 from cronoq_server.api.http.admin_table import operator_routes
 from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Handler, Route, answered
 from cronoq_server.api.http.streams import EVENTS, LINES, StreamRoutes
 from cronoq_server.api.http.task_routes import By, TaskRoutes
-from cronoq_server.api.service import Service
 from cronoq_server.api.specs import SpecReader
 
 WATCH: Final = "/v1/watch"
@@ -40,14 +39,14 @@ TASK: Final = {
 NEW_TASK: Final = {"kind": "greet", "payload": "world", "key": "greet-42"}
 
 
-def all_routes(service: Service, admins: AdminService, reader: SpecReader) -> list[Route]:
+def all_routes(backend: Backend, reader: SpecReader) -> list[Route]:
     """Every route of tasks and operators."""
-    tasks, streams = TaskRoutes(service, reader), StreamRoutes(service, reader)
+    tasks, streams = TaskRoutes(backend, reader), StreamRoutes(backend)
     return [
         *_submitting(tasks),
         *_single(tasks),
         *_many(tasks, streams),
-        *operator_routes(admins, reader),
+        *operator_routes(backend),
     ]
 
 
@@ -78,7 +77,7 @@ def _submitting(tasks: TaskRoutes) -> list[Route]:
                     example=admitted | {"duplicate": True},
                 ),
             },
-            refusals=(404, 409),
+            refusals=(404, 409, 504),
             mirrors=("Submit",),
             submits=True,
         ),

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 from urllib.parse import urlencode
 
 import msgspec
 from starlette.responses import Response
 
-from cronoq_server._proto import task_pb2
-from cronoq_server.api import convert, texts
+from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server.api import texts
+from cronoq_server.api.backend import Backend
+from cronoq_server.api.call_context import call_context, missing_shards
 from cronoq_server.api.http import answers, names, reading, responses, writing
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.requests import (
@@ -26,17 +28,12 @@ from cronoq_server.api.http.requests import (
     SubmitQuery,
     WaitQuery,
 )
-from cronoq_server.api.http.routes import Call
-from cronoq_server.api.passing import missing_shards
-from cronoq_server.api.service import Service
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.http.routes import Call, Handler
+from cronoq_server.api.specs import SpecReader, read_wait
 from cronoq_server.engine import (
     SECOND,
-    BulkAction,
     ErrorReason,
     Refusal,
-    SubmitMode,
-    TaskRef,
 )
 from cronoq_server.runtime.refusals import Refused
 
@@ -47,21 +44,24 @@ INLINE: Final = frozenset(
 
 _MEDIA: Final = re.compile(r"[\w.+-]+/[\w.+-]+(?:\s*;\s*[\w-]+=[\w.+\"-]+)*", re.ASCII)
 _TRACE_PARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
+"""A structured-field string, the standard form of `Idempotency-Key`."""
+
 _PAGE_MARGIN: Final = 4096
 
-By = Callable[[Call], TaskRef]
+By = Callable[[Call], task_pb2.TaskRef]
 
 
 class TaskRoutes:
     """Serves the routes of tasks."""
 
-    def __init__(self, service: Service, reader: SpecReader) -> None:
-        self._service = service
+    def __init__(self, backend: Backend, reader: SpecReader) -> None:
+        self._calls = backend.calls
         self._reader = reader
 
     # Naming one
 
-    def by_id(self, call: Call) -> TaskRef:
+    def by_id(self, call: Call) -> task_pb2.TaskRef:
         """The task that the path names.
 
         Raises:
@@ -70,7 +70,7 @@ class TaskRoutes:
         call.query(NoQuery)
         return self.path_id(call)
 
-    def path_id(self, call: Call) -> int:
+    def path_id(self, call: Call) -> task_pb2.TaskRef:
         """The id in the path.
 
         Raises:
@@ -79,114 +79,116 @@ class TaskRoutes:
         given = call.path["id"]
         if not given.isascii() or not given.isdecimal() or len(given) > 20:
             raise texts.invalid("id", f"must be a whole number above 0, not {texts.shown(given)}")
-        return names.identity(given, "id")
+        return task_pb2.TaskRef(id=names.identity(given, "id"))
 
-    def by_key(self, call: Call) -> TaskRef:
+    def by_key(self, call: Call) -> task_pb2.TaskRef:
         """The task that the query names.
 
         Raises:
             Refused: It names none.
         """
-        return self._reader.key(call.query(KeyQuery).key, "key")
+        return self._keyed(call.query(KeyQuery).key)
+
+    def _keyed(self, key: str) -> task_pb2.TaskRef:
+        return task_pb2.TaskRef(key=self._reader.key(key, "key"))
 
     # Submitting
 
     async def submit(self, call: Call) -> Response:
         """Admits one task, and waits for its end if asked to."""
         query, task = call.query(SubmitQuery), call.body(NewTask)
-        message = task_pb2.TaskSpec()
-        reading.fill_task(message, task)
-        _add_headers(message, call)
-        spec = self._reader.read(message)
-        most = self._service.limits.max_wait_s
-        timeout = convert.read_wait(query.wait_timeout_s, "wait_timeout_s", most)
-        parking = convert.read_wait(query.timeout_s, "timeout_s", most) / SECOND
-        admitted = await self._service.submit(call.who, [spec], SubmitMode.ONE, parking)
-        task_id, is_duplicate = admitted.ids[0], bool(admitted.duplicates)
-        answer = responses.Submitted(id=str(task_id), duplicate=is_duplicate)
+        request = tasks_pb2.SubmitRequest(wait=query.wait, wait_timeout_s=query.wait_timeout_s)
+        reading.fill_task(request.task, task)
+        _add_headers(request.task, call)
+        self._bound_parking(query.timeout_s)
+        response = await self._calls["Submit"](request)
+        answer = responses.Submitted(id=str(response.id), duplicate=response.duplicate)
         if query.wait:
-            answer.result = await self._result(call, task_id, timeout)
-        location = (b"location", b"/v1/tasks/%d" % task_id)
-        return answers.json(answer, 200 if is_duplicate else 201, [location])
-
-    async def _result(self, call: Call, task_id: int, timeout: int) -> responses.Result | None:
-        try:
-            return writing.result(await self._service.wait(call.who, task_id, timeout))
-        except Refused as refused:
-            if refused.refusal.reason is not ErrorReason.WAIT_TIMEOUT:
-                raise
-        return None
+            answer.result = writing.result(response.result)
+        location = (b"location", b"/v1/tasks/%d" % response.id)
+        return answers.json(answer, 200 if response.duplicate else 201, [location])
 
     async def submit_batch(self, call: Call) -> Response:
         """Admits all or none, or each on its own."""
         query, batch = call.query(BatchQuery), call.body(BatchHead)
         self._reader.check_count(len(batch.tasks))
-        tasks = reading.members(batch.tasks)
-        parking = (
-            convert.read_wait(query.timeout_s, "timeout_s", self._service.limits.max_wait_s)
-            / SECOND
-        )
-        if not batch.atomic:
-            return await self._submit_many(call, tasks)
-        message = reading.batch_message(tasks)
-        specs = self._reader.read_batch(message.tasks, message.ByteSize())
-        admitted = await self._service.submit(call.who, specs, SubmitMode.BATCH, parking)
-        return answers.json(writing.outcomes(admitted, {}))
+        self._bound_parking(query.timeout_s)
+        submit = self._submit_atomically if batch.atomic else self._submit_each
+        return answers.json(responses.SubmittedBatch(tasks=await submit(batch.tasks)))
 
-    async def _submit_many(self, call: Call, tasks: list[NewTask]) -> Response:
-        message = reading.batch_message(tasks)
-        specs = self._reader.read_many(message.tasks, message.ByteSize())
-        named = [
-            reading.renamed(spec, index) if isinstance(spec, Refusal) else spec
-            for index, spec in enumerate(specs)
-        ]
-        admitted, refused = await self._service.submit_many(call.who, named)
-        return answers.json(writing.outcomes(admitted, refused))
+    async def _submit_atomically(self, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
+        request = tasks_pb2.SubmitBatchRequest()
+        for refusal in reading.add_members(request, tasks).values():
+            raise Refused(refusal)
+        return [writing.outcome(one) for one in (await self._calls["SubmitBatch"](request)).tasks]
+
+    async def _submit_each(self, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
+        request = tasks_pb2.SubmitManyRequest()
+        unreadable = reading.add_members(request, tasks)
+        sent = iter((await self._calls["SubmitMany"](request)).outcomes if request.tasks else ())
+        outcomes = []
+        for index in range(len(tasks)):
+            if index in unreadable:
+                answer = unreadable[index]
+            elif (outcome := next(sent)).HasField("error"):
+                refusal = texts.at_index(writing.refusal_in(outcome.error), index)
+                answer = reading.renamed(refusal, index)
+            else:
+                answer = outcome.response
+            outcomes.append(writing.outcome(answer))
+        return outcomes
+
+    def _bound_parking(self, timeout_s: float | None) -> None:
+        """`timeout_s` bounds the wait for room, not the call: 0 still waits for the commit."""
+        most_s = self._reader.limits.max_wait_s
+        call_context().parked_s = read_wait(timeout_s, "timeout_s", most_s) / SECOND
 
     # Single tasks
 
-    def cancel(self, by: By) -> Callable[[Call], Awaitable[Response]]:
+    def cancel(self, by: By) -> Handler:
         """Ends a task."""
 
         async def serve(call: Call) -> Response:
-            done = await self._service.cancel(call.who, by(call))
-            return answers.json(responses.Cancelled(cancelled=done))
+            done = await self._calls["Cancel"](tasks_pb2.CancelRequest(task=by(call)))
+            return answers.json(responses.Cancelled(cancelled=done.cancelled))
 
         return serve
 
-    def retry(self, by: By) -> Callable[[Call], Awaitable[Response]]:
+    def retry(self, by: By) -> Handler:
         """Puts an ended task back."""
 
         async def serve(call: Call) -> Response:
-            done = await self._service.retry(call.who, by(call))
-            return answers.json(responses.Retried(retried=done))
+            done = await self._calls["Retry"](tasks_pb2.RetryRequest(task=by(call)))
+            return answers.json(responses.Retried(retried=done.retried))
 
         return serve
 
-    def delete(self, by: By) -> Callable[[Call], Awaitable[Response]]:
+    def delete(self, by: By) -> Handler:
         """Forgets an ended task."""
 
         async def serve(call: Call) -> Response:
-            done = await self._service.delete(call.who, by(call))
-            return answers.json(responses.Deleted(deleted=done))
+            done = await self._calls["Delete"](tasks_pb2.DeleteRequest(task=by(call)))
+            return answers.json(responses.Deleted(deleted=done.deleted))
 
         return serve
 
-    def get(self, by: By) -> Callable[[Call], Awaitable[Response]]:
+    def get(self, by: By) -> Handler:
         """Shows a task."""
 
         async def serve(call: Call) -> Response:
-            told = writing.task(await self._service.get(call.who, by(call)))
+            told = writing.task(await self._calls["Get"](tasks_pb2.GetRequest(task=by(call))))
             told.unavailable_shards = missing_shards()
             return answers.json(told)
 
         return serve
 
-    def detail(self, by: By) -> Callable[[Call], Awaitable[Response]]:
+    def detail(self, by: By) -> Handler:
         """Shows everything known of a task."""
 
         async def serve(call: Call) -> Response:
-            told = writing.detail(await self._service.describe(call.who, by(call)))
+            told = writing.detail(
+                await self._calls["Describe"](tasks_pb2.GetRequest(task=by(call)))
+            )
             told.unavailable_shards = missing_shards()
             return answers.json(told)
 
@@ -195,33 +197,33 @@ class TaskRoutes:
     async def wait_by_id(self, call: Call) -> Response:
         """Waits for the task that the path names."""
         query = call.query(WaitQuery)
-        return await self._wait(call, self.path_id(call), query.timeout_s)
+        return await self._wait(self.path_id(call), query.timeout_s)
 
     async def wait_by_key(self, call: Call) -> Response:
         """Waits for the task that the query names."""
         query = call.query(KeyWaitQuery)
-        return await self._wait(call, self._reader.key(query.key, "key"), query.timeout_s)
+        return await self._wait(self._keyed(query.key), query.timeout_s)
 
-    async def _wait(self, call: Call, target: TaskRef, wished: float | None) -> Response:
-        timeout = convert.read_wait(wished, "timeout_s", self._service.limits.max_wait_s)
-        told = writing.result(await self._service.wait(call.who, target, timeout))
+    async def _wait(self, task: task_pb2.TaskRef, timeout_s: float | None) -> Response:
+        request = tasks_pb2.WaitRequest(task=task, timeout_s=timeout_s)
+        told = writing.result(await self._calls["Wait"](request))
         told.unavailable_shards = missing_shards()
         return answers.json(told)
 
-    def output(self, by: By) -> Callable[[Call], Awaitable[Response]]:
+    def output(self, by: By) -> Handler:
         """The output of a task that has ended, byte for byte."""
 
         async def serve(call: Call) -> Response:
-            target = by(call)
+            request = tasks_pb2.WaitRequest(task=by(call), timeout_s=0)
             try:
-                ended = await self._service.wait(call.who, target, 0)
+                ended = await self._calls["Wait"](request)
             except Refused as refused:
                 if refused.refusal.reason is not ErrorReason.WAIT_TIMEOUT:
                     raise
                 text = "the task has not ended yet"
                 raise Refused(Refusal(ErrorReason.NOT_TERMINAL, text)) from refused
             status = names.STATUS_WORDS[ended.status].encode()
-            if ended.output is None:
+            if not ended.HasField("output"):
                 return Reply(b"", 204, [(b"cronoq-status", status)])
             reply = raw(ended.output, ended.content_type)
             reply.add(b"cronoq-status", status)
@@ -235,13 +237,11 @@ class TaskRoutes:
         """One page of tasks."""
         query = call.query(ListQuery)
         message = reading.filter_message(reading.query_filter(query))
-        page = await self._service.list_tasks(
-            call.who,
-            convert.read_filter(message, self._reader),
-            after=names.whole(query.after, "after", texts.ID_MAX),
-            limit=query.limit,
-            newest_first=query.newest_first,
-        )
+        # The filter's fields have the same numbers in both messages.
+        request = tasks_pb2.ListTasksRequest.FromString(message.SerializeToString())
+        request.after = names.whole(query.after, "after", texts.ID_MAX)
+        request.limit, request.newest_first = query.limit, query.newest_first
+        page = await self._calls["ListTasks"](request)
         shown, following = self._fitting(page.tasks, page.next_after)
         reply = Reply(
             b'{"tasks":[%s],"next_after":%s,"unavailable_shards":%s}'
@@ -258,44 +258,39 @@ class TaskRoutes:
             reply.add(b"link", f'<{target}>; rel="next"'.encode())
         return reply
 
-    def _fitting(self, views: tuple[object, ...], following: int) -> tuple[list[bytes], int]:
+    def _fitting(
+        self, tasks: Sequence[task_pb2.TaskInfo], following: int
+    ) -> tuple[list[bytes], int]:
         """As many tasks of a page as an answer holds, and where the next page begins."""
         shown: list[bytes] = []
         size, last = _PAGE_MARGIN, 0
-        for view in views:
-            told = msgspec.json.encode(writing.task(view))  # type: ignore[arg-type]
+        for task in tasks:
+            told = msgspec.json.encode(writing.task(task))
             size += len(told) + 1
-            if shown and size > self._service.limits.max_message_bytes:
+            if shown and size > self._reader.limits.max_message_bytes:
                 return shown, last
             shown.append(told)
-            last = view.task_id  # type: ignore[attr-defined]
+            last = task.id
         return shown, following
 
     async def bulk(self, call: Call) -> Response:
         """Cancels or redrives one page of tasks."""
         call.query(NoQuery)
         order = call.body(BulkOrder)
-        message = reading.filter_message(order.filter)
-        try:
-            wanted = convert.read_filter(message, self._reader)
-        except Refused as refused:
-            raise texts.within("filter", refused.refusal) from refused
-        done = await self._service.bulk(
-            call.who,
-            wanted,
-            BulkAction(names.ACTIONS[order.action]),
+        request = tasks_pb2.BulkRequest(
+            filter=reading.filter_message(order.filter),
+            action=names.ACTIONS[order.action],  # type: ignore[arg-type]
             after=names.whole(order.after, "after", texts.ID_MAX),
             limit=order.limit,
             dry_run=order.dry_run,
         )
-        return answers.json(
-            responses.Bulked(
-                matched=done.matched,
-                changed=done.changed,
-                next_after=writing.digits(done.next_after),
-                unavailable_shards=missing_shards(),
-            )
-        )
+        try:
+            return answers.json(writing.bulked(await self._calls["Bulk"](request)))
+        except Refused as refused:
+            field = dict(refused.refusal.details).get("field", "")
+            if field.partition("[")[0] in order.filter.__struct_fields__:
+                raise texts.within("filter", refused.refusal) from refused
+            raise
 
 
 def _add_headers(message: task_pb2.TaskSpec, call: Call) -> None:
@@ -307,6 +302,8 @@ def _add_headers(message: task_pb2.TaskSpec, call: Call) -> None:
     key = call.headers.get("idempotency-key")
     if key is not None:
         text = key.encode("latin-1").decode(errors="replace")
+        if quoted := _QUOTED.fullmatch(text):
+            text = re.sub(r"\\(.)", r"\1", quoted[1])
         if message.key and message.key != text:
             raise texts.conflict("key", "another key in the header Idempotency-Key")
         message.key = text

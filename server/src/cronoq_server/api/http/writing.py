@@ -1,77 +1,78 @@
-"""From the engine's values to what the server says in JSON."""
+"""From response messages to JSON.
+
+A message's fields have the same names in JSON, so one table per message says which of them change
+their form. Fields that the JSON struct does not have are left out.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Any, Final, TypeVar
 
-from cronoq_server.api import admin_convert, texts
-from cronoq_server.api.convert import SCHEDULE_TAG
+import msgspec
+from google.protobuf.message import Message
+from google.rpc import status_pb2
+
+from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.errors import status_of
 from cronoq_server.api.http import forms, names, responses
-from cronoq_server.api.http.names import StatusName
-from cronoq_server.api.passing import missing_shards
-from cronoq_server.engine import (
-    SECOND,
-    Admitted,
-    Instant,
-    Pairs,
-    PoolView,
-    Progress,
-    Refusal,
-    ResourceView,
-    Result,
-    SnapshotView,
-    StatusEvent,
-    StoredSchedule,
-    TaskDetail,
-    TaskRef,
-    TaskSpec,
-    TaskView,
-    WorkerView,
-)
+from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.sharding.answers import read_status
 
-_DURATIONS: Final = {
-    "deadline_in_s": "deadline_in",
-    "start_in_s": "start_in",
-    "tolerance_s": "tolerance",
-    "duration_hint_s": "duration_hint",
-    "timeout_s": "timeout",
-    "delay_s": "delay",
-    "expires_in_s": "expires_in",
-}
-_INSTANTS: Final = {
-    "deadline_unix_ns": "deadline_at",
-    "start_unix_ns": "start_at",
-    "not_before_unix_ns": "not_before",
-}
-_FIGURES: Final = (
-    "name",
-    "paused",
-    "capacity",
-    "busy",
-    "held",
-    "desired",
-    "reservations",
-    "dispatched",
-    "succeeded",
-    "failed",
-    "priority_adherence",
-    "fixed_start_hit_rate",
-    "utilization",
-    "schedule_efficiency",
-    "cost",
-    "workers_connected",
-)
+T = TypeVar("T")
 
 
-def digits(number: int | None) -> str | None:
-    """An id or instant as it is told; None and 0 are not there."""
+def _converter(
+    message_type: type[Message], shape: type[T], **special: Callable[[Any], Any]
+) -> Callable[[Any], T]:
+    """Makes the function that turns a message into its JSON struct.
+
+    Instants become digits, maps dicts and repeated fields lists; `special` converts other fields.
+    Only the fields that are set are read, which is what keeps long listings cheap.
+    """
+    empty, descriptors = message_type(), message_type.DESCRIPTOR.fields_by_name
+    table: dict[Any, tuple[str, Callable[[Any], Any] | None]] = {}
+    required: dict[str, Any] = {}
+    for field in msgspec.structs.fields(shape):  # type: ignore[arg-type]
+        name = field.name
+        if name not in descriptors:
+            continue
+        default = getattr(empty, name)
+        convert = special.get(name) or _usual(name, default)
+        table[descriptors[name]] = name, convert
+        if field.required:
+            required[name] = default if convert is None else convert(default)
+
+    def to_struct(message: Message) -> T:
+        values = required.copy()
+        for descriptor, value in message.ListFields():
+            if (row := table.get(descriptor)) is not None:
+                name, convert = row
+                values[name] = value if convert is None else convert(value)
+        return shape(**values)
+
+    return to_struct
+
+
+def _usual(name: str, default: object) -> Callable[[Any], Any] | None:
+    if name.endswith("_unix_ns"):
+        return str
+    if isinstance(default, str | bytes | int | float):
+        return None
+    return _sorted_dict if hasattr(default, "items") else list
+
+
+def _sorted_dict(entries: Any) -> dict[str, Any]:
+    return {name: entries[name] for name in sorted(entries)}
+
+
+def _each(convert: Callable[[Any], T]) -> Callable[[Iterable[Any]], list[T]]:
+    return lambda values: [convert(value) for value in values]
+
+
+def digits(number: int) -> str | None:
+    """An id or instant in JSON; 0 is none."""
     return str(number) if number else None
-
-
-def _instant(instant: Instant | None) -> str | None:
-    return None if instant is None else str(instant)
 
 
 # Errors
@@ -97,294 +98,169 @@ def error_body(
     )
 
 
+def refusal_in(status: status_pb2.Status) -> Refusal:
+    """The refusal of one element of a response; a newer shard may give an unknown reason."""
+    return read_status(status) or Refusal(ErrorReason.INTERNAL, status.message)
+
+
 # Tasks
 
-
-def task(view: TaskView) -> responses.Task:
-    """What a task looks like."""
-    spec = view.spec
-    tags = dict(spec.tags)
-    return responses.Task(
-        id=str(view.task_id),
-        status=_status(view.status),
-        pool=spec.pool,
-        kind=spec.kind,
-        priority=names.PRIORITY_WORDS[spec.priority],  # type: ignore[arg-type]
-        key=spec.key or None,
-        attempt=view.attempt,
-        max_attempts=min(view.attempts_max, texts.UINT32_MAX),
-        created_unix_ns=str(view.created_at),
-        started_unix_ns=_instant(view.started_at),
-        finished_unix_ns=_instant(view.finished_at),
-        next_run_unix_ns=_instant(view.next_run_at),
-        message=view.message or None,
-        output_available=view.has_output,
-        tenant=spec.tenant or None,
-        schedule=tags.get(SCHEDULE_TAG),
-        tags=tags,
-        labels=dict(spec.labels),
-        progress=_progress(view.progress),
-        waiting_for=list(view.waiting_for),
-    )
+_status: Final[Callable[[int], Any]] = names.STATUS_WORDS.get
+_condition: Final[Callable[[int], Any]] = names.CONDITION_WORDS.get
 
 
-def _status(number: int) -> StatusName:
-    return names.STATUS_WORDS[number]  # type: ignore[return-value]
-
-
-def _progress(progress: Progress | None) -> responses.Progress | None:
-    if progress is None:
-        return None
-    form = forms.guess(progress.content)
+def _progress(progress: task_pb2.Progress) -> responses.Progress:
+    form = forms.guess(progress.data)
     return responses.Progress(
-        fraction=progress.fraction,
+        fraction=progress.fraction if progress.HasField("fraction") else None,
         data=form.value,
         data_text=form.text,
         data_base64=form.base64,
     )
 
 
-def spec(asked: TaskSpec) -> responses.Spec:
+def _named(task: task_pb2.TaskRef) -> dict[str, Any]:
+    return {"key": task.key} if task.HasField("key") else {"id": str(task.id)}
+
+
+def _retry(message: task_pb2.RetryPolicy) -> responses.RetryPolicy:
+    policy = _retry_fields(message)
+    if message.inherit_jitter:
+        policy.jitter = None
+    return policy
+
+
+task: Final = _converter(
+    task_pb2.TaskInfo,
+    responses.Task,
+    id=str,
+    status=_status,
+    priority=names.PRIORITY_WORDS.get,
+    progress=_progress,
+)
+event: Final = _converter(
+    task_pb2.StatusEvent, responses.Event, id=str, status=_status, progress=_progress
+)
+bulked: Final = _converter(tasks_pb2.BulkResponse, responses.Bulked, next_after=digits)
+_attempt: Final = _converter(task_pb2.Attempt, responses.Attempt)
+_retry_fields: Final = _converter(task_pb2.RetryPolicy, responses.RetryPolicy)
+_result_fields: Final = _converter(task_pb2.TaskResult, responses.Result, id=str, status=_status)
+_spec_fields: Final = _converter(
+    task_pb2.TaskSpec,
+    responses.Spec,
+    priority=names.PRIORITY_WORDS.get,
+    on_miss=names.MISS_POLICY_WORDS.get,
+    retry=_retry,
+    deps=_each(lambda dep: responses.Dep(**_named(dep.target), cond=_condition(dep.cond))),
+)
+
+
+def spec(message: task_pb2.TaskSpec) -> responses.Spec:
     """What was asked for."""
-    form = forms.write(asked.payload, asked.content_type) if asked.payload else forms.Form()
-    told = responses.Spec(
-        kind=asked.kind,
-        pool=asked.pool,
-        payload=form.value,
-        payload_text=form.text,
-        payload_base64=form.base64,
-        content_type=asked.content_type or None,
-        priority=names.PRIORITY_WORDS[asked.priority],  # type: ignore[arg-type]
-        key=asked.key or None,
-        on_miss=names.MISS_POLICY_WORDS[asked.on_miss],  # type: ignore[arg-type]
-        deps=[
-            responses.Dep(**_named(edge.target), cond=_condition(edge.condition))
-            for edge in asked.dependencies
-        ],
-        resources=dict(asked.resources),
-        tags=dict(asked.tags),
-        labels=dict(asked.labels),
-        tenant=asked.tenant or None,
-        trace_context=dict(asked.trace_context),
-    )
-    for name, attribute in _DURATIONS.items():
-        value = getattr(asked, attribute)
-        if value is not None:
-            setattr(told, name, value / SECOND)
-    for name, attribute in _INSTANTS.items():
-        setattr(told, name, _instant(getattr(asked, attribute)))
-    if asked.retry is not None:
-        told.retry = responses.RetryPolicy(
-            max_attempts=asked.retry.max_attempts,
-            initial_backoff_s=asked.retry.initial_backoff / SECOND,
-            multiplier=asked.retry.multiplier,
-            max_backoff_s=asked.retry.max_backoff / SECOND,
-            jitter=asked.retry.jitter,
-        )
-    return told
+    shown = _spec_fields(message)
+    if payload := message.payload:
+        form = forms.write(payload, message.content_type)
+        shown.payload, shown.payload_text, shown.payload_base64 = form
+    return shown
 
 
-def _named(target: TaskRef) -> dict[str, str]:
-    return {"key": target} if isinstance(target, str) else {"id": str(target)}
+def result(message: task_pb2.TaskResult) -> responses.Result:
+    """How a task ended."""
+    shown = _result_fields(message)
+    if message.HasField("output"):
+        form = forms.write(message.output, message.content_type)
+        shown.output, shown.output_text, shown.output_base64 = form
+    return shown
 
 
-def _condition(number: int) -> names.ConditionName:
-    return names.CONDITION_WORDS[number]  # type: ignore[return-value]
-
-
-def detail(known: TaskDetail) -> responses.TaskDetail:
+def detail(message: task_pb2.TaskDetail) -> responses.TaskDetail:
     """Everything known of a task."""
     return responses.TaskDetail(
-        task=task(known.view),
-        spec=spec(known.view.spec),
-        attempts=[
-            responses.Attempt(
-                number=attempt.number,
-                worker=attempt.worker,
-                started_unix_ns=str(attempt.started_at),
-                ended_unix_ns=str(attempt.ended_at),
-                outcome=attempt.outcome,
-                message=attempt.message,
-            )
-            for attempt in known.attempts
-        ],
+        task=task(message.info),
+        spec=spec(message.spec),
+        attempts=[_attempt(attempt) for attempt in message.attempts],
         parents=[
             responses.Parent(
-                **_named(parent.target),
-                cond=_condition(parent.condition),
-                status=_status(parent.status) if parent.status else None,
+                **_named(parent.task), cond=_condition(parent.cond), status=_status(parent.status)
             )
-            for parent in known.parents
+            for parent in message.parents
         ],
-        children=[str(child) for child in known.children],
+        children=[str(child) for child in message.children],
     )
 
 
-def result(ended: Result, *, with_output: bool = True) -> responses.Result:
-    """How a task ended."""
-    form = forms.Form()
-    if ended.output is not None and with_output:
-        form = forms.write(ended.output, ended.content_type)
-    return responses.Result(
-        id=str(ended.task_id),
-        status=_status(ended.status),
-        message=ended.message or None,
-        output_available=ended.output is not None or ended.fetch,
-        content_type=ended.content_type or None,
-        output=form.value,
-        output_text=form.text,
-        output_base64=form.base64,
-    )
+def outcome(answer: tasks_pb2.SubmitResponse | Refusal) -> responses.Outcome:
+    """What became of one member of a batch."""
+    if isinstance(answer, Refusal):
+        return responses.Outcome(error=error_body(answer, submitting=True))
+    return responses.Outcome(id=str(answer.id), duplicate=answer.duplicate)
 
 
-def outcomes(admitted: Admitted, refused: Mapping[int, Refusal]) -> responses.SubmittedBatch:
-    """What became of each task: `refused` by its index, the others as admitted, in order."""
-    errors, duplicates = dict(admitted.refusals), frozenset(admitted.duplicates)
-    asked = iter(enumerate(admitted.ids))
-    told = []
-    for index in range(len(admitted.ids) + len(refused)):
-        if index in refused:
-            told.append(responses.Outcome(error=error_body(refused[index], submitting=True)))
-            continue
-        position, task_id = next(asked)
-        if position in errors:
-            told.append(responses.Outcome(error=error_body(errors[position], submitting=True)))
-        else:
-            is_duplicate = position in duplicates
-            told.append(responses.Outcome(id=str(task_id), duplicate=is_duplicate))
-    return responses.SubmittedBatch(tasks=told)
-
-
-def event(change: StatusEvent) -> responses.Event:
-    """A transition."""
-    return responses.Event(
-        id=str(change.task_id),
-        pool=change.pool,
-        key=change.key or None,
-        status=_status(change.status),
-        attempt=change.attempt,
-        at_unix_ns=str(change.at),
-        message=change.message or None,
-        progress=_progress(change.progress),
-    )
-
-
-def wait_error(ref: TaskRef, refusal: Refusal) -> responses.WaitLine:
+def wait_error(error: tasks_pb2.WaitError) -> responses.WaitLine:
     """Why one task of a wait has no result."""
-    return responses.WaitLine(**_named(ref), error=error_body(refusal))  # type: ignore[arg-type]
+    return responses.WaitLine(**_named(error.task), error=error_body(refusal_in(error.status)))
 
 
 # Schedules
 
+_schedule: Final = _converter(
+    admin_pb2.RecurringInfo,
+    responses.Schedule,
+    overlap=names.OVERLAP_WORDS.get,
+    gap=names.GAP_WORDS.get,
+    fold=names.FOLD_WORDS.get,
+    catch_up=names.CATCH_UP_WORDS.get,
+    last_task_id=str,
+)
+schedules: Final = _converter(
+    admin_pb2.ListRecurringResponse, responses.Schedules, schedules=_each(_schedule)
+)
+backfilled: Final = _converter(
+    admin_pb2.BackfillRecurringResponse, responses.Backfilled, next_unix_ns=digits
+)
+occurrences: Final = _converter(
+    admin_pb2.PreviewRecurringResponse, responses.Occurrences, at_unix_ns=_each(str)
+)
 
-def schedule(stored: StoredSchedule) -> responses.Schedule:
-    """How a schedule stands."""
-    put = stored.spec
-    return responses.Schedule(
-        name=put.name,
-        cron=put.cron,
-        tz=put.zone,
-        pool=put.template.pool,
-        kind=put.template.kind,
-        overlap=names.OVERLAP_WORDS[put.overlap],  # type: ignore[arg-type]
-        gap=names.GAP_WORDS[put.gap],  # type: ignore[arg-type]
-        fold=names.FOLD_WORDS[put.fold],  # type: ignore[arg-type]
-        catch_up=names.CATCH_UP_WORDS[put.catch_up],  # type: ignore[arg-type]
-        paused=stored.paused,
-        next_unix_ns=_instant(stored.next_at),
-        last_task_id=digits(stored.last_task),
-    )
 
-
-def schedule_detail(stored: StoredSchedule) -> responses.ScheduleDetail:
+def schedule_detail(message: admin_pb2.RecurringDetail) -> responses.ScheduleDetail:
     """A schedule in full."""
     return responses.ScheduleDetail(
-        schedule=schedule(stored),
-        template=spec(stored.spec.template),
-        skipped=stored.skipped,
-        chain_broken=stored.chain_broken,
+        schedule=_schedule(message.info),
+        template=spec(message.spec.template),
+        skipped=message.skipped,
+        chain_broken=message.chain_broken,
     )
 
 
-# Capacity
+# Pools, resources, workers
 
 
-def pool(view: PoolView, now: Instant) -> responses.Pool:
-    """Figures of a pool; `now` is a wall instant."""
-    waited = 0 if view.oldest_ready_at is None else max(0, now - view.oldest_ready_at)
-    p50, p90, p99 = view.waits
-    critical, high, normal, low = view.pending_by_class
-    return responses.Pool(
-        **{name: getattr(view, name) for name in _FIGURES},
-        pending_by_class=responses.Classes(critical=critical, high=high, normal=normal, low=low),
-        wait_p50_s=p50,
-        wait_p90_s=p90,
-        wait_p99_s=p99,
-        groups=[
-            responses.WorkerGroup(
-                labels=dict(group.labels), capacity=group.capacity, busy=group.busy
-            )
-            for group in view.groups
-        ],
-        oldest_ready_s=waited / SECOND,
-    )
+def _classes(counts: list[int]) -> responses.Classes:
+    critical, high, normal, low = counts or (0, 0, 0, 0)
+    return responses.Classes(critical=critical, high=high, normal=normal, low=low)
 
 
-def resource(view: ResourceView) -> responses.Resource:
-    """A resource and how much of it is out."""
-    return responses.Resource(
-        name=view.name,
-        kind=view.kind,
-        permits=view.permits,
-        rate=view.rate / admin_convert.NANO,
-        burst=view.burst,
-        held=view.held,
-        tokens=view.tokens / admin_convert.NANO,
-        waiting=view.waiting,
-        overridden=view.overridden,
-        per_value=view.per_value,
-    )
-
-
-def snapshot(
-    view: SnapshotView, resources: Iterable[ResourceView], now: Instant
-) -> responses.Snapshot:
-    """Counts of all pools; `now` is a wall instant."""
-    totals = responses.Totals(
-        **{name: getattr(view.totals, name) for name in responses.Totals.__struct_fields__}
-    )
-    return responses.Snapshot(
-        pools=[pool(one, now) for one in view.pools],
-        live_tasks=view.live_tasks,
-        running=view.running,
-        pending=view.pending,
-        totals=totals,
-        workers_connected=view.workers_connected,
-        resources=[resource(one) for one in resources],
-        unavailable_shards=missing_shards(),
-    )
-
-
-def workers(views: Sequence[WorkerView]) -> responses.Workers:
-    """The connected sessions."""
-    return responses.Workers(
-        workers=[
-            responses.Worker(
-                id=str(view.session),
-                name=view.name,
-                pool=view.pool,
-                labels=_mapping(view.labels),
-                kinds=list(view.kinds),
-                slots=view.slots,
-                busy=view.busy,
-                connected_unix_ns=str(view.connected_at),
-                sdk=view.sdk,
-            )
-            for view in views
-        ],
-        unavailable_shards=missing_shards(),
-    )
-
-
-def _mapping(pairs: Pairs) -> dict[str, str]:
-    return dict(pairs)
+_pool: Final = _converter(
+    admin_pb2.PoolSnapshot,
+    responses.Pool,
+    pending_by_class=_classes,
+    groups=_each(_converter(admin_pb2.WorkerGroup, responses.WorkerGroup)),
+)
+pools: Final = _converter(admin_pb2.ListPoolsResponse, responses.Pools, pools=_each(_pool))
+resource: Final = _converter(admin_pb2.Resource, responses.Resource)
+resources: Final = _converter(
+    admin_pb2.ListResourcesResponse, responses.Resources, resources=_each(resource)
+)
+workers: Final = _converter(
+    admin_pb2.ListWorkersResponse,
+    responses.Workers,
+    workers=_each(_converter(admin_pb2.WorkerInfo, responses.Worker, id=str)),
+)
+snapshot: Final = _converter(
+    admin_pb2.SnapshotResponse,
+    responses.Snapshot,
+    pools=_each(_pool),
+    totals=_converter(admin_pb2.Totals, responses.Totals),
+    resources=_each(resource),
+)

@@ -1,0 +1,226 @@
+"""The operators' calls, answered by this server's own shard; see `backend` for what a call is."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Protocol
+
+from cronoq_server._proto import admin_pb2, task_pb2
+from cronoq_server.api import admin_convert, audit, texts
+from cronoq_server.api.auth import Operation, require_pools
+from cronoq_server.api.backend import Call
+from cronoq_server.api.call_context import caller
+from cronoq_server.api.engine_client import EngineClient, Scope
+from cronoq_server.api.specs import SpecReader
+from cronoq_server.engine import (
+    Backfilled,
+    BackfillSchedule,
+    Done,
+    GetSchedule,
+    ListResources,
+    ListSchedules,
+    ListWorkers,
+    PauseSchedule,
+    PutSchedule,
+    RemoveSchedule,
+    ResizeResource,
+    ResourceView,
+    ScheduleView,
+    SetPoolPaused,
+    SnapshotQuery,
+    SnapshotView,
+    StoredSchedule,
+    Triggered,
+    TriggerSchedule,
+)
+
+PREVIEW_MAX = 100
+PREVIEW_DEFAULT = 10
+
+
+class ScheduleRequest(Protocol):
+    """A request that names a schedule; an empty pool means any."""
+
+    name: str
+    pool: str
+
+
+class OperatorCalls:
+    """`cronoq.v1.Admin`."""
+
+    def __init__(self, engine: EngineClient, reader: SpecReader) -> None:
+        self._engine = engine
+        self._reader = reader
+
+    def calls(self) -> dict[str, Call]:
+        """The calls by their names in the contract."""
+        return {
+            "Snapshot": self.snapshot,
+            "ListWorkers": self.list_workers,
+            "ListPools": self.list_pools,
+            "PausePool": partial(self.set_pool_paused, paused=True),
+            "ResumePool": partial(self.set_pool_paused, paused=False),
+            "ListResources": self.list_resources,
+            "SetResource": self.set_resource,
+            "AddRecurring": self.put_schedule,
+            "RemoveRecurring": self.remove_schedule,
+            "ListRecurring": self.list_schedules,
+            "GetRecurring": self.get_schedule,
+            "PauseRecurring": self.pause_schedule,
+            "TriggerRecurring": self.trigger_schedule,
+            "BackfillRecurring": self.backfill_schedule,
+            "PreviewRecurring": self.preview_schedule,
+        }
+
+    # Pools, workers, resources
+
+    async def snapshot(self, request: task_pb2.Empty) -> admin_pb2.SnapshotResponse:
+        """Counts of all pools, and the resources."""
+        response = admin_convert.snapshot_response(await self._snapshot(), self._engine.wall())
+        response.resources.extend((await self.list_resources(request)).resources)
+        return response
+
+    async def list_pools(self, _request: task_pb2.Empty) -> admin_pb2.ListPoolsResponse:
+        """The pools."""
+        return admin_convert.pools_response((await self._snapshot()).pools, self._engine.wall())
+
+    async def _snapshot(self) -> SnapshotView:
+        scope = caller().pools
+        return await self._engine.ask(SnapshotView, lambda call: SnapshotQuery(call, scope))
+
+    async def list_workers(self, _request: task_pb2.Empty) -> admin_pb2.ListWorkersResponse:
+        """The connected sessions."""
+        scope = caller().pools
+        workers = await self._engine.ask(tuple, lambda call: ListWorkers(call, scope))
+        return admin_convert.workers_response(workers)
+
+    async def set_pool_paused(
+        self, request: admin_pb2.PausePoolRequest | admin_pb2.ResumePoolRequest, *, paused: bool
+    ) -> task_pb2.Empty:
+        """Stops a pool from starting attempts, or lets it start them again."""
+        who, pool = caller(), texts.name(request.pool, "pool")
+        require_pools(who, pool)
+        await self._engine.ask(Done, lambda call: SetPoolPaused(call, pool, paused))
+        audit.record(who, Operation.PAUSE_POOL, pool=pool, paused=paused)
+        return task_pb2.Empty()
+
+    async def list_resources(self, _request: task_pb2.Empty) -> admin_pb2.ListResourcesResponse:
+        """The resources."""
+        response = admin_pb2.ListResourcesResponse()
+        for resource in await self._engine.ask(tuple, ListResources):
+            admin_convert.fill_resource(response.resources.add(), resource)
+        return response
+
+    async def set_resource(self, request: admin_pb2.SetResourceRequest) -> admin_pb2.Resource:
+        """Resizes a resource."""
+        name = texts.name(request.name, "name")
+        permits = request.permits if request.HasField("permits") else None
+        rate = admin_convert.read_rate(request.rate) if request.HasField("rate") else None
+        burst = texts.at_least_one(request.burst, "burst") if request.HasField("burst") else None
+        view = await self._engine.ask(
+            ResourceView, lambda call: ResizeResource(call, name, permits, rate, burst)
+        )
+        audit.record(
+            caller(), Operation.SET_RESOURCE, resource=name, permits=permits, rate=rate, burst=burst
+        )
+        response = admin_pb2.Resource()
+        admin_convert.fill_resource(response, view)
+        return response
+
+    # Schedules
+
+    async def put_schedule(self, request: admin_pb2.RecurringRequest) -> task_pb2.Empty:
+        """Creates a schedule, or replaces the one with its name."""
+        who, key_max = caller(), self._engine.limits.max_key_len
+        spec, calendar = admin_convert.read_schedule(request, self._reader, key_max)
+        require_pools(who, spec.template.pool)
+        await self._engine.ask(
+            Done, lambda call: PutSchedule(call, spec, calendar, request.paused, who.pools)
+        )
+        audit.record(who, Operation.PUT_SCHEDULE, schedule=spec.name, pool=spec.template.pool)
+        return task_pb2.Empty()
+
+    async def remove_schedule(
+        self, request: admin_pb2.RemoveRecurringRequest
+    ) -> admin_pb2.RemoveRecurringResponse:
+        """Removes a schedule."""
+        name, scope = _schedule(request)
+        done = await self._engine.ask(Done, lambda call: RemoveSchedule(call, name, scope))
+        if done.changed:
+            audit.record(caller(), Operation.REMOVE_SCHEDULE, schedule=name)
+        return admin_pb2.RemoveRecurringResponse(removed=done.changed)
+
+    async def list_schedules(self, _request: task_pb2.Empty) -> admin_pb2.ListRecurringResponse:
+        """The schedules, by name."""
+        scope, response = caller().pools, admin_pb2.ListRecurringResponse()
+        for view in await self._engine.ask(tuple, lambda call: ListSchedules(call, scope)):
+            admin_convert.fill_schedule(response.schedules.add(), view.stored)
+        return response
+
+    async def get_schedule(
+        self, request: admin_pb2.GetRecurringRequest
+    ) -> admin_pb2.RecurringDetail:
+        """Shows one schedule."""
+        return admin_convert.schedule_detail(await self._stored(request))
+
+    async def _stored(self, request: ScheduleRequest) -> StoredSchedule:
+        name, scope = _schedule(request)
+        view = await self._engine.ask(ScheduleView, lambda call: GetSchedule(call, name, scope))
+        return view.stored
+
+    async def pause_schedule(self, request: admin_pb2.PauseRecurringRequest) -> task_pb2.Empty:
+        """Pauses or resumes a schedule."""
+        name, scope = _schedule(request)
+        await self._engine.ask(Done, lambda call: PauseSchedule(call, name, request.paused, scope))
+        audit.record(caller(), Operation.PAUSE_SCHEDULE, schedule=name, paused=request.paused)
+        return task_pb2.Empty()
+
+    async def trigger_schedule(
+        self, request: admin_pb2.TriggerRecurringRequest
+    ) -> admin_pb2.TriggerRecurringResponse:
+        """Makes one occurrence now."""
+        name, scope = _schedule(request)
+        done = await self._engine.ask(Triggered, lambda call: TriggerSchedule(call, name, scope))
+        audit.record(caller(), Operation.TRIGGER_SCHEDULE, schedule=name, task=done.task_id)
+        return admin_pb2.TriggerRecurringResponse(task_id=done.task_id)
+
+    async def backfill_schedule(
+        self, request: admin_pb2.BackfillRecurringRequest
+    ) -> admin_pb2.BackfillRecurringResponse:
+        """Makes the occurrences of a past range."""
+        start = texts.instant(request.from_unix_ns, "from_unix_ns")
+        end = texts.instant(request.to_unix_ns, "to_unix_ns")
+        name, scope = _schedule(request)
+        if end > self._engine.wall():
+            raise texts.invalid("to_unix_ns", "must not be in the future")
+        done = await self._engine.ask(
+            Backfilled,
+            lambda call: BackfillSchedule(call, name, start, end - 1, request.dry_run, scope),
+        )
+        if not request.dry_run:
+            audit.record(caller(), Operation.BACKFILL_SCHEDULE, schedule=name, created=done.created)
+        return admin_pb2.BackfillRecurringResponse(created=done.created, next_unix_ns=done.next_at)
+
+    async def preview_schedule(
+        self, request: admin_pb2.PreviewRecurringRequest
+    ) -> admin_pb2.PreviewRecurringResponse:
+        """Computes the next occurrences of a schedule, stored or not."""
+        if request.count > PREVIEW_MAX:
+            text = f"must be at most {PREVIEW_MAX}, not {request.count}"
+            raise texts.invalid("count", text, PREVIEW_MAX)
+        if request.HasField("spec"):
+            key_max = self._engine.limits.max_key_len
+            _, calendar = admin_convert.read_schedule(request.spec, self._reader, key_max, "spec.")
+        else:
+            calendar = admin_convert.calendar_of((await self._stored(request)).spec)
+        instants = calendar.upcoming(self._engine.wall(), request.count or PREVIEW_DEFAULT)
+        return admin_pb2.PreviewRecurringResponse(at_unix_ns=instants)
+
+
+def _schedule(request: ScheduleRequest) -> tuple[str, Scope]:
+    """The schedule's name, and the pools in which to look for it."""
+    who, name = caller(), texts.name(request.name, "name")
+    if not request.pool:
+        return name, who.pools
+    require_pools(who, request.pool)
+    return name, frozenset({request.pool})

@@ -1,0 +1,103 @@
+"""Another shard: the same requests and responses, over the wire with the caller's own credential.
+
+Rules a change must keep:
+
+1. A forwarded call is marked, and its receiver forwards it no further.
+2. It may take as long as the caller waits, less a margin for the way back.
+3. A change is sent once. It is sent again only where the peer says that it executed nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Any, Final
+
+import grpc
+from google.protobuf import message_factory
+from google.protobuf.message import Message
+
+from cronoq_server._proto import admin_pb2, tasks_pb2
+from cronoq_server.api.call_context import FORWARDED_KEY, FORWARDED_TO_KEY, call_context
+from cronoq_server.api.engine_client import WAIT_TIMEOUT
+from cronoq_server.engine import ErrorReason
+from cronoq_server.runtime.refusals import Refused
+from cronoq_server.sharding.answers import refusal_of
+from cronoq_server.sharding.peers import Metadata, Peer
+
+WAY_BACK_S: Final = 0.05
+"""What a forwarded call leaves of its caller's time for the way back."""
+
+METHODS: Final[dict[str, tuple[str, type[Message]]]] = {
+    method.name: (
+        f"/{service.full_name}/{method.name}",
+        message_factory.GetMessageClass(method.output_type),
+    )
+    for file in (tasks_pb2.DESCRIPTOR, admin_pb2.DESCRIPTOR)
+    for service in file.services_by_name.values()
+    for method in service.methods
+}
+"""Path and response type of each method that can be forwarded."""
+
+WAITS: Final = ("Wait", "WaitMany")
+
+
+class RemoteShard:
+    """One other shard; its refusals are raised as `Refused`, like local ones."""
+
+    def __init__(self, peer: Peer, own: str) -> None:
+        """Forwards to `peer` for a server of the shard named `own`."""
+        self._peer = peer
+        self._marks = ((FORWARDED_KEY, own), (FORWARDED_TO_KEY, peer.shard.name))
+
+    async def ask(self, method: str, request: Message, extra_s: float | None = 0) -> Any:
+        """Makes one call.
+
+        Args:
+            method: Its name in the contract.
+            request: What is asked.
+            extra_s: How long it may take beyond `peer_timeout_s`; None = as long as the caller
+                waits.
+        """
+        path, response = METHODS[method]
+        timeout_s = self._timeout(extra_s)
+        try:
+            return await self._peer.call(path, request, response, self._metadata(), timeout_s)
+        except grpc.aio.AioRpcError as error:
+            raise self._refused(method, error) from error
+
+    async def listen(
+        self, method: str, request: Message, extra_s: float | None = None
+    ) -> AsyncGenerator[Any, None]:
+        """Makes one call with a stream of responses; see `ask`."""
+        path, response = METHODS[method]
+        timeout_s = self._timeout(extra_s)
+        stream = self._peer.stream(path, request, response, self._metadata(), timeout_s)
+        try:
+            async with aclosing(stream):
+                async for message in stream:
+                    yield message
+        except grpc.aio.AioRpcError as error:
+            raise self._refused(method, error) from error
+
+    def _timeout(self, extra_s: float | None) -> float | None:
+        most_s = None if extra_s is None else extra_s + self._peer.timeout_s
+        remaining = call_context().remaining_s()
+        if remaining is None:
+            return most_s
+        left = max(0.0, remaining - WAY_BACK_S)
+        return left if most_s is None else min(most_s, left)
+
+    def _metadata(self) -> Metadata:
+        authorization = call_context().authorization
+        if authorization is None:
+            return self._marks
+        return (*self._marks, ("authorization", authorization))
+
+    def _refused(self, method: str, error: grpc.aio.AioRpcError) -> Refused:
+        refusal = refusal_of(error, self._peer.shard)
+        if method in WAITS and refusal.reason is ErrorReason.SHARD_UNAVAILABLE:
+            left = call_context().remaining_s()
+            if left is not None and left <= 2 * WAY_BACK_S:
+                return Refused(WAIT_TIMEOUT)  # the caller's deadline ended it, not the shard
+        return Refused(refusal)

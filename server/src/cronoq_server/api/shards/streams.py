@@ -1,0 +1,169 @@
+"""Routing of streams: keys become ids, each shard reports its own tasks, the parts are merged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from functools import partial
+from typing import Final, TypeAlias
+
+from cronoq_server._proto import tasks_pb2
+from cronoq_server.api import convert
+from cronoq_server.api.auth import require_pools
+from cronoq_server.api.call_context import caller
+from cronoq_server.api.messages.task_fields import fill_reference
+from cronoq_server.api.shards.client import LOST, ShardClient
+from cronoq_server.api.shards.merging import MergedWatch, interleaved
+from cronoq_server.engine import SECOND, Refusal, TaskRef
+from cronoq_server.runtime.refusals import Refused, task_unknown
+from cronoq_server.sharding import FanOut, OnAll, OnTask, Shard
+
+LOOKUPS_AT_ONCE: Final = 200
+"""Requests under way for one call that looks for many keys in all shards."""
+
+Names: TypeAlias = dict[int, list[TaskRef]]
+"""For each id, the names under which it was asked for and has not been reported yet."""
+
+
+@asynccontextmanager
+async def wait_many(
+    shards: ShardClient, request: tasks_pb2.WaitManyRequest
+) -> AsyncIterator[AsyncIterator[tasks_pb2.TaskResults]]:
+    """One result or error for each task named; a shard that is lost fails only its tasks."""
+    timeout_s = shards.reader.timeout(request) / SECOND
+    ids, keys, errors = shards.reader.references(request)
+    named: list[tuple[TaskRef, int | Refusal]] = [(task_id, task_id) for task_id in ids]
+    parts: dict[str, Names] = {}
+    for name, found in [*named, *await _ids_of(shards, keys)]:
+        if isinstance(found, Refusal):
+            errors.append((name, found))
+            continue
+        try:
+            owner = shards.owner(OnTask(found))
+        except Refused as refused:
+            errors.append((name, refused.refusal))
+        else:
+            parts.setdefault(owner.name, {}).setdefault(found, []).append(name)
+    streams = [_errors(errors)]
+    for shard, names in parts.items():
+        part = tasks_pb2.WaitManyRequest(
+            ids=[task_id for task_id, asked in names.items() for _ in asked],
+            timeout_s=timeout_s,
+            without_output=request.without_output,
+        )
+        streams.append(_results(shards, shard, part, names))
+    async with aclosing(interleaved(streams)) as merged:
+        yield merged
+
+
+async def _errors(
+    errors: Sequence[tuple[TaskRef, Refusal]],
+) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+    for message in convert.error_messages(errors):
+        yield message
+
+
+async def _results(
+    shards: ShardClient, shard: str, request: tasks_pb2.WaitManyRequest, names: Names
+) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+    """One shard's results, with errors named as the caller named their tasks."""
+    is_own = shard == shards.own.name
+    try:
+        async with AsyncExitStack() as stack:
+            if is_own:
+                stream = shards.local.streams["WaitMany"](request)
+            else:
+                stack.enter_context(shards.engine.gate.waiter())
+                remote = shards.remotes[shard]
+                stream = aclosing(remote.listen("WaitMany", request, request.timeout_s))
+            async for message in await stack.enter_async_context(stream):
+                for result in message.results:
+                    names[result.id].pop()
+                for error in message.errors:
+                    fill_reference(error.task, names[error.task.id].pop())
+                yield message
+    except Refused as refused:
+        if is_own or refused.refusal.reason not in LOST:
+            raise
+        lost = [(name, refused.refusal) for asked in names.values() for name in asked]
+        for message in convert.error_messages(lost):
+            yield message
+
+
+async def _ids_of(shards: ShardClient, keys: Sequence[str]) -> list[tuple[str, int | Refusal]]:
+    """The id of each key's task, in whichever shard, or why there is none."""
+
+    async def id_of(key: str) -> tuple[str, int | Refusal]:
+        try:
+            return key, (await shards.find_task(key)).id
+        except Refused as refused:
+            return key, refused.refusal
+
+    found = []
+    step = max(1, LOOKUPS_AT_ONCE // len(shards.topology.shards))
+    for start in range(0, len(keys), step):
+        found += await asyncio.gather(*map(id_of, keys[start : start + step]))
+    return found
+
+
+@asynccontextmanager
+async def watch_batches(
+    shards: ShardClient, request: tasks_pb2.WatchRequest
+) -> AsyncIterator[AsyncIterator[tasks_pb2.StatusEvents]]:
+    """Events of all shards, each shard's in order."""
+    wanted, watch_own = shards.reader.watch_filter(request), shards.local.streams["WatchBatches"]
+    require_pools(caller(), *wanted.pools)
+    route = shards.route(OnAll(wanted.pools))
+    if not isinstance(route, FanOut):
+        async with watch_own(request) as batches:
+            yield batches
+        return
+    ids = await _watched_ids(shards, request, route)
+    asked = [shard for shard in route.ask if not ids or shard in ids]
+    silent = [shard for shard in route.silent if not ids or shard in ids]
+    bytes_max = shards.engine.limits.max_message_bytes
+    merged = MergedWatch(request.after_cursor, bytes_max, bookmarks=request.bookmarks)
+    async with AsyncExitStack() as stack:
+        if shards.own not in asked:  # the own shard's part counts the stream otherwise
+            stack.enter_context(shards.engine.gate.stream())
+        for shard in asked:
+            part = tasks_pb2.WatchRequest(
+                pools=request.pools,
+                ids=ids.get(shard),
+                all_transitions=request.all_transitions,
+                after_cursor=merged.start(shard.number),
+                bookmarks=request.bookmarks,
+            )
+            if shard is shards.own:
+                stream = watch_own(part)
+            else:
+                stream = aclosing(shards.remotes[shard.name].listen("WatchBatches", part))
+            merged.add(shard.number, await stack.enter_async_context(stream))
+        if silent:
+            merged.end_with(partial(shards.until_back, silent))
+        yield await stack.enter_async_context(aclosing(merged.batches()))
+
+
+async def _watched_ids(
+    shards: ShardClient, request: tasks_pb2.WatchRequest, route: FanOut
+) -> dict[Shard, list[int]]:
+    """The tasks that a watch names, by shard.
+
+    Raises:
+        Refused: No shard has one of them, or its shard can't be asked for this caller.
+    """
+    by_shard: dict[Shard, list[int]] = {}
+    ids = list(request.ids)
+    for _, found in await _ids_of(shards, request.keys):
+        if isinstance(found, Refusal):
+            raise Refused(found)
+        ids.append(found)
+    for task_id in ids:
+        owner = shards.topology.of_id(task_id)
+        if owner is None or not owner.is_open_to(caller().pools):
+            raise Refused(task_unknown(task_id))
+        if owner not in route.ask and owner not in route.silent:
+            shards.route(OnTask(task_id))
+        by_shard.setdefault(owner, []).append(task_id)
+    return by_shard

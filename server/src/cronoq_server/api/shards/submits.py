@@ -1,0 +1,155 @@
+"""Routing of submits: a task goes to its pool's shard, a batch whole, `SubmitMany` in parts.
+
+What a task needs (parents by id, resources) must belong to the shard that runs it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from google.protobuf.message import Message
+
+from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server.api import texts
+from cronoq_server.api.call_context import call_context, caller
+from cronoq_server.api.errors import to_status
+from cronoq_server.api.shards.client import ShardClient
+from cronoq_server.api.tasks import add_result
+from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.runtime.refusals import Refused
+from cronoq_server.sharding import Shard
+from cronoq_server.sharding.answers import read_status
+
+
+async def submit(shards: ShardClient, method: str, request: tasks_pb2.SubmitRequest) -> Any:
+    """Forwards admission and wait as two calls, so that no deadline loses the task's id."""
+    owner = _batch_owner(shards, [request.task])
+    if owner is shards.own or not request.wait:
+        return await _admit(shards, owner, method, request)
+    timeout = shards.reader.timeout(request, "wait_timeout_s")
+    request.wait = False
+    response = await _admit(shards, owner, method, request)
+    await add_result(response, timeout, partial(shards.wait, owner))
+    return response
+
+
+async def submit_batch(
+    shards: ShardClient, method: str, request: tasks_pb2.SubmitBatchRequest
+) -> Any:
+    """All tasks must belong to one shard."""
+    shards.reader.check_count(len(request.tasks))
+    return await _admit(shards, _batch_owner(shards, request.tasks), method, request)
+
+
+async def _admit(shards: ShardClient, owner: Shard, method: str, request: Message) -> Any:
+    if owner is shards.own:
+        return await shards.local.calls[method](request)
+    # The owner parks a submit until shortly before the deadline that it is sent with.
+    context = call_context()
+    parked_s = context.parked_s
+    if parked_s is None and context.until is None:
+        parked_s = shards.engine.limits.max_wait_s
+    with shards.engine.gate.request(may_park=True):
+        return await shards.remotes[owner.name].ask(method, request, parked_s)
+
+
+def _batch_owner(shards: ShardClient, tasks: Sequence[task_pb2.TaskSpec]) -> Shard:
+    """The one shard that admits these tasks.
+
+    Raises:
+        Refused: They span shards, or their shard can't be asked.
+    """
+    pools = {task.pool or shards.reader.default_pool for task in tasks}
+    if not all(map(caller().may_use, pools)):
+        return shards.own
+    for index, task in enumerate(tasks):
+        if (refusal := _crossing(shards, task)) is not None:
+            raise Refused(texts.in_batch(refusal, index, len(tasks)))
+    owners = {_shard_of(shards, pool).name for pool in pools}
+    if len(owners) > 1:
+        names = ", ".join(sorted(owners))
+        text = f"tasks: a batch is admitted by one shard, these belong to {names}"
+        raise Refused(Refusal(ErrorReason.CROSS_SHARD_BATCH, text, (("shards", names),)))
+    return shards.pool_owner(pools.pop())
+
+
+async def submit_many(
+    shards: ShardClient, method: str, request: tasks_pb2.SubmitManyRequest
+) -> Any:
+    """Each task goes to its own shard; a shard that fails fails only its tasks."""
+    tasks = request.tasks
+    shards.reader.check_count(len(tasks))
+    parts, outcomes = _split(shards, tasks)
+    if not outcomes and list(parts) == [shards.own.name]:
+        return await shards.local.calls[method](request)
+
+    async def submit_part(name: str, indexes: list[int]) -> None:
+        part = request
+        if len(indexes) < len(tasks):
+            part = tasks_pb2.SubmitManyRequest(tasks=[tasks[index] for index in indexes])
+        try:
+            response = await shards.ask(shards.topology.named(name), method, part)
+        except Refused as refused:
+            outcomes.update(dict.fromkeys(indexes, _refused(refused.refusal)))
+            return
+        for index, outcome in zip(indexes, response.outcomes, strict=True):
+            refusal = read_status(outcome.error) if outcome.HasField("error") else None
+            outcomes[index] = (
+                outcome if refusal is None else _refused(texts.at_index(refusal, index))
+            )
+
+    await asyncio.gather(*(submit_part(name, indexes) for name, indexes in parts.items()))
+    return tasks_pb2.SubmitManyResponse(outcomes=[outcomes[index] for index in range(len(tasks))])
+
+
+def _split(
+    shards: ShardClient, tasks: Sequence[task_pb2.TaskSpec]
+) -> tuple[dict[str, list[int]], dict[int, tasks_pb2.SubmitOutcome]]:
+    """The indexes of each shard's tasks, and the outcomes of those that go to no shard."""
+    who = caller()
+    parts: dict[str, list[int]] = {}
+    outcomes: dict[int, tasks_pb2.SubmitOutcome] = {}
+    owners: dict[str, str] = {}
+    for index, task in enumerate(tasks):
+        pool = task.pool or shards.reader.default_pool
+        refusal = _crossing(shards, task) if who.may_use(pool) else None
+        if refusal is None and pool not in owners:
+            try:
+                owners[pool] = shards.pool_owner(pool).name
+            except Refused as refused:
+                refusal = refused.refusal
+        if refusal is None:
+            parts.setdefault(owners[pool], []).append(index)
+        else:
+            outcomes[index] = _refused(refusal)
+    return parts, outcomes
+
+
+def _refused(refusal: Refusal) -> tasks_pb2.SubmitOutcome:
+    return tasks_pb2.SubmitOutcome(error=to_status(refusal, submitting=True))
+
+
+def _shard_of(shards: ShardClient, pool: str) -> Shard:
+    return shards.topology.of_pool(pool or shards.reader.default_pool) or shards.own
+
+
+def _crossing(shards: ShardClient, task: task_pb2.TaskSpec) -> Refusal | None:
+    """The refusal of a task that needs something of another shard."""
+    if not task.deps and not task.resources:
+        return None
+    owner, limits = _shard_of(shards, task.pool), shards.engine.limits
+    # Longer lists are not read to their end: the owner refuses them.
+    for dependency in islice(task.deps, limits.max_deps):
+        target = dependency.target.id
+        if shards.topology.of_id(target) not in (None, owner):
+            text = f"deps: task {target} is another shard's, a task waits for its own shard's"
+            return Refusal(ErrorReason.CROSS_SHARD_DEPENDENCY, text)
+    for resource in sorted(islice(task.resources, limits.max_resources)):
+        if shards.topology.of_resource(resource) not in (None, owner):
+            text = f"resources: {texts.shown(resource)} is counted by another shard"
+            return Refusal(ErrorReason.CROSS_SHARD_RESOURCE, text, (("resource", resource),))
+    return None

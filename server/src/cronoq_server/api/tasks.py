@@ -1,0 +1,330 @@
+"""The calls about tasks, answered by this server's own shard; see `backend` for what a call is."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager
+
+from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
+from cronoq_server.api import audit, convert, tenancy, texts
+from cronoq_server.api.auth import Operation, Principal, require_pools
+from cronoq_server.api.backend import Call, Stream
+from cronoq_server.api.call_context import call_context, caller
+from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
+from cronoq_server.api.specs import SpecReader
+from cronoq_server.engine import (
+    SECOND,
+    Admitted,
+    Bulk,
+    BulkAction,
+    Bulked,
+    Cancel,
+    Delete,
+    Done,
+    Duration,
+    ErrorReason,
+    Get,
+    Redrive,
+    Refusal,
+    SubmitMode,
+    TaskDetail,
+    TaskFilter,
+    TaskRef,
+    TaskSpec,
+)
+from cronoq_server.runtime.refusals import Refused
+from cronoq_server.runtime.watchers import WatchStream
+
+
+class TaskCalls:
+    """`cronoq.v1.Tasks`, and `GetOutput` of `cronoq.v1.Workers`."""
+
+    def __init__(self, engine: EngineClient, reader: SpecReader) -> None:
+        self._engine = engine
+        self._reader = reader
+        self._bytes_max = engine.limits.max_message_bytes
+
+    def calls(self) -> dict[str, Call]:
+        """The calls by their names in the contract."""
+        return {
+            "Submit": self.submit,
+            "SubmitBatch": self.submit_batch,
+            "SubmitMany": self.submit_many,
+            "Cancel": self.cancel,
+            "Retry": self.retry,
+            "Delete": self.delete,
+            "Bulk": self.bulk,
+            "Get": self.get,
+            "Describe": self.describe,
+            "ListTasks": self.list_tasks,
+            "Wait": self.wait,
+            "GetOutput": self.get_output,
+        }
+
+    def streams(self) -> dict[str, Stream]:
+        """The streams by their names in the contract."""
+        return {
+            "WaitMany": self.wait_many,
+            "Watch": unbatched(self.watch_batches),
+            "WatchBatches": self.watch_batches,
+        }
+
+    # Submitting
+
+    async def submit(self, request: tasks_pb2.SubmitRequest) -> tasks_pb2.SubmitResponse:
+        """Admits one task, and waits for its end if asked to."""
+        spec = self._reader.read(request.task)
+        timeout = self._reader.timeout(request, "wait_timeout_s")
+        admitted = await self._admit([spec], SubmitMode.ONE)
+        response = tasks_pb2.SubmitResponse(id=admitted.ids[0], duplicate=bool(admitted.duplicates))
+        if request.wait:
+            await add_result(response, timeout, self.wait)
+        return response
+
+    async def submit_batch(
+        self, request: tasks_pb2.SubmitBatchRequest
+    ) -> tasks_pb2.SubmitBatchResponse:
+        """Admits all tasks or none."""
+        specs = self._reader.read_batch(request.tasks, request.ByteSize())
+        return convert.submit_batch_response(await self._admit(specs, SubmitMode.BATCH))
+
+    async def _admit(self, specs: Sequence[TaskSpec], mode: SubmitMode) -> Admitted:
+        context = call_context()
+        allowed, refused = await tenancy.permitted(self._engine, context.who, specs)
+        for index, refusal in refused.items():
+            raise Refused(texts.in_batch(refusal, index, len(specs)))
+        return await self._engine.submit(allowed, mode, context.parking_s(), context.who)
+
+    async def submit_many(
+        self, request: tasks_pb2.SubmitManyRequest
+    ) -> tasks_pb2.SubmitManyResponse:
+        """Admits or refuses each task on its own."""
+        who, specs = caller(), self._reader.read_many(request.tasks, request.ByteSize())
+        allowed, refused = await tenancy.permitted(self._engine, who, specs)
+        if not allowed:
+            self._engine.leader()
+            return convert.submit_many_response(Admitted([]), refused)
+        admitted = await self._engine.submit(allowed, SubmitMode.MANY, who=who)
+        return convert.submit_many_response(admitted, refused)
+
+    # Single tasks
+
+    async def cancel(self, request: tasks_pb2.CancelRequest) -> tasks_pb2.CancelResponse:
+        """Ends a task."""
+        who, target = await self._own(request.task)
+        done = await self._engine.ask(Done, lambda call: Cancel(call, target, who.pools))
+        return tasks_pb2.CancelResponse(cancelled=done.changed)
+
+    async def retry(self, request: tasks_pb2.RetryRequest) -> tasks_pb2.RetryResponse:
+        """Redrives an ended task."""
+        who, task_id = await self._own_id(request.task)
+        done = await self._engine.ask(Done, lambda call: Redrive(call, task_id, who.pools))
+        if done.changed:
+            audit.record(who, Operation.RETRY, task=task_id)
+        return tasks_pb2.RetryResponse(retried=done.changed)
+
+    async def delete(self, request: tasks_pb2.DeleteRequest) -> tasks_pb2.DeleteResponse:
+        """Deletes an ended task."""
+        who, task_id = await self._own_id(request.task)
+        done = await self._engine.ask(Done, lambda call: Delete(call, task_id, who.pools))
+        audit.record(who, Operation.DELETE, task=task_id)
+        return tasks_pb2.DeleteResponse(deleted=done.changed)
+
+    async def get(self, request: tasks_pb2.GetRequest) -> task_pb2.TaskInfo:
+        """Shows a task."""
+        who, target = await self._own(request.task)
+        response = task_pb2.TaskInfo()
+        convert.fill_info(response, await self._engine.get(target, who.pools))
+        return response
+
+    async def describe(self, request: tasks_pb2.GetRequest) -> task_pb2.TaskDetail:
+        """Shows a task with its payload, attempts and dependencies."""
+        who, target = await self._own(request.task)
+        detail = await self._engine.ask(
+            TaskDetail, lambda call: Get(call, target, detail=True, scope=who.pools)
+        )
+        return convert.detail_response(detail, self._bytes_max)
+
+    async def wait(self, request: tasks_pb2.WaitRequest) -> task_pb2.TaskResult:
+        """Waits for the end of a task."""
+        timeout = self._reader.timeout(request)
+        who, target = await self._own(request.task)
+        response = task_pb2.TaskResult()
+        convert.fill_result(response, await self._engine.wait(target, timeout, who.pools))
+        return response
+
+    async def get_output(self, request: workers_pb2.GetOutputRequest) -> workers_pb2.Output:
+        """The output of a parent of a leased task."""
+        result = await self._engine.parent_result(request.lease, request.task_id, caller().pools)
+        return convert.output_response(result)
+
+    async def _own(self, task: task_pb2.TaskRef) -> tuple[Principal, TaskRef]:
+        """The caller, and the task that it names unless that is another tenant's."""
+        who, target = caller(), self._reader.reference(task)
+        if who.tenant is not None:
+            target = await tenancy.own_id(self._engine, who, target)
+        return who, target
+
+    async def _own_id(self, task: task_pb2.TaskRef) -> tuple[Principal, int]:
+        """Like `_own`, always by id: the audit log names no keys."""
+        who, target = await self._own(task)
+        if isinstance(target, str):
+            target = await tenancy.own_id(self._engine, who, target)
+        return who, target
+
+    # Many tasks
+
+    async def list_tasks(self, request: tasks_pb2.ListTasksRequest) -> tasks_pb2.ListTasksResponse:
+        """One page of tasks."""
+        who, wanted = self._own_filter(request)
+        page = await self._engine.list_tasks(
+            wanted, request.after, request.limit, newest_first=request.newest_first, scope=who.pools
+        )
+        return convert.list_response(page, self._bytes_max)
+
+    async def bulk(self, request: tasks_pb2.BulkRequest) -> tasks_pb2.BulkResponse:
+        """Cancels or redrives one page of tasks."""
+        action = BulkAction(texts.choice(request.action, tuple(BulkAction), "action"))
+        who, wanted = self._own_filter(request.filter)
+        size, after = self._engine.page_size(request.limit), request.after
+        done = await self._engine.ask(
+            Bulked, lambda call: Bulk(call, wanted, action, size, after, request.dry_run, who.pools)
+        )
+        if not request.dry_run:
+            audit.record(
+                who, Operation.BULK, action=action.name.lower(), after=after, changed=done.changed
+            )
+        return tasks_pb2.BulkResponse(
+            matched=done.matched, changed=done.changed, next_after=done.next_after
+        )
+
+    def _own_filter(
+        self, message: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter
+    ) -> tuple[Principal, TaskFilter]:
+        who, wanted = caller(), self._reader.filter(message)
+        require_pools(who, *wanted.pools)
+        return who, tenancy.own_filter(who, wanted)
+
+    # Streams
+
+    @asynccontextmanager
+    async def wait_many(
+        self, request: tasks_pb2.WaitManyRequest
+    ) -> AsyncIterator[AsyncIterator[tasks_pb2.TaskResults]]:
+        """One result or error for each task named; an invalid name fails alone."""
+        who, timeout = caller(), self._reader.timeout(request)
+        ids, keys, errors = self._reader.references(request)
+        waiting: dict[int, list[TaskRef]] = {}
+        unresolved: Sequence[TaskRef] = keys
+        if who.tenant is None:
+            for task_id in ids:
+                waiting.setdefault(task_id, []).append(task_id)
+        else:
+            unresolved = (*ids, *keys)
+        for name, found in await tenancy.own_ids(self._engine, who, unresolved):
+            if isinstance(found, Refusal):
+                errors.append((name, found))
+            else:
+                waiting.setdefault(found, []).append(name)
+        results = self._results(who, waiting, errors, timeout, outputs=not request.without_output)
+        async with aclosing(results):
+            yield results
+
+    async def _results(
+        self,
+        who: Principal,
+        waiting: dict[int, list[TaskRef]],
+        errors: list[tuple[TaskRef, Refusal]],
+        timeout: Duration,
+        *,
+        outputs: bool,
+    ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+        """`waiting` has, for each id, the names under which it was asked for."""
+        for message in convert.error_messages(errors):
+            yield message
+        if not waiting:
+            return
+        stream = self._engine.results(tuple(waiting), (), timeout, who.pools, outputs=outputs)
+        async with aclosing(stream):
+            async for batch in stream:
+                ended = [one for one in batch.results for _ in waiting.pop(one.task_id, ())]
+                for message in convert.result_messages(ended, self._bytes_max, with_output=outputs):
+                    yield message
+                errors = [
+                    (name, refusal)
+                    for task_id, refusal in batch.refusals
+                    for name in waiting.pop(int(task_id), ())
+                ]
+                for message in convert.error_messages(errors):
+                    yield message
+        late = [(name, WAIT_TIMEOUT) for names in waiting.values() for name in names]
+        for message in convert.error_messages(late):
+            yield message
+
+    @asynccontextmanager
+    async def watch_batches(
+        self, request: tasks_pb2.WatchRequest
+    ) -> AsyncIterator[AsyncIterator[tasks_pb2.StatusEvents]]:
+        """Status events, many per message."""
+        who, wanted = caller(), self._reader.watch_filter(request)
+        require_pools(who, *wanted.pools)
+        with self._engine.gate.stream():
+            wanted = await tenancy.own_watch(self._engine, who, wanted)
+            watch = self._engine.watch(
+                wanted, request.after_cursor, bookmarks=request.bookmarks, scope=who.pools
+            )
+            async with watch as stream, aclosing(self._events(stream, request)) as messages:
+                yield messages
+
+    async def _events(
+        self, stream: WatchStream, request: tasks_pb2.WatchRequest
+    ) -> AsyncGenerator[tasks_pb2.StatusEvents, None]:
+        async for batch in stream:
+            for message in convert.event_messages(
+                batch, self._bytes_max, with_cursors=request.bookmarks
+            ):
+                yield message
+
+
+async def add_result(response: tasks_pb2.SubmitResponse, timeout: Duration, wait: Call) -> None:
+    """Waits for a task that was just admitted, and puts its result into the response.
+
+    Raises:
+        Refused: `wait_timeout` with the task's id, whatever ended the wait: any other refusal
+            would make the caller submit the task again.
+    """
+    timeout_s, within_s = timeout / SECOND, call_context().answer_within_s()
+    request = tasks_pb2.WaitRequest(
+        task=task_pb2.TaskRef(id=response.id),
+        timeout_s=timeout_s if within_s is None else min(timeout_s, within_s),
+    )
+    try:
+        response.result.CopyFrom(await wait(request))
+    except Refused as refused:
+        reason = refused.refusal.reason
+        cause = "has not ended yet"
+        if reason is not ErrorReason.WAIT_TIMEOUT:
+            cause = f"the wait for it was interrupted ({reason.value})"
+        text = f"task {response.id} was admitted, but {cause}; wait for it by its id"
+        details = (("task_id", str(response.id)), ("duplicate", str(response.duplicate).lower()))
+        raise Refused(Refusal(ErrorReason.WAIT_TIMEOUT, text, details)) from refused
+
+
+def unbatched(watch_batches: Stream) -> Stream:
+    """`Watch` made of `WatchBatches`: one message per event or bookmark."""
+
+    async def events(
+        batches: AsyncIterator[tasks_pb2.StatusEvents],
+    ) -> AsyncGenerator[task_pb2.StatusEvent, None]:
+        async for batch in batches:
+            for event in batch.events or [task_pb2.StatusEvent(cursor=batch.cursor)]:
+                yield event
+
+    @asynccontextmanager
+    async def watch(
+        request: tasks_pb2.WatchRequest,
+    ) -> AsyncIterator[AsyncIterator[task_pb2.StatusEvent]]:
+        async with watch_batches(request) as batches, aclosing(events(batches)) as stream:
+            yield stream
+
+    return watch
