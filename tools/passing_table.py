@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from cronoq_server.api.auth import Operation
+from cronoq_server.api.access.auth import Operation
 from cronoq_server.engine.ids import pack
 from cronoq_server.sharding import (
     Caller,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cronoq_server.api.auth import PERMISSIONS, SHARED, Operation, Role
+from cronoq_server.api.access.auth import PERMISSIONS, SHARED, Operation, Role
 from tools import passing_table
 
 BEFORE = """\

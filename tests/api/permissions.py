@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from cronoq_server.api.auth import PERMISSIONS, Operation, Role
+from cronoq_server.api.access.auth import PERMISSIONS, Operation, Role
 from cronoq_server.api.rpc import OPERATIONS
 
 MINE, OTHER, NOWHERE = "mine", "other", "nowhere"

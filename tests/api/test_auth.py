@@ -15,7 +15,7 @@ import pytest
 
 from cronoq_server import config
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api.auth import (
+from cronoq_server.api.access.auth import (
     ANONYMOUS,
     Authenticator,
     Operation,

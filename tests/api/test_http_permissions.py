@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.auth import Role
+from cronoq_server.api.access.auth import Role
 from tests.api.conftest import Edge
 from tests.api.permissions import ADMIN, CREDENTIALS, TARGETS, Credential, Target, expected, methods
 from tests.api.test_permissions import bearer, furnish, guarded

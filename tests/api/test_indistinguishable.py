@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api.auth import Role
+from cronoq_server.api.access.auth import Role
 from tests.api.conftest import Edge
 from tests.api.permissions import ADMIN, Credential, Target, methods
 from tests.api.test_permissions import Grpc, bearer, guarded, request

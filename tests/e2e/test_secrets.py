@@ -31,7 +31,7 @@ from cronoq_server._proto import (
     workers_pb2,
     workers_pb2_grpc,
 )
-from cronoq_server.api.auth import Authenticator
+from cronoq_server.api.access.auth import Authenticator
 from tests.api.certificates import Place
 
 TOKEN = "canary-token-in-the-file"

@@ -21,7 +21,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from cronoq_server import __version__
-from cronoq_server.api.auth import Authenticator
+from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.console import pages
 from cronoq_server.api.console.history import History
 from cronoq_server.api.console.pages import About, Shown

@@ -16,7 +16,7 @@ import grpc
 from grpc_health.v1 import health_pb2
 
 from cronoq_server import config as configuration
-from cronoq_server.api.auth import Authenticator
+from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.call_context import FORWARDED_KEY, current
 from cronoq_server.api.errors import abort
 from cronoq_server.assembly import api_of, pool_settings

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterable
 from contextvars import ContextVar
 
-from cronoq_server.api.auth import ANONYMOUS, Principal
+from cronoq_server.api.access.auth import ANONYMOUS, Principal
 
 FORWARDED_KEY = "cronoq-forwarded"
 """Metadata key of forwarded calls: the shard that forwarded."""

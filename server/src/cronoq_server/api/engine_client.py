@@ -11,9 +11,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import Final, TypeAlias, TypeVar
 
-from cronoq_server.api.auth import ANONYMOUS, Principal
+from cronoq_server.api.access.auth import ANONYMOUS, Principal
+from cronoq_server.api.access.rates import SubmitRates
 from cronoq_server.api.gate import Gate
-from cronoq_server.api.rates import SubmitRates
 from cronoq_server.api.tracing import Tracing
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (

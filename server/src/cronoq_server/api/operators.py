@@ -6,8 +6,9 @@ from functools import partial
 from typing import Protocol
 
 from cronoq_server._proto import admin_pb2, task_pb2
-from cronoq_server.api import admin_convert, audit, texts
-from cronoq_server.api.auth import Operation, require_pools
+from cronoq_server.api import admin_convert, texts
+from cronoq_server.api.access import audit
+from cronoq_server.api.access.auth import Operation, require_pools
 from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient, Scope

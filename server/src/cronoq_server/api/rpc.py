@@ -19,8 +19,8 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from cronoq_server.api import audit
-from cronoq_server.api.auth import (
+from cronoq_server.api.access import audit
+from cronoq_server.api.access.auth import (
     ANONYMOUS,
     UNAUTHENTICATED,
     Authenticator,

@@ -6,8 +6,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api import audit, convert, tenancy, texts
-from cronoq_server.api.auth import Operation, Principal, require_pools
+from cronoq_server.api import convert, texts
+from cronoq_server.api.access import audit, tenancy
+from cronoq_server.api.access.auth import Operation, Principal, require_pools
 from cronoq_server.api.backend import Call, Stream
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient

@@ -14,7 +14,7 @@ import grpc
 
 from cronoq_server._proto import task_pb2, testing_pb2
 from cronoq_server.api import texts
-from cronoq_server.api.auth import Authenticator
+from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.rpc import Body, Context, service_handler
 from cronoq_server.engine import SECOND, YEAR, SnapshotQuery
 from cronoq_server.runtime.driver import Driver

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import grpc
 
 from cronoq_server._proto import admin_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api.auth import Authenticator, require_pools
+from cronoq_server.api.access.auth import Authenticator, require_pools
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient

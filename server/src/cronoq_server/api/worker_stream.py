@@ -23,7 +23,7 @@ from google.protobuf.message import Message
 
 from cronoq_server._proto import workers_pb2
 from cronoq_server.api import frames, texts
-from cronoq_server.api.auth import Principal, require_labels
+from cronoq_server.api.access.auth import Principal, require_labels
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.errors import PROTOCOL_METADATA
 from cronoq_server.api.frames import Registration, ReportReader

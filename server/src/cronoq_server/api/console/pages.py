@@ -13,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from cronoq_server.api.auth import Authenticator, Operation, Principal, require
+from cronoq_server.api.access.auth import Authenticator, Operation, Principal, require
 from cronoq_server.api.console.history import History, PoolSample, Sample
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.front import HEADERS, WHO

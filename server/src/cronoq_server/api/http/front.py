@@ -15,8 +15,9 @@ from functools import lru_cache
 from typing import Any, Final, Protocol, TypeAlias
 from urllib.parse import urlsplit
 
-from cronoq_server.api import audit, texts
-from cronoq_server.api.auth import Hold, Principal
+from cronoq_server.api import texts
+from cronoq_server.api.access import audit
+from cronoq_server.api.access.auth import Hold, Principal
 from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply

@@ -18,7 +18,7 @@ from starlette.routing import BaseRoute
 from starlette.routing import Route as StarletteRoute
 
 from cronoq_server.api import errors
-from cronoq_server.api.auth import Authenticator, Operation, require
+from cronoq_server.api.access.auth import Authenticator, Operation, require
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply

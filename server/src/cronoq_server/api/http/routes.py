@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from cronoq_server.api import texts
-from cronoq_server.api.auth import Principal, require
+from cronoq_server.api.access.auth import Principal, require
 from cronoq_server.api.call_context import missing_metadata
 from cronoq_server.api.http import answers, reading
 from cronoq_server.api.http.front import BODY, HEADERS, HOLDING, WHO, Holding, Unreadable

@@ -18,7 +18,7 @@ from starlette.responses import Response
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api import texts
-from cronoq_server.api.auth import UNAUTHENTICATED
+from cronoq_server.api.access.auth import UNAUTHENTICATED
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import missing_shards
 from cronoq_server.api.http import answers, names, responses, writing

@@ -13,7 +13,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.auth import require_pools
+from cronoq_server.api.access.auth import require_pools
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient

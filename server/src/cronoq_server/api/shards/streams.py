@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api import convert
-from cronoq_server.api.auth import require_pools
+from cronoq_server.api.access.auth import require_pools
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.messages.task_fields import fill_reference
 from cronoq_server.api.shards.client import LOST, ShardClient

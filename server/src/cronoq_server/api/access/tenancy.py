@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from cronoq_server.api.auth import Principal, pool_not_allowed
+from cronoq_server.api.access.auth import Principal, pool_not_allowed
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.engine import ErrorReason, Refusal, TaskFilter, TaskRef, TaskSpec, TaskView
 from cronoq_server.runtime.refusals import Refused, task_unknown

@@ -10,7 +10,7 @@ import logging
 from contextvars import ContextVar
 from typing import Any
 
-from cronoq_server.api.auth import Operation, Principal
+from cronoq_server.api.access.auth import Operation, Principal
 
 origin: ContextVar[str] = ContextVar("origin", default="")
 """Where the call that is being served came from: the transport says so."""
