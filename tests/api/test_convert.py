@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api import convert
-from cronoq_server.api.specs import SpecReader, read_wait
+from cronoq_server.api.messages import write
+from cronoq_server.api.messages.read import SpecReader, read_wait
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     SECOND,
@@ -39,13 +39,13 @@ def view(task_id: int, spec: TaskSpec, message: str = "") -> TaskView:
 def test_results_are_split_by_size() -> None:
     """Outputs and messages of any size come whole, in order, below the limit."""
     results = [Result(n, 6, BUG * (n % 500), b"x" * (n * 37 % 9000), BUG) for n in range(1, 200)]
-    messages = list(convert.result_messages(results, LIMIT, with_output=True))
+    messages = list(write.result_messages(results, LIMIT, with_output=True))
     assert all(message.ByteSize() <= LIMIT for message in messages)
     read = [result for message in messages for result in message.results]
     assert [(r.id, r.message, r.output) for r in read] == [
         (r.task_id, r.message, r.output) for r in results
     ]
-    (bare,) = convert.result_messages(results[:100], LIMIT, with_output=False)
+    (bare,) = write.result_messages(results[:100], LIMIT, with_output=False)
     assert all(not result.HasField("output") for result in bare.results)
     assert all(result.output_available for result in bare.results)
 
@@ -53,9 +53,9 @@ def test_results_are_split_by_size() -> None:
 def test_result_tells_whether_there_is_an_output() -> None:
     """Absent, kept elsewhere and empty are three different things."""
     absent, elsewhere, empty = (task_pb2.TaskResult() for _ in range(3))
-    convert.fill_result(absent, Result(1, 7))
-    convert.fill_result(elsewhere, Result(1, 6, fetch=True))
-    convert.fill_result(empty, Result(1, 6, output=b""))
+    write.fill_result(absent, Result(1, 7))
+    write.fill_result(elsewhere, Result(1, 6, fetch=True))
+    write.fill_result(empty, Result(1, 6, output=b""))
     shown = [(r.output_available, r.HasField("output")) for r in (absent, elsewhere, empty)]
     assert shown == [(False, False), (True, False), (True, True)]
 
@@ -70,7 +70,7 @@ def test_events_are_split_by_size_and_carry_their_cursor() -> None:
         for n in range(1, 200)
     ]
     batch = WatchBatch(events, b"199")
-    messages = list(convert.event_messages(batch, LIMIT, with_cursors=True))
+    messages = list(write.event_messages(batch, LIMIT, with_cursors=True))
     assert len(messages) > 1
     for message in messages:
         assert message.ByteSize() <= LIMIT
@@ -84,7 +84,7 @@ def test_events_are_split_by_size_and_carry_their_cursor() -> None:
 def test_bookmark_is_a_cursor_alone() -> None:
     """Nothing happened: only where the watcher stands."""
     batch = WatchBatch([], b"here")
-    (message,) = convert.event_messages(batch, LIMIT, with_cursors=True)
+    (message,) = write.event_messages(batch, LIMIT, with_cursors=True)
     assert (message.cursor, len(message.events)) == (b"here", 0)
 
 
@@ -92,11 +92,11 @@ def test_page_is_cut_behind_what_fits() -> None:
     """The cursor of a cut page is its last task, the cursor of a whole one is the engine's."""
     spec = TaskSpec("p", "k", tags=tuple((f"{n}", BUG * 256) for n in range(32)))
     page = Page(tuple(view(n, spec) for n in range(1, 10)), 99)
-    cut = convert.list_response(page, LIMIT)
+    cut = write.list_response(page, LIMIT)
     assert cut.ByteSize() <= LIMIT
     assert 0 < len(cut.tasks) < 9
     assert cut.next_after == cut.tasks[-1].id
-    assert convert.list_response(page, 10 * LIMIT).next_after == 99
+    assert write.list_response(page, 10 * LIMIT).next_after == 99
 
 
 def test_detail_gives_up_long_messages_first() -> None:
@@ -104,7 +104,7 @@ def test_detail_gives_up_long_messages_first() -> None:
     limit = LimitsConfig().max_message_bytes
     spec = TaskSpec("p", "k", b"x" * (READER.task_bytes_max - 100))
     attempts = tuple(PastAttempt(n, "w", 1, 2, "failed", BUG * 8192) for n in range(20))
-    detail = convert.detail_response(
+    detail = write.detail_response(
         TaskDetail(view(1, spec, BUG * 8192), attempts, (), tuple(range(1, 101))), limit
     )
     assert detail.ByteSize() <= limit
@@ -115,7 +115,7 @@ def test_detail_gives_up_long_messages_first() -> None:
 def test_short_detail_is_whole() -> None:
     """Messages that fit are not touched."""
     attempt = PastAttempt(1, "w", 1, 2, "failed", "why")
-    detail = convert.detail_response(
+    detail = write.detail_response(
         TaskDetail(view(1, TaskSpec("p", "k")), (attempt,), (), ()), LIMIT
     )
     assert detail.attempts[0].message == "why"
@@ -127,7 +127,7 @@ def test_outcomes_keep_the_order_of_the_request() -> None:
     refusal = Refusal(ErrorReason.QUEUE_FULL, "full")
     admitted = Admitted([11, 12, 0], (1,), ((2, refusal),))
     bad = Refusal(ErrorReason.INVALID_FIELD, "bad")
-    outcomes = convert.submit_many_response(admitted, {0: bad, 3: bad}).outcomes
+    outcomes = write.submit_many_response(admitted, {0: bad, 3: bad}).outcomes
     shown = [
         (o.response.id, o.response.duplicate) if o.HasField("response") else o.error.message
         for o in outcomes

@@ -7,8 +7,8 @@ import math
 import pytest
 
 from cronoq_server._proto import workers_pb2
-from cronoq_server.api import frames
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.messages import worker_frames
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     SECOND,
@@ -26,7 +26,7 @@ from cronoq_server.runtime.refusals import Refused
 
 LIMITS = LimitsConfig()
 READER = SpecReader(LIMITS, ["default"])
-REPORTS = frames.ReportReader(LIMITS.max_message_bytes)
+REPORTS = worker_frames.ReportReader(LIMITS.max_message_bytes)
 TTL = 30 * SECOND
 
 
@@ -40,7 +40,7 @@ def test_large_leases_are_split_by_size() -> None:
     payload = b"x" * int(3.9 * 1024 * 1024)
     leases = [lease(number, payload) for number in range(1, 65)]
     seen = []
-    for message in frames.lease_batches(leases, TTL, LIMITS.max_message_bytes):
+    for message in worker_frames.lease_batches(leases, TTL, LIMITS.max_message_bytes):
         assert message.ByteSize() <= LIMITS.max_message_bytes
         seen += [one.lease for one in message.leases.leases]
     assert seen == list(range(1, 65))
@@ -49,7 +49,7 @@ def test_large_leases_are_split_by_size() -> None:
 def test_small_leases_go_together() -> None:
     """A hundred small leases are one message."""
     leases = [lease(number, b"x" * 200) for number in range(1, 101)]
-    (message,) = frames.lease_batches(leases, TTL, LIMITS.max_message_bytes)
+    (message,) = worker_frames.lease_batches(leases, TTL, LIMITS.max_message_bytes)
     assert len(message.leases.leases) == 100
 
 
@@ -72,7 +72,7 @@ def test_lease_of_the_worst_task_fits() -> None:
         progress=Progress(b"x" * 1024, 0.5),
         parents=tuple(range(2**63, 2**63 + 100)),
     )
-    (message,) = frames.lease_batches([worst], TTL, LIMITS.max_message_bytes)
+    (message,) = worker_frames.lease_batches([worst], TTL, LIMITS.max_message_bytes)
     assert message.ByteSize() <= LIMITS.max_message_bytes
 
 
@@ -99,7 +99,7 @@ def test_bound_of_a_lease_is_never_below_its_size() -> None:
         parents=(2**63, 2**63 + 1),
     )
     limit = 20_000
-    messages = list(frames.lease_batches([one] * 50, TTL, limit))
+    messages = list(worker_frames.lease_batches([one] * 50, TTL, limit))
     assert all(message.ByteSize() <= limit for message in messages)
     assert sum(len(message.leases.leases) for message in messages) == 50
 
@@ -118,7 +118,7 @@ def test_lease_carries_what_the_handler_needs() -> None:
         timeout=SECOND,
     )
     full = Lease(5, 6, 7, spec, 2 * TTL, 9, Progress(b"half", 0.5), (3, 4))
-    (message,) = frames.single_leases([full], TTL)
+    (message,) = worker_frames.single_leases([full], TTL)
     sent = message.lease
     assert (sent.lease, sent.task_id, sent.attempt) == (5, 6, 7)
     assert (sent.payload, sent.content_type, sent.kind, sent.key) == (
@@ -131,7 +131,7 @@ def test_lease_carries_what_the_handler_needs() -> None:
     assert (dict(sent.tags), dict(sent.trace_context)) == ({"a": "b"}, {"traceparent": "t"})
     assert (sent.last_progress.data, sent.last_progress.fraction) == (b"half", 0.5)
     assert (list(sent.parents), sent.pool, sent.priority) == ([3, 4], "p", 2)
-    (bare,) = frames.single_leases([lease(1)], TTL)
+    (bare,) = worker_frames.single_leases([lease(1)], TTL)
     assert {field.name for field, _ in bare.lease.ListFields()} == {
         "lease",
         "task_id",
@@ -145,18 +145,18 @@ def test_lease_carries_what_the_handler_needs() -> None:
 def test_aborts_are_split_by_size() -> None:
     """Many aborts with long reasons stay below the limit and lose none."""
     effect = CancelAttempt(1, tuple((n, "\N{BUG}" * 1000) for n in range(1, 101)))
-    messages = list(frames.abort_batches(effect, 50_000))
+    messages = list(worker_frames.abort_batches(effect, 50_000))
     assert all(message.ByteSize() <= 50_000 for message in messages)
     assert sum(len(message.aborts.aborts) for message in messages) == 100
-    assert [m.abort.lease for m in frames.single_aborts(effect)] == list(range(1, 101))
+    assert [m.abort.lease for m in worker_frames.single_aborts(effect)] == list(range(1, 101))
 
 
 def test_registered_of_an_old_worker_has_no_token() -> None:
     """Version 3 knows neither resume nor receipts, so it is told nothing of them."""
     joined = Joined(3, 8, TTL, b"secret", (1, 2), 4)
-    new = frames.registered(joined, 4, 1000).registered
+    new = worker_frames.registered(joined, 4, 1000).registered
     assert (new.session_token, list(new.adopted), new.reports_seen) == (b"secret", [1, 2], 4)
-    old = frames.registered(joined, 3, 1000).registered
+    old = worker_frames.registered(joined, 3, 1000).registered
     assert {field.name for field, _ in old.ListFields()} == {
         "worker_id",
         "lease_ttl_s",
@@ -207,7 +207,7 @@ def test_progress_is_bounded() -> None:
         entry = beat.progress.add(lease=1)
         entry.progress.data = content
         entry.progress.fraction = fraction
-    assert frames.read_progress(beat) == (
+    assert worker_frames.read_progress(beat) == (
         (1, Progress(b"x" * 1024, 1.0)),
         (1, Progress(b"", 0.25)),
     )
@@ -219,7 +219,7 @@ def test_lower_version_is_spoken(said: int, spoken: int) -> None:
     message = workers_pb2.Register(slots=1, protocol_version=said)
     message.resume.session_token = b"t"
     message.resume.leases.append(1)
-    registration = frames.read_register(message, READER, 32)
+    registration = worker_frames.read_register(message, READER, 32)
     assert registration.version == spoken
     assert (registration.resume is not None) == registration.batches == (spoken == 4)
 
@@ -232,8 +232,8 @@ def test_registration_is_checked() -> None:
         (workers_pb2.Register(kinds=["a\0"]), "register.kinds"),
     ):
         with pytest.raises(Refused, match=field.replace(".", r"\.")):
-            frames.read_register(message, READER, 32)
-    read = frames.read_register(
+            worker_frames.read_register(message, READER, 32)
+    read = worker_frames.read_register(
         workers_pb2.Register(worker_name="w\0", kinds=["b", "a", "b"]), READER, 32
     )
     assert (read.pool, read.name, read.kinds) == ("default", "w\ufffd", ("a", "b"))

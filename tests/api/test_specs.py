@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api import convert
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.messages import write
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     SECOND,
@@ -129,7 +129,7 @@ def full_message() -> task_pb2.TaskSpec:
 def test_spec_looks_the_same_on_the_way_out() -> None:
     """A spec that is shown again says what its submitter said."""
     shown = task_pb2.TaskSpec()
-    convert.fill_spec(shown, READER.read(full_message()))
+    write.fill_spec(shown, READER.read(full_message()))
     expected = full_message()
     expected.deps[1].cond = task_pb2.EDGE_COND_ON_SUCCESS
     assert shown == expected

@@ -11,8 +11,9 @@ import grpc
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api import frames, worker_stream
-from cronoq_server.api.frames import ReportReader
+from cronoq_server.api import worker_stream
+from cronoq_server.api.messages import worker_frames
+from cronoq_server.api.messages.worker_frames import ReportReader
 from cronoq_server.api.worker_stream import WorkerStream
 from cronoq_server.engine import Get, Status
 from tests.api.conftest import Edge, WireWorker, reason_of
@@ -536,7 +537,7 @@ async def test_leases_that_may_have_arrived_are_not_offered_again(arrives: bool)
     async with real() as rig:
         session = rig.join(slots=2)
         admitted = await done(rig.submit(task(), task()))
-        registration = frames.Registration("default", 2, "w", (), (), 4, "", None)
+        registration = worker_frames.Registration("default", 2, "w", (), (), 4, "", None)
         transport: Any = BreaksUnderLeases(arrives)
         stream = WorkerStream(session, registration, transport, ReportReader(1 << 22), 1 << 22)
         await stream.run()

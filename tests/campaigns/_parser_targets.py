@@ -18,12 +18,13 @@ from msgspec import UNSET, UnsetType
 from cronoq import _endpoint, _payload
 from cronoq.errors import PayloadError
 from cronoq_server._proto import tasks_pb2, workers_pb2
-from cronoq_server.api import admin_convert, convert, frames, texts
+from cronoq_server.api import texts
 from cronoq_server.api.http import forms, names, reading, requests, streams
 from cronoq_server.api.http.front import HEADERS, HOLDING, WHO
 from cronoq_server.api.http.routes import Call
+from cronoq_server.api.messages import admin, worker_frames, write
+from cronoq_server.api.messages.read import SpecReader, read_wait
 from cronoq_server.api.shards.merging import MergedWatch
-from cronoq_server.api.specs import SpecReader, read_wait
 from cronoq_server.config import ConfigError, LimitsConfig, parse, to_toml
 from cronoq_server.engine import StatusEvent
 from cronoq_server.engine.cron import Calendar, Fold, Gap
@@ -151,7 +152,7 @@ def _numbers(content: bytes) -> None:
     _passes(texts.instant, whole, "field")
     _passes(names.identity, whole & names.SAFE_MAX, "id")
     _passes(names.identity, str(whole & texts.ID_MAX), "id")
-    _passes(admin_convert.read_rate, real)
+    _passes(admin.read_rate, real)
     _passes(read_wait, real, "timeout_s", 60.0)
 
 
@@ -262,7 +263,7 @@ def _task(task: Any) -> None:
 
 
 def _schedule(message: Any) -> None:
-    admin_convert.read_schedule(message, READER, 256)
+    admin.read_schedule(message, READER, 256)
 
 
 def payloads(content: bytes) -> None:
@@ -294,15 +295,15 @@ def frames_of_workers(content: bytes) -> None:
         message.ParseFromString(content)
     except DecodeError:
         return
-    for report in frames.ReportReader(4096).reports(message.reports):
+    for report in worker_frames.ReportReader(4096).reports(message.reports):
         for name in ("message", "reason", "content_type"):
             text = getattr(report, name, "")
             assert "\0" not in text
             text.encode()
-    for _, progress in frames.read_progress(message.heartbeats):
+    for _, progress in worker_frames.read_progress(message.heartbeats):
         assert progress.fraction is None or 0 <= progress.fraction <= 1
         assert len(progress.content) <= texts.PROGRESS_MAX
-    _passes(frames.read_register, message.register, READER, 64)
+    _passes(worker_frames.read_register, message.register, READER, 64)
 
 
 def events(content: bytes) -> None:
@@ -313,7 +314,7 @@ def events(content: bytes) -> None:
     change = StatusEvent(len(body) + 1, "default", text[:64], 4, 1, 5, text, progress)
     after = cursors.encode(1, len(body), 1)
     batch = WatchBatch([(change, after), (change, after)], after)
-    told = b"".join(map(streams.sse, convert.event_messages(batch, 4096, with_cursors=True)))
+    told = b"".join(map(streams.sse, write.event_messages(batch, 4096, with_cursors=True)))
     found = read_events(told.decode())
     assert [(name, given) for name, given, _ in found] == [
         ("status", streams.cursor_text(after))

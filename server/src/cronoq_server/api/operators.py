@@ -6,13 +6,14 @@ from functools import partial
 from typing import Protocol
 
 from cronoq_server._proto import admin_pb2, task_pb2
-from cronoq_server.api import admin_convert, texts
+from cronoq_server.api import texts
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation, require_pools
 from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient, Scope
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.messages import admin
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     Backfilled,
     BackfillSchedule,
@@ -77,13 +78,13 @@ class OperatorCalls:
 
     async def snapshot(self, request: task_pb2.Empty) -> admin_pb2.SnapshotResponse:
         """Counts of all pools, and the resources."""
-        response = admin_convert.snapshot_response(await self._snapshot(), self._engine.wall())
+        response = admin.snapshot_response(await self._snapshot(), self._engine.wall())
         response.resources.extend((await self.list_resources(request)).resources)
         return response
 
     async def list_pools(self, _request: task_pb2.Empty) -> admin_pb2.ListPoolsResponse:
         """The pools."""
-        return admin_convert.pools_response((await self._snapshot()).pools, self._engine.wall())
+        return admin.pools_response((await self._snapshot()).pools, self._engine.wall())
 
     async def _snapshot(self) -> SnapshotView:
         scope = caller().pools
@@ -93,7 +94,7 @@ class OperatorCalls:
         """The connected sessions."""
         scope = caller().pools
         workers = await self._engine.ask(tuple, lambda call: ListWorkers(call, scope))
-        return admin_convert.workers_response(workers)
+        return admin.workers_response(workers)
 
     async def set_pool_paused(
         self, request: admin_pb2.PausePoolRequest | admin_pb2.ResumePoolRequest, *, paused: bool
@@ -109,14 +110,14 @@ class OperatorCalls:
         """The resources."""
         response = admin_pb2.ListResourcesResponse()
         for resource in await self._engine.ask(tuple, ListResources):
-            admin_convert.fill_resource(response.resources.add(), resource)
+            admin.fill_resource(response.resources.add(), resource)
         return response
 
     async def set_resource(self, request: admin_pb2.SetResourceRequest) -> admin_pb2.Resource:
         """Resizes a resource."""
         name = texts.name(request.name, "name")
         permits = request.permits if request.HasField("permits") else None
-        rate = admin_convert.read_rate(request.rate) if request.HasField("rate") else None
+        rate = admin.read_rate(request.rate) if request.HasField("rate") else None
         burst = texts.at_least_one(request.burst, "burst") if request.HasField("burst") else None
         view = await self._engine.ask(
             ResourceView, lambda call: ResizeResource(call, name, permits, rate, burst)
@@ -125,7 +126,7 @@ class OperatorCalls:
             caller(), Operation.SET_RESOURCE, resource=name, permits=permits, rate=rate, burst=burst
         )
         response = admin_pb2.Resource()
-        admin_convert.fill_resource(response, view)
+        admin.fill_resource(response, view)
         return response
 
     # Schedules
@@ -133,7 +134,7 @@ class OperatorCalls:
     async def put_schedule(self, request: admin_pb2.RecurringRequest) -> task_pb2.Empty:
         """Creates a schedule, or replaces the one with its name."""
         who, key_max = caller(), self._engine.limits.max_key_len
-        spec, calendar = admin_convert.read_schedule(request, self._reader, key_max)
+        spec, calendar = admin.read_schedule(request, self._reader, key_max)
         require_pools(who, spec.template.pool)
         await self._engine.ask(
             Done, lambda call: PutSchedule(call, spec, calendar, request.paused, who.pools)
@@ -155,14 +156,14 @@ class OperatorCalls:
         """The schedules, by name."""
         scope, response = caller().pools, admin_pb2.ListRecurringResponse()
         for view in await self._engine.ask(tuple, lambda call: ListSchedules(call, scope)):
-            admin_convert.fill_schedule(response.schedules.add(), view.stored)
+            admin.fill_schedule(response.schedules.add(), view.stored)
         return response
 
     async def get_schedule(
         self, request: admin_pb2.GetRecurringRequest
     ) -> admin_pb2.RecurringDetail:
         """Shows one schedule."""
-        return admin_convert.schedule_detail(await self._stored(request))
+        return admin.schedule_detail(await self._stored(request))
 
     async def _stored(self, request: ScheduleRequest) -> StoredSchedule:
         name, scope = _schedule(request)
@@ -211,9 +212,9 @@ class OperatorCalls:
             raise texts.invalid("count", text, PREVIEW_MAX)
         if request.HasField("spec"):
             key_max = self._engine.limits.max_key_len
-            _, calendar = admin_convert.read_schedule(request.spec, self._reader, key_max, "spec.")
+            _, calendar = admin.read_schedule(request.spec, self._reader, key_max, "spec.")
         else:
-            calendar = admin_convert.calendar_of((await self._stored(request)).spec)
+            calendar = admin.calendar_of((await self._stored(request)).spec)
         instants = calendar.upcoming(self._engine.wall(), request.count or PREVIEW_DEFAULT)
         return admin_pb2.PreviewRecurringResponse(at_unix_ns=instants)
 

@@ -6,13 +6,14 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api import convert, texts
+from cronoq_server.api import texts
 from cronoq_server.api.access import audit, tenancy
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
 from cronoq_server.api.backend import Call, Stream
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.messages import write
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     SECOND,
     Admitted,
@@ -87,7 +88,7 @@ class TaskCalls:
     ) -> tasks_pb2.SubmitBatchResponse:
         """Admits all tasks or none."""
         specs = self._reader.read_batch(request.tasks, request.ByteSize())
-        return convert.submit_batch_response(await self._admit(specs, SubmitMode.BATCH))
+        return write.submit_batch_response(await self._admit(specs, SubmitMode.BATCH))
 
     async def _admit(self, specs: Sequence[TaskSpec], mode: SubmitMode) -> Admitted:
         context = call_context()
@@ -104,9 +105,9 @@ class TaskCalls:
         allowed, refused = await tenancy.permitted(self._engine, who, specs)
         if not allowed:
             self._engine.leader()
-            return convert.submit_many_response(Admitted([]), refused)
+            return write.submit_many_response(Admitted([]), refused)
         admitted = await self._engine.submit(allowed, SubmitMode.MANY, who=who)
-        return convert.submit_many_response(admitted, refused)
+        return write.submit_many_response(admitted, refused)
 
     # Single tasks
 
@@ -135,7 +136,7 @@ class TaskCalls:
         """Shows a task."""
         who, target = await self._own(request.task)
         response = task_pb2.TaskInfo()
-        convert.fill_info(response, await self._engine.get(target, who.pools))
+        write.fill_info(response, await self._engine.get(target, who.pools))
         return response
 
     async def describe(self, request: tasks_pb2.GetRequest) -> task_pb2.TaskDetail:
@@ -144,20 +145,20 @@ class TaskCalls:
         detail = await self._engine.ask(
             TaskDetail, lambda call: Get(call, target, detail=True, scope=who.pools)
         )
-        return convert.detail_response(detail, self._bytes_max)
+        return write.detail_response(detail, self._bytes_max)
 
     async def wait(self, request: tasks_pb2.WaitRequest) -> task_pb2.TaskResult:
         """Waits for the end of a task."""
         timeout = self._reader.timeout(request)
         who, target = await self._own(request.task)
         response = task_pb2.TaskResult()
-        convert.fill_result(response, await self._engine.wait(target, timeout, who.pools))
+        write.fill_result(response, await self._engine.wait(target, timeout, who.pools))
         return response
 
     async def get_output(self, request: workers_pb2.GetOutputRequest) -> workers_pb2.Output:
         """The output of a parent of a leased task."""
         result = await self._engine.parent_result(request.lease, request.task_id, caller().pools)
-        return convert.output_response(result)
+        return write.output_response(result)
 
     async def _own(self, task: task_pb2.TaskRef) -> tuple[Principal, TaskRef]:
         """The caller, and the task that it names unless that is another tenant's."""
@@ -181,7 +182,7 @@ class TaskCalls:
         page = await self._engine.list_tasks(
             wanted, request.after, request.limit, newest_first=request.newest_first, scope=who.pools
         )
-        return convert.list_response(page, self._bytes_max)
+        return write.list_response(page, self._bytes_max)
 
     async def bulk(self, request: tasks_pb2.BulkRequest) -> tasks_pb2.BulkResponse:
         """Cancels or redrives one page of tasks."""
@@ -241,7 +242,7 @@ class TaskCalls:
         outputs: bool,
     ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
         """`waiting` has, for each id, the names under which it was asked for."""
-        for message in convert.error_messages(errors):
+        for message in write.error_messages(errors):
             yield message
         if not waiting:
             return
@@ -249,17 +250,17 @@ class TaskCalls:
         async with aclosing(stream):
             async for batch in stream:
                 ended = [one for one in batch.results for _ in waiting.pop(one.task_id, ())]
-                for message in convert.result_messages(ended, self._bytes_max, with_output=outputs):
+                for message in write.result_messages(ended, self._bytes_max, with_output=outputs):
                     yield message
                 errors = [
                     (name, refusal)
                     for task_id, refusal in batch.refusals
                     for name in waiting.pop(int(task_id), ())
                 ]
-                for message in convert.error_messages(errors):
+                for message in write.error_messages(errors):
                     yield message
         late = [(name, WAIT_TIMEOUT) for names in waiting.values() for name in names]
-        for message in convert.error_messages(late):
+        for message in write.error_messages(late):
             yield message
 
     @asynccontextmanager
@@ -281,7 +282,7 @@ class TaskCalls:
         self, stream: WatchStream, request: tasks_pb2.WatchRequest
     ) -> AsyncGenerator[tasks_pb2.StatusEvents, None]:
         async for batch in stream:
-            for message in convert.event_messages(
+            for message in write.event_messages(
                 batch, self._bytes_max, with_cursors=request.bookmarks
             ):
                 yield message

@@ -12,11 +12,11 @@ from cronoq_server.api.access.auth import Authenticator, require_pools
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.operators import OperatorCalls
 from cronoq_server.api.rpc import bodies_of, service_handler
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.routing import all_shards
-from cronoq_server.api.specs import SpecReader
 from cronoq_server.api.tasks import TaskCalls
 from cronoq_server.api.worker_stream import WorkApi
 from cronoq_server.config import LimitsConfig

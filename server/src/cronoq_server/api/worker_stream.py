@@ -22,12 +22,13 @@ import grpc
 from google.protobuf.message import Message
 
 from cronoq_server._proto import workers_pb2
-from cronoq_server.api import frames, texts
+from cronoq_server.api import texts
 from cronoq_server.api.access.auth import Principal, require_labels
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.errors import PROTOCOL_METADATA
-from cronoq_server.api.frames import Registration, ReportReader
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.messages import worker_frames
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.messages.worker_frames import Registration, ReportReader
 from cronoq_server.engine import (
     CancelAttempt,
     CancelledByWorker,
@@ -77,7 +78,9 @@ class WorkApi:
             message = await self._first(context)
             if message is None:
                 return
-            registration = frames.read_register(message, self._reader, self._engine.limits.max_tags)
+            registration = worker_frames.read_register(
+                message, self._reader, self._engine.limits.max_tags
+            )
             session = self._join(who, registration)
             stream = WorkerStream(
                 session,
@@ -219,7 +222,7 @@ class WorkerStream:
             HeartbeatsRead(
                 self._session.number,
                 list(message.leases),
-                frames.read_progress(message) if message.progress else (),
+                worker_frames.read_progress(message) if message.progress else (),
                 message.number,
                 message.last_lease,
             )
@@ -229,9 +232,9 @@ class WorkerStream:
         if which == "complete":
             return self._reports.complete(message.complete)
         if which == "fail":
-            return frames.fail(message.fail)
+            return worker_frames.fail(message.fail)
         if which == "nack":
-            return frames.nack(message.nack)
+            return worker_frames.nack(message.nack)
         assert which == "cancelled", which
         return CancelledByWorker(message.cancelled.lease)
 
@@ -279,23 +282,23 @@ class WorkerStream:
         batches = self._registration.batches
         if isinstance(effect, Joined):
             self._session_ttl = effect.lease_ttl
-            yield frames.registered(effect, self._registration.version, self._bytes_max)
+            yield worker_frames.registered(effect, self._registration.version, self._bytes_max)
         elif isinstance(effect, CancelAttempt):
             yield from (
-                frames.abort_batches(effect, self._bytes_max)
+                worker_frames.abort_batches(effect, self._bytes_max)
                 if batches
-                else frames.single_aborts(effect)
+                else worker_frames.single_aborts(effect)
             )
         elif isinstance(effect, Receipt):
             if batches:
-                yield frames.receipt(effect)
+                yield worker_frames.receipt(effect)
         elif isinstance(effect, ShutdownNotice):
-            yield frames.shutdown(effect.reason, effect.not_leader)
+            yield worker_frames.shutdown(effect.reason, effect.not_leader)
 
     def _leases(self, leases: Sequence[Lease]) -> Iterator[Message]:
         if self._registration.batches:
-            return frames.lease_batches(leases, self._session_ttl, self._bytes_max)
-        return frames.single_leases(leases, self._session_ttl)
+            return worker_frames.lease_batches(leases, self._session_ttl, self._bytes_max)
+        return worker_frames.single_leases(leases, self._session_ttl)
 
 
 def _leases_in(message: Message) -> int:

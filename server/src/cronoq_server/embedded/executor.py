@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from cronoq import _embedding as sdk
-from cronoq_server.api import convert, frames, texts
+from cronoq_server.api import texts
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.api.specs import RESERVED_BYTES
+from cronoq_server.api.messages import worker_frames, write
+from cronoq_server.api.messages.read import RESERVED_BYTES
 from cronoq_server.embedded.errors import SchedulerError, refusals
 from cronoq_server.embedded.handlers import EmbeddedAttempt, Handlers
 from cronoq_server.engine import (
@@ -195,7 +196,7 @@ class Executor:
     # --- attempts --------------------------------------------------------------------------------
 
     def _accept(self, session: Session, dispatch: Dispatch, ttl: int) -> None:
-        for message in frames.single_leases(dispatch.leases, ttl):
+        for message in worker_frames.single_leases(dispatch.leases, ttl):
             job = _Job(sdk.RunningAttempt(cast(Any, message.lease), 0.0, ttl / SECOND), session)
             self._last_lease = max(self._last_lease, job.run.lease)
             self._leases[job.run.lease] = job
@@ -296,7 +297,7 @@ class Executor:
         """A parent's status and output."""
         with refusals():
             result = await self._engine.parent_result(lease, operator.index(task_id))
-        return cast("sdk.workers_pb2.Output", convert.output_response(result))
+        return cast("sdk.workers_pb2.Output", write.output_response(result))
 
     async def _prefetch(
         self, run: sdk.RunningAttempt, parent: int

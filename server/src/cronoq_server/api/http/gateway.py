@@ -41,7 +41,7 @@ from cronoq_server.api.http.listener import HttpListener
 from cronoq_server.api.http.openapi import document
 from cronoq_server.api.http.profiling import PROFILE, Profiler, read_seconds
 from cronoq_server.api.http.table import WATCH, all_routes
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import Address, Config, LimitsConfig
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused

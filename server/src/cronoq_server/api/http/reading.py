@@ -25,7 +25,7 @@ from cronoq_server.api.http.requests import (
     TaskOptions,
 )
 from cronoq_server.api.messages import task_fields
-from cronoq_server.api.specs import REFERENCES_MAX
+from cronoq_server.api.messages.read import REFERENCES_MAX
 from cronoq_server.engine import Refusal
 from cronoq_server.runtime.refusals import Refused
 

@@ -13,7 +13,7 @@ from cronoq_server.api.http.admin_table import operator_routes
 from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Handler, Route, answered
 from cronoq_server.api.http.streams import EVENTS, LINES, StreamRoutes
 from cronoq_server.api.http.task_routes import By, TaskRoutes
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api.messages.read import SpecReader
 
 WATCH: Final = "/v1/watch"
 TASKS: Final = "Tasks"

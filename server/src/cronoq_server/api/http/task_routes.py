@@ -29,7 +29,7 @@ from cronoq_server.api.http.requests import (
     WaitQuery,
 )
 from cronoq_server.api.http.routes import Call, Handler
-from cronoq_server.api.specs import SpecReader, read_wait
+from cronoq_server.api.messages.read import SpecReader, read_wait
 from cronoq_server.engine import (
     SECOND,
     ErrorReason,

@@ -17,8 +17,8 @@ from cronoq_server.api.access.auth import require_pools
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.shards.remote import RemoteShard
-from cronoq_server.api.specs import SpecReader
 from cronoq_server.engine import SECOND, ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.sharding import (

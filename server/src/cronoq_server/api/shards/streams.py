@@ -9,9 +9,9 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.api import convert
 from cronoq_server.api.access.auth import require_pools
 from cronoq_server.api.call_context import caller
+from cronoq_server.api.messages import write
 from cronoq_server.api.messages.task_fields import fill_reference
 from cronoq_server.api.shards.client import LOST, ShardClient
 from cronoq_server.api.shards.merging import MergedWatch, interleaved
@@ -60,7 +60,7 @@ async def wait_many(
 async def _errors(
     errors: Sequence[tuple[TaskRef, Refusal]],
 ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
-    for message in convert.error_messages(errors):
+    for message in write.error_messages(errors):
         yield message
 
 
@@ -87,7 +87,7 @@ async def _results(
         if is_own or refused.refusal.reason not in LOST:
             raise
         lost = [(name, refused.refusal) for asked in names.values() for name in asked]
-        for message in convert.error_messages(lost):
+        for message in write.error_messages(lost):
             yield message
 
 

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Sequence
 from google.protobuf.message import Message
 
 from cronoq_server._proto import admin_pb2
-from cronoq_server.api import convert, texts
-from cronoq_server.api.specs import SpecReader
+from cronoq_server.api import texts
+from cronoq_server.api.messages import write
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     SECOND,
     Calendar,
@@ -139,7 +140,7 @@ def fill_schedule_spec(
     target.name = spec.name
     target.cron = spec.cron
     target.tz = spec.zone
-    convert.fill_spec(target.template, spec.template)
+    write.fill_spec(target.template, spec.template)
     target.overlap = spec.overlap  # type: ignore[assignment]
     target.gap = spec.gap  # type: ignore[assignment]
     target.fold = spec.fold  # type: ignore[assignment]
@@ -226,7 +227,7 @@ def _fill_pool(target: admin_pb2.PoolSnapshot, pool: PoolView, now: Instant) -> 
         target.oldest_ready_s = max(0, now - pool.oldest_ready_at) / SECOND
     for group in pool.groups:
         entry = target.groups.add()
-        convert.fill_pairs(entry.labels, group.labels)
+        write.fill_pairs(entry.labels, group.labels)
         entry.capacity = group.capacity
         entry.busy = group.busy
 
@@ -245,7 +246,7 @@ def workers_response(workers: Sequence[WorkerView]) -> admin_pb2.ListWorkersResp
         entry.id = worker.session
         entry.name = worker.name
         entry.pool = worker.pool
-        convert.fill_pairs(entry.labels, worker.labels)
+        write.fill_pairs(entry.labels, worker.labels)
         entry.slots = worker.slots
         entry.busy = worker.busy
         entry.connected_unix_ns = worker.connected_at

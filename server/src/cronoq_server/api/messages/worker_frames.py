@@ -15,9 +15,9 @@ import msgspec
 
 from cronoq_server._proto import workers_pb2
 from cronoq_server.api import texts
-from cronoq_server.api.convert import fill_pairs, fill_progress
 from cronoq_server.api.errors import PROTOCOL
-from cronoq_server.api.specs import RESERVED_BYTES, SpecReader
+from cronoq_server.api.messages.read import RESERVED_BYTES, SpecReader
+from cronoq_server.api.messages.write import fill_pairs, fill_progress
 from cronoq_server.engine import (
     SECOND,
     CancelAttempt,
