@@ -18,11 +18,10 @@ from msgspec import UNSET, UnsetType
 from cronoq import _endpoint, _payload
 from cronoq.errors import PayloadError
 from cronoq_server._proto import tasks_pb2, workers_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.http import forms, names, reading, requests, streams
 from cronoq_server.api.http.front import HEADERS, HOLDING, WHO
 from cronoq_server.api.http.routes import Call
-from cronoq_server.api.messages import admin, worker_frames, write
+from cronoq_server.api.messages import admin, validators, worker_frames, write
 from cronoq_server.api.messages.read import SpecReader, read_wait
 from cronoq_server.api.shards.merging import MergedWatch
 from cronoq_server.config import ConfigError, LimitsConfig, parse, to_toml
@@ -115,16 +114,16 @@ def values(content: bytes) -> None:
     text = readable(content[8:])
     if text is None:
         return
-    for check in (texts.name, texts.word, texts.resource):
+    for check in (validators.name, validators.word, validators.resource):
         _is_kept(check(text, "field"), text) if _passes(check, text, "field") else None
-    if _passes(texts.key, text, "key", 256):
+    if _passes(validators.key, text, "key", 256):
         assert len(text.encode()) <= 256
-    _passes(texts.pairs, {text[: len(text) // 2]: text[len(text) // 2 :]}, "tags", 64)
-    cleaned = texts.clean(text, 100)
+    _passes(validators.pairs, {text[: len(text) // 2]: text[len(text) // 2 :]}, "tags", 64)
+    cleaned = validators.clean(text, 100)
     assert "\0" not in cleaned
     assert len(cleaned) <= 100
     cleaned.encode()
-    assert texts.shown(text).rstrip("…").isascii()
+    assert validators.shown(text).rstrip("…").isascii()
 
 
 def _passes(check: Callable[..., Any], *given: Any) -> bool:
@@ -144,14 +143,14 @@ def _is_kept(found: str, text: str) -> None:
 def _numbers(content: bytes) -> None:
     (real,) = struct.unpack("<d", content)
     (whole,) = struct.unpack("<q", content)
-    if _passes(texts.duration, real, "field"):
-        assert 0 <= texts.duration(real, "field") <= YEAR
-    delay, fraction = texts.clean_delay(real), texts.clean_fraction(real)
-    assert delay is None or 0 <= delay <= texts.RETRY_AFTER_MAX
+    if _passes(validators.duration, real, "field"):
+        assert 0 <= validators.duration(real, "field") <= YEAR
+    delay, fraction = validators.clean_delay(real), validators.clean_fraction(real)
+    assert delay is None or 0 <= delay <= validators.RETRY_AFTER_MAX
     assert fraction is None or 0 <= fraction <= 1
-    _passes(texts.instant, whole, "field")
+    _passes(validators.instant, whole, "field")
     _passes(names.identity, whole & names.SAFE_MAX, "id")
-    _passes(names.identity, str(whole & texts.ID_MAX), "id")
+    _passes(names.identity, str(whole & validators.ID_MAX), "id")
     _passes(admin.read_rate, real)
     _passes(read_wait, real, "timeout_s", 60.0)
 
@@ -194,7 +193,7 @@ def _query(content: bytes, shape: type[Any]) -> None:
     found = Call(scope).query(shape)
     if isinstance(found, requests.ListQuery):
         reading.filter_message(reading.query_filter(found))
-        names.whole(found.after, "after", texts.ID_MAX)
+        names.whole(found.after, "after", validators.ID_MAX)
     if isinstance(found, requests.WatchQuery):
         names.identities(found.id, "id")
 
@@ -236,7 +235,7 @@ BODIES: Final[dict[type[Any], Callable[[Any], Any]]] = {
         tasks_pb2.SubmitManyRequest(), batch.tasks
     ),
     requests.TaskFilter: reading.filter_message,
-    requests.BulkOrder: lambda order: names.whole(order.after, "after", texts.ID_MAX),
+    requests.BulkOrder: lambda order: names.whole(order.after, "after", validators.ID_MAX),
     requests.WaitOrder: lambda order: names.identities(order.ids, "ids"),
     requests.NewSchedule: lambda schedule: _schedule(reading.schedule_message("s", schedule)),
     requests.SchedulePreview: lambda preview: _schedule(reading.preview_message(preview)),
@@ -302,14 +301,14 @@ def frames_of_workers(content: bytes) -> None:
             text.encode()
     for _, progress in worker_frames.read_progress(message.heartbeats):
         assert progress.fraction is None or 0 <= progress.fraction <= 1
-        assert len(progress.content) <= texts.PROGRESS_MAX
+        assert len(progress.content) <= validators.PROGRESS_MAX
     _passes(worker_frames.read_register, message.register, READER, 64)
 
 
 def events(content: bytes) -> None:
     """Server-sent events: whatever they carry, a reader gets one event of each, whole."""
     head, _, body = content.partition(b"\n")
-    text = texts.clean(text_of(body) if readable(body) is not None else body.decode("latin-1"))
+    text = validators.clean(text_of(body) if readable(body) is not None else body.decode("latin-1"))
     progress = Progress(head, 0.5 if head else None)
     change = StatusEvent(len(body) + 1, "default", text[:64], 4, 1, 5, text, progress)
     after = cursors.encode(1, len(body), 1)

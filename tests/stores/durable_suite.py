@@ -10,7 +10,7 @@ from typing import Protocol
 
 import pytest
 
-from cronoq_server.api.texts import clean
+from cronoq_server.api.messages.validators import clean
 from cronoq_server.engine.ids import pack
 from cronoq_server.engine.model import PastAttempt, ScheduleSpec, Status, TaskFilter
 from cronoq_server.engine.mutations import (

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cronoq_server.api import texts
+from cronoq_server.api.messages import validators
 from cronoq_server.engine.model import (
     YEAR,
     Dependency,
@@ -143,16 +143,16 @@ def test_an_edge_to_the_highest_id_comes_back() -> None:
 
 
 @pytest.mark.parametrize("field", ["deadline_at", "start_at", "not_before"])
-@pytest.mark.parametrize("instant", [0, (1 << 62) + 1, texts.INSTANT_MAX])
+@pytest.mark.parametrize("instant", [0, (1 << 62) + 1, validators.INSTANT_MAX])
 def test_every_instant_that_admission_accepts_can_be_led_from(field: str, instant: int) -> None:
     """A task of a far future is no damaged row: a failover must not end it."""
-    spec = TaskSpec("p", "k", **{field: texts.instant(instant, field)})  # type: ignore[arg-type]
+    spec = TaskSpec("p", "k", **{field: validators.instant(instant, field)})  # type: ignore[arg-type]
     assert read_spec(task_row(TaskInserted(1, EPOCH_START, spec))[7], None) == spec
 
 
 def test_the_largest_durations_and_counts_can_be_led_from() -> None:
     """The same for all that has another bound."""
-    most = texts.UINT32_MAX
+    most = validators.UINT32_MAX
     spec = TaskSpec(
         "p",
         "k",

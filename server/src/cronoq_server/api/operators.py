@@ -6,13 +6,12 @@ from functools import partial
 from typing import Protocol
 
 from cronoq_server._proto import admin_pb2, task_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation, require_pools
 from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient, Scope
-from cronoq_server.api.messages import admin
+from cronoq_server.api.messages import admin, validators
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     Backfilled,
@@ -100,7 +99,7 @@ class OperatorCalls:
         self, request: admin_pb2.PausePoolRequest | admin_pb2.ResumePoolRequest, *, paused: bool
     ) -> task_pb2.Empty:
         """Stops a pool from starting attempts, or lets it start them again."""
-        who, pool = caller(), texts.name(request.pool, "pool")
+        who, pool = caller(), validators.name(request.pool, "pool")
         require_pools(who, pool)
         await self._engine.ask(Done, lambda call: SetPoolPaused(call, pool, paused))
         audit.record(who, Operation.PAUSE_POOL, pool=pool, paused=paused)
@@ -115,10 +114,12 @@ class OperatorCalls:
 
     async def set_resource(self, request: admin_pb2.SetResourceRequest) -> admin_pb2.Resource:
         """Resizes a resource."""
-        name = texts.name(request.name, "name")
+        name = validators.name(request.name, "name")
         permits = request.permits if request.HasField("permits") else None
         rate = admin.read_rate(request.rate) if request.HasField("rate") else None
-        burst = texts.at_least_one(request.burst, "burst") if request.HasField("burst") else None
+        burst = (
+            validators.at_least_one(request.burst, "burst") if request.HasField("burst") else None
+        )
         view = await self._engine.ask(
             ResourceView, lambda call: ResizeResource(call, name, permits, rate, burst)
         )
@@ -190,11 +191,11 @@ class OperatorCalls:
         self, request: admin_pb2.BackfillRecurringRequest
     ) -> admin_pb2.BackfillRecurringResponse:
         """Makes the occurrences of a past range."""
-        start = texts.instant(request.from_unix_ns, "from_unix_ns")
-        end = texts.instant(request.to_unix_ns, "to_unix_ns")
+        start = validators.instant(request.from_unix_ns, "from_unix_ns")
+        end = validators.instant(request.to_unix_ns, "to_unix_ns")
         name, scope = _schedule(request)
         if end > self._engine.wall():
-            raise texts.invalid("to_unix_ns", "must not be in the future")
+            raise validators.invalid("to_unix_ns", "must not be in the future")
         done = await self._engine.ask(
             Backfilled,
             lambda call: BackfillSchedule(call, name, start, end - 1, request.dry_run, scope),
@@ -209,7 +210,7 @@ class OperatorCalls:
         """Computes the next occurrences of a schedule, stored or not."""
         if request.count > PREVIEW_MAX:
             text = f"must be at most {PREVIEW_MAX}, not {request.count}"
-            raise texts.invalid("count", text, PREVIEW_MAX)
+            raise validators.invalid("count", text, PREVIEW_MAX)
         if request.HasField("spec"):
             key_max = self._engine.limits.max_key_len
             _, calendar = admin.read_schedule(request.spec, self._reader, key_max, "spec.")
@@ -221,7 +222,7 @@ class OperatorCalls:
 
 def _schedule(request: ScheduleRequest) -> tuple[str, Scope]:
     """The schedule's name, and the pools in which to look for it."""
-    who, name = caller(), texts.name(request.name, "name")
+    who, name = caller(), validators.name(request.name, "name")
     if not request.pool:
         return name, who.pools
     require_pools(who, request.pool)

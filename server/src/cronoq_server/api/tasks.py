@@ -6,13 +6,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.access import audit, tenancy
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
 from cronoq_server.api.backend import Call, Stream
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
-from cronoq_server.api.messages import write
+from cronoq_server.api.messages import validators, write
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     SECOND,
@@ -94,7 +93,7 @@ class TaskCalls:
         context = call_context()
         allowed, refused = await tenancy.permitted(self._engine, context.who, specs)
         for index, refusal in refused.items():
-            raise Refused(texts.in_batch(refusal, index, len(specs)))
+            raise Refused(validators.in_batch(refusal, index, len(specs)))
         return await self._engine.submit(allowed, mode, context.parking_s(), context.who)
 
     async def submit_many(
@@ -186,7 +185,7 @@ class TaskCalls:
 
     async def bulk(self, request: tasks_pb2.BulkRequest) -> tasks_pb2.BulkResponse:
         """Cancels or redrives one page of tasks."""
-        action = BulkAction(texts.choice(request.action, tuple(BulkAction), "action"))
+        action = BulkAction(validators.choice(request.action, tuple(BulkAction), "action"))
         who, wanted = self._own_filter(request.filter)
         size, after = self._engine.page_size(request.limit), request.after
         done = await self._engine.ask(

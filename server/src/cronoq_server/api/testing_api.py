@@ -13,8 +13,8 @@ from collections.abc import Callable
 import grpc
 
 from cronoq_server._proto import task_pb2, testing_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.access.auth import Authenticator
+from cronoq_server.api.messages import validators
 from cronoq_server.api.rpc import Body, Context, service_handler
 from cronoq_server.engine import SECOND, YEAR, SnapshotQuery
 from cronoq_server.runtime.driver import Driver
@@ -50,7 +50,7 @@ class ClockService:
         seconds = request.seconds
         if math.isnan(seconds) or not 0 < seconds <= YEAR / SECOND:
             text = f"must be above 0 and at most a year ({YEAR // SECOND} s), not {seconds:g}"
-            raise texts.invalid("seconds", text)
+            raise validators.invalid("seconds", text)
         async with self._moving:
             await self._clock.advance(round(seconds * SECOND))
             await self._rest()

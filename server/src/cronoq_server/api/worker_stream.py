@@ -22,11 +22,10 @@ import grpc
 from google.protobuf.message import Message
 
 from cronoq_server._proto import workers_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.access.auth import Principal, require_labels
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.errors import PROTOCOL_METADATA
-from cronoq_server.api.messages import worker_frames
+from cronoq_server.api.messages import validators, worker_frames
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.messages.worker_frames import Registration, ReportReader
 from cronoq_server.engine import (
@@ -122,11 +121,11 @@ class WorkApi:
                 message = await context.read()
         except TimeoutError as error:
             text = f"no register within {REGISTER_TIMEOUT_S:g} s"
-            raise texts.invalid("register", text) from error
+            raise validators.invalid("register", text) from error
         if message is grpc.aio.EOF:
             return None
         if not isinstance(message, workers_pb2.WorkerMessage) or not message.HasField("register"):
-            raise texts.invalid("register", "must be the first message of the stream")
+            raise validators.invalid("register", "must be the first message of the stream")
         return message.register
 
 
@@ -193,7 +192,7 @@ class WorkerStream:
         read, session = self._context.read, self._session
         while (message := await read()) is not grpc.aio.EOF:
             if not isinstance(message, workers_pb2.WorkerMessage):
-                raise texts.invalid("message", "is not a valid cronoq.v1.WorkerMessage")
+                raise validators.invalid("message", "is not a valid cronoq.v1.WorkerMessage")
             which = message.WhichOneof("message")
             if which == "reports":
                 await session.room()
@@ -205,7 +204,7 @@ class WorkerStream:
             elif which == "set_slots":
                 session.set_slots(message.set_slots.slots)
             elif which == "register":
-                raise texts.invalid("register", "may come only once")
+                raise validators.invalid("register", "may come only once")
             elif which is not None:
                 await session.room()
                 session.reported(0, [self._single(which, message)])
@@ -213,7 +212,7 @@ class WorkerStream:
 
     def _read_reports(self, message: workers_pb2.Reports) -> None:
         if not message.number:
-            raise texts.invalid("reports.number", "must be above 0")
+            raise validators.invalid("reports.number", "must be above 0")
         number = message.number if self._registration.batches else 0
         self._session.reported(number, self._reports.reports(message))
 

@@ -15,9 +15,8 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from cronoq import _embedding as sdk
-from cronoq_server.api import texts
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.api.messages import worker_frames, write
+from cronoq_server.api.messages import validators, worker_frames, write
 from cronoq_server.api.messages.read import RESERVED_BYTES
 from cronoq_server.embedded.errors import SchedulerError, refusals
 from cronoq_server.embedded.handlers import EmbeddedAttempt, Handlers
@@ -258,17 +257,19 @@ class Executor:
                 limit = self._engine.limits.max_message_bytes - RESERVED_BYTES
                 if len(output) > limit:
                     return Failed(lease, f"output too large ({len(output)} > {limit} bytes)", True)
-                return Completed(lease, output, texts.clean(outcome.content_type, texts.LABEL_MAX))
+                return Completed(
+                    lease, output, validators.clean(outcome.content_type, validators.LABEL_MAX)
+                )
             case sdk.Failed():
                 return Failed(
                     lease,
-                    texts.clean(outcome.message),
+                    validators.clean(outcome.message),
                     outcome.permanent,
-                    texts.clean_delay(outcome.retry_after_s),
+                    validators.clean_delay(outcome.retry_after_s),
                     interrupted=outcome.interrupted,
                 )
             case sdk.Nacked():
-                return Nacked(lease, texts.clean(outcome.reason))
+                return Nacked(lease, validators.clean(outcome.reason))
             case sdk.Cancelled():
                 return CancelledByWorker(lease)
 

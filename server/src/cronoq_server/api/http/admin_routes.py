@@ -8,7 +8,6 @@ from typing import Any
 from starlette.responses import Response
 
 from cronoq_server._proto import admin_pb2, task_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import missing_shards
 from cronoq_server.api.http import answers, names, reading, responses, writing
@@ -22,6 +21,7 @@ from cronoq_server.api.http.requests import (
     ScheduleQuery,
 )
 from cronoq_server.api.http.routes import Call, Handler
+from cronoq_server.api.messages import validators
 
 
 class AdminRoutes:
@@ -131,10 +131,10 @@ class AdminRoutes:
 
 
 def _name(call: Call) -> str:
-    return texts.name(call.path["name"], "name")
+    return validators.name(call.path["name"], "name")
 
 
 def _schedule(call: Call) -> dict[str, Any]:
     """The schedule that a call is about, and the pool that it is in if that is said."""
     pool = call.query(ScheduleQuery).pool
-    return {"name": _name(call), "pool": texts.name(pool, "pool") if pool else None}
+    return {"name": _name(call), "pool": validators.name(pool, "pool") if pool else None}

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from cronoq_server.api import texts
+from cronoq_server.api.messages import validators
 
 JSON_TYPE: Final = "application/json"
 TEXT_TYPE: Final = "text/plain; charset=utf-8"
@@ -54,11 +54,11 @@ def read(
     if not isinstance(value, UnsetType):
         given.insert(0, "payload")
     if len(given) > 1:
-        raise texts.conflict(given[0], given[1])
+        raise validators.conflict(given[0], given[1])
     if not isinstance(value, UnsetType):
         if content_type and not is_json(content_type):
             # A value of another type would be told in another form than it was given.
-            raise texts.conflict("payload", "a content_type that is not JSON")
+            raise validators.conflict("payload", "a content_type that is not JSON")
         return bytes(value), content_type or JSON_TYPE
     if text is not None:
         return text.encode(), content_type or TEXT_TYPE
@@ -71,7 +71,7 @@ def _decoded(encoded: str) -> bytes:
     try:
         return base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError) as error:
-        raise texts.invalid("payload_base64", "is not base64 with padding") from error
+        raise validators.invalid("payload_base64", "is not base64 with padding") from error
 
 
 def write(content: bytes, content_type: str) -> Form:

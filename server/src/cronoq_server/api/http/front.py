@@ -15,13 +15,13 @@ from functools import lru_cache
 from typing import Any, Final, Protocol, TypeAlias
 from urllib.parse import urlsplit
 
-from cronoq_server.api import texts
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Hold, Principal
 from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.connection import CERTIFICATE_NAMES
+from cronoq_server.api.messages import validators
 from cronoq_server.config import MIB
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
@@ -178,7 +178,7 @@ class Front:
             raise too_large(int(length), most)
         encoding = headers.get("content-encoding", "identity").strip().lower()
         if encoding not in ("identity", "gzip"):
-            text = f"content-encoding: must be gzip or absent, not {texts.shown(encoding)}"
+            text = f"content-encoding: must be gzip or absent, not {validators.shown(encoding)}"
             raise Unreadable(415, ErrorReason.INVALID_FIELD, text)
         try:
             async with asyncio.timeout(BODY_TIMEOUT_S):
@@ -288,11 +288,15 @@ def check_local(headers: Mapping[str, str], method: str) -> None:
         Refused: Its `Host` names another one, or a page of another one sent it.
     """
     if not _is_local(headers.get("host", "")):
-        shown = texts.shown(headers.get("host", ""))
-        raise texts.invalid("host", f"must name this machine (localhost, 127.0.0.1), not {shown}")
+        shown = validators.shown(headers.get("host", ""))
+        raise validators.invalid(
+            "host", f"must name this machine (localhost, 127.0.0.1), not {shown}"
+        )
     origin = headers.get("origin")
     if origin is not None and method not in ("GET", "HEAD") and not _is_local_origin(origin):
-        raise texts.invalid("origin", f"pages of {texts.shown(origin)} may change nothing here")
+        raise validators.invalid(
+            "origin", f"pages of {validators.shown(origin)} may change nothing here"
+        )
 
 
 @lru_cache(maxsize=256)

@@ -13,7 +13,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta
 
-from cronoq_server.api import texts
+from cronoq_server.api.messages import validators
 from cronoq_server.engine import (
     BulkAction,
     CatchUp,
@@ -99,7 +99,7 @@ def whole(given: Whole, field: str, most: int) -> int:
     """
     number = int(given)
     if number > most:
-        raise texts.invalid(field, f"must be at most {most}, not {number}", most)
+        raise validators.invalid(field, f"must be at most {most}, not {number}", most)
     return number
 
 
@@ -109,9 +109,9 @@ def identity(given: Whole, field: str) -> int:
     Raises:
         Refused: It is 0 or beyond 64 bits.
     """
-    number = whole(given, field, texts.ID_MAX)
+    number = whole(given, field, validators.ID_MAX)
     if number == 0:
-        raise texts.invalid(field, "must be above 0")
+        raise validators.invalid(field, "must be above 0")
     return number
 
 
@@ -121,7 +121,7 @@ def instant(given: Whole, field: str) -> int:
     Raises:
         Refused: It is beyond 63 bits.
     """
-    return whole(given, field, texts.INSTANT_MAX)
+    return whole(given, field, validators.INSTANT_MAX)
 
 
 def identities(given: Iterable[Whole], field: str) -> list[int]:

@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Final
 from urllib.parse import parse_qsl
 
-from cronoq_server.api import texts
+from cronoq_server.api.messages import validators
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 
@@ -71,14 +71,14 @@ def read_seconds(query: bytes) -> float:
     seconds = SECONDS_DEFAULT
     for name, value in parse_qsl(query.decode("latin-1"), keep_blank_values=True):
         if name != "seconds":
-            raise texts.invalid(texts.shown(name), "is not known")
+            raise validators.invalid(validators.shown(name), "is not known")
         try:
             seconds = float(value)
         except ValueError:
             seconds = 0.0
         if not SECONDS_MIN <= seconds <= SECONDS_MAX:
-            text = f"must be from {SECONDS_MIN:g} to {SECONDS_MAX:g}, not {texts.shown(value)}"
-            raise texts.invalid("seconds", text, int(SECONDS_MAX))
+            text = f"must be from {SECONDS_MIN:g} to {SECONDS_MAX:g}, not {validators.shown(value)}"
+            raise validators.invalid("seconds", text, int(SECONDS_MAX))
     return seconds
 
 

@@ -13,7 +13,6 @@ from typing import Final, TypeVar
 import msgspec
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.http import forms, names
 from cronoq_server.api.http.requests import (
     ListQuery,
@@ -24,7 +23,7 @@ from cronoq_server.api.http.requests import (
     TaskFilter,
     TaskOptions,
 )
-from cronoq_server.api.messages import task_fields
+from cronoq_server.api.messages import task_fields, validators
 from cronoq_server.api.messages.read import REFERENCES_MAX
 from cronoq_server.engine import Refusal
 from cronoq_server.runtime.refusals import Refused
@@ -71,13 +70,13 @@ def body(content: bytes, shape: type[T]) -> T:
             _check_entries(content)
         return msgspec.json.decode(content, type=shape)
     except UnicodeDecodeError as error:
-        raise texts.invalid("body", f"is not UTF-8 at byte {error.start}") from error
+        raise validators.invalid("body", f"is not UTF-8 at byte {error.start}") from error
     except msgspec.ValidationError as error:
         raise misshapen(error, "body") from error
     except msgspec.DecodeError as error:
-        raise texts.invalid("body", f"is not JSON: {error}") from error
+        raise validators.invalid("body", f"is not JSON: {error}") from error
     except RecursionError as error:
-        raise texts.invalid("body", "is nested too deeply") from error
+        raise validators.invalid("body", "is nested too deeply") from error
 
 
 def _check_entries(content: bytes | msgspec.Raw, field: str = "") -> None:
@@ -101,7 +100,7 @@ def _check_entries(content: bytes | msgspec.Raw, field: str = "") -> None:
     most = REFERENCES_MAX if field in ("ids", "keys") else ENTRIES_MAX
     if count > most:
         text = f"has {count} entries, the limit is {most}"
-        raise texts.invalid(field or "body", text, most)
+        raise validators.invalid(field or "body", text, most)
     for name, part in parts.items():
         # Tasks are counted against the limit of a batch.
         if len(bytes(part)) > LARGE_BYTES and name not in ("payload", "tasks"):
@@ -128,7 +127,7 @@ def misshapen(error: msgspec.ValidationError, whole: str, within: str = "") -> R
         text = "is not known" if "unknown" in text else "must be given"
     field = field.replace("[...]", "")
     field = f"{within}{field}" if field else whole
-    return texts.invalid(field, _TYPES.sub(_in_words, text[0].lower() + text[1:]))
+    return validators.invalid(field, _TYPES.sub(_in_words, text[0].lower() + text[1:]))
 
 
 def _in_words(match: re.Match[str]) -> str:
@@ -198,7 +197,7 @@ def fill_task(target: task_pb2.TaskSpec, task: NewTask) -> None:
 
 def _fill_dep(target: task_pb2.Dep, dep: NewDep, field: str) -> None:
     if (dep.id is None) == (dep.key is None):
-        raise texts.invalid(field, "must name a task by either id or key")
+        raise validators.invalid(field, "must name a task by either id or key")
     if dep.key is not None:
         target.target.key = dep.key
     elif dep.id is not None:
@@ -219,9 +218,9 @@ def add_members(
         except msgspec.ValidationError as error:
             refused = misshapen(error, f"tasks[{index}]", f"tasks[{index}].")
         except Refused as error:
-            refused = texts.within(f"tasks[{index}]", error.refusal)
+            refused = validators.within(f"tasks[{index}]", error.refusal)
         del request.tasks[-1]
-        refusals[index] = texts.at_index(refused.refusal, index)
+        refusals[index] = validators.at_index(refused.refusal, index)
     return refusals
 
 
@@ -251,9 +250,9 @@ def query_filter(query: ListQuery) -> TaskFilter:
     for tag in query.tag:
         name, equals, value = tag.partition("=")
         if not equals:
-            raise texts.invalid("tag", f"must be name=value, not {texts.shown(tag)}")
+            raise validators.invalid("tag", f"must be name=value, not {validators.shown(tag)}")
         if tags.setdefault(name, value) != value:
-            raise texts.invalid("tag", f"gives {texts.shown(name)} two values")
+            raise validators.invalid("tag", f"gives {validators.shown(name)} two values")
     return TaskFilter(
         pools=query.pool,
         statuses=query.status,
@@ -280,7 +279,7 @@ def schedule_message(name: str, schedule: NewSchedule) -> admin_pb2.RecurringReq
     try:
         fill_task(message.template, schedule.template)
     except Refused as refused:
-        raise texts.within("template", refused.refusal) from refused
+        raise validators.within("template", refused.refusal) from refused
     # A template without any field is one all the same.
     message.template.SetInParent()
     message.overlap = names.OVERLAPS[schedule.overlap]  # type: ignore[assignment]

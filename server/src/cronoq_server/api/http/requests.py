@@ -23,7 +23,7 @@ from cronoq_server.api.http.names import (
     StatusName,
     Whole,
 )
-from cronoq_server.api.texts import UINT32_MAX
+from cronoq_server.api.messages.validators import UINT32_MAX
 
 Text: TypeAlias = str
 Uint32: TypeAlias = Annotated[int, Meta(ge=0, le=UINT32_MAX)]

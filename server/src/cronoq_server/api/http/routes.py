@@ -16,12 +16,12 @@ from msgspec import inspect
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cronoq_server.api import texts
 from cronoq_server.api.access.auth import Principal, require
 from cronoq_server.api.call_context import missing_metadata
 from cronoq_server.api.http import answers, reading
 from cronoq_server.api.http.front import BODY, HEADERS, HOLDING, WHO, Holding, Unreadable
 from cronoq_server.api.http.requests import NoQuery
+from cronoq_server.api.messages import validators
 from cronoq_server.api.rpc import OPERATIONS
 from cronoq_server.engine import ErrorReason
 from cronoq_server.runtime.refusals import Refused
@@ -79,7 +79,7 @@ class Call:
             )
         except ValueError as error:
             text = f"has more than {QUERY_FIELDS_MAX} parts"
-            raise texts.invalid("query", text, QUERY_FIELDS_MAX) from error
+            raise validators.invalid("query", text, QUERY_FIELDS_MAX) from error
 
     def query(self, shape: type[T]) -> T:
         """What the query says.
@@ -93,7 +93,7 @@ class Call:
             if name in lists:
                 values.setdefault(name, []).append(value)
             elif name in values:
-                raise texts.invalid(name, "must be given once")
+                raise validators.invalid(name, "must be given once")
             else:
                 values[name] = value
         try:
@@ -111,7 +111,7 @@ class Call:
         media = self.headers.get("content-type", "").partition(";")[0].strip().lower()
         if media != "application/json":
             # Forms of foreign pages can send other types to this machine without being asked.
-            shown = texts.shown(media) if media else "absent"
+            shown = validators.shown(media) if media else "absent"
             text = f"content-type: must be application/json (curl: --json), is {shown}"
             raise Unreadable(415, ErrorReason.INVALID_FIELD, text, ("field", "content-type"))
         return reading.body(self._scope[BODY], shape)

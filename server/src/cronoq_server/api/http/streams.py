@@ -17,13 +17,13 @@ import msgspec
 from starlette.responses import Response
 
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.access.auth import UNAUTHENTICATED
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import missing_shards
 from cronoq_server.api.http import answers, names, responses, writing
 from cronoq_server.api.http.requests import NoQuery, WaitOrder, WatchQuery
 from cronoq_server.api.http.routes import Call
+from cronoq_server.api.messages import validators
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 
@@ -80,7 +80,7 @@ class StreamRoutes:
         else:
             cursor = read_cursor(query.after_cursor, "after_cursor")
         request = tasks_pb2.WatchRequest(
-            pools=[texts.name(pool, "pool") for pool in query.pool],
+            pools=[validators.name(pool, "pool") for pool in query.pool],
             ids=names.identities(query.id, "id"),
             keys=query.key,
             all_transitions=query.all_transitions,
@@ -200,11 +200,11 @@ def read_cursor(text: str, field: str) -> bytes:
     if text == FROM_NOW:
         return b""
     if len(text) > CURSOR_MAX:
-        raise texts.invalid(field, f"has {len(text)} characters, the limit is {CURSOR_MAX}")
+        raise validators.invalid(field, f"has {len(text)} characters, the limit is {CURSOR_MAX}")
     try:
         return base64.b64decode(text.encode(), b"-_", validate=True)
     except (binascii.Error, ValueError) as error:
-        raise texts.invalid(field, f"is no cursor: {texts.shown(text)}") from error
+        raise validators.invalid(field, f"is no cursor: {validators.shown(text)}") from error
 
 
 def cursor_text(cursor: bytes) -> str:

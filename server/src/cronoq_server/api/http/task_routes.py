@@ -11,7 +11,6 @@ import msgspec
 from starlette.responses import Response
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import call_context, missing_shards
 from cronoq_server.api.http import answers, names, reading, responses, writing
@@ -29,6 +28,7 @@ from cronoq_server.api.http.requests import (
     WaitQuery,
 )
 from cronoq_server.api.http.routes import Call, Handler
+from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import SpecReader, read_wait
 from cronoq_server.engine import (
     SECOND,
@@ -78,7 +78,9 @@ class TaskRoutes:
         """
         given = call.path["id"]
         if not given.isascii() or not given.isdecimal() or len(given) > 20:
-            raise texts.invalid("id", f"must be a whole number above 0, not {texts.shown(given)}")
+            raise validators.invalid(
+                "id", f"must be a whole number above 0, not {validators.shown(given)}"
+            )
         return task_pb2.TaskRef(id=names.identity(given, "id"))
 
     def by_key(self, call: Call) -> task_pb2.TaskRef:
@@ -131,7 +133,7 @@ class TaskRoutes:
             if index in unreadable:
                 answer = unreadable[index]
             elif (outcome := next(sent)).HasField("error"):
-                refusal = texts.at_index(writing.refusal_in(outcome.error), index)
+                refusal = validators.at_index(writing.refusal_in(outcome.error), index)
                 answer = reading.renamed(refusal, index)
             else:
                 answer = outcome.response
@@ -239,7 +241,7 @@ class TaskRoutes:
         message = reading.filter_message(reading.query_filter(query))
         # The filter's fields have the same numbers in both messages.
         request = tasks_pb2.ListTasksRequest.FromString(message.SerializeToString())
-        request.after = names.whole(query.after, "after", texts.ID_MAX)
+        request.after = names.whole(query.after, "after", validators.ID_MAX)
         request.limit, request.newest_first = query.limit, query.newest_first
         page = await self._calls["ListTasks"](request)
         shown, following = self._fitting(page.tasks, page.next_after)
@@ -280,7 +282,7 @@ class TaskRoutes:
         request = tasks_pb2.BulkRequest(
             filter=reading.filter_message(order.filter),
             action=names.ACTIONS[order.action],  # type: ignore[arg-type]
-            after=names.whole(order.after, "after", texts.ID_MAX),
+            after=names.whole(order.after, "after", validators.ID_MAX),
             limit=order.limit,
             dry_run=order.dry_run,
         )
@@ -289,7 +291,7 @@ class TaskRoutes:
         except Refused as refused:
             field = dict(refused.refusal.details).get("field", "")
             if field.partition("[")[0] in order.filter.__struct_fields__:
-                raise texts.within("filter", refused.refusal) from refused
+                raise validators.within("filter", refused.refusal) from refused
             raise
 
 
@@ -305,13 +307,13 @@ def _add_headers(message: task_pb2.TaskSpec, call: Call) -> None:
         if quoted := _QUOTED.fullmatch(text):
             text = re.sub(r"\\(.)", r"\1", quoted[1])
         if message.key and message.key != text:
-            raise texts.conflict("key", "another key in the header Idempotency-Key")
+            raise validators.conflict("key", "another key in the header Idempotency-Key")
         message.key = text
     trace = call.headers.get("traceparent", "")
     if not message.trace_context and _TRACE_PARENT.fullmatch(trace):
         message.trace_context["traceparent"] = trace
         state = call.headers.get("tracestate", "")
-        if state and len(state) <= texts.TRACE_VALUE_MAX:
+        if state and len(state) <= validators.TRACE_VALUE_MAX:
             message.trace_context["tracestate"] = state
 
 

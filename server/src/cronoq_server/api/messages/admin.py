@@ -7,8 +7,7 @@ from collections.abc import Iterable, Sequence
 from google.protobuf.message import Message
 
 from cronoq_server._proto import admin_pb2
-from cronoq_server.api import texts
-from cronoq_server.api.messages import write
+from cronoq_server.api.messages import validators, write
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     SECOND,
@@ -54,17 +53,17 @@ def read_schedule(
     Raises:
         Refused: A field breaks its rule, or the expression or zone can't be read.
     """
-    name = texts.name(message.name, f"{field}name")
+    name = validators.name(message.name, f"{field}name")
     template = read_template(message, reader, key_max - OCCURRENCE_MARK, field)
     spec = ScheduleSpec(
         name=name,
         cron=message.cron,
         template=template,
         zone=message.tz or "UTC",
-        overlap=texts.choice(message.overlap or 1, tuple(Overlap), f"{field}overlap"),
-        gap=texts.choice(message.gap or 1, tuple(Gap), f"{field}gap"),
-        fold=texts.choice(message.fold or 1, tuple(Fold), f"{field}fold"),
-        catch_up=texts.choice(message.catch_up or 1, tuple(CatchUp), f"{field}catch_up"),
+        overlap=validators.choice(message.overlap or 1, tuple(Overlap), f"{field}overlap"),
+        gap=validators.choice(message.gap or 1, tuple(Gap), f"{field}gap"),
+        fold=validators.choice(message.fold or 1, tuple(Fold), f"{field}fold"),
+        catch_up=validators.choice(message.catch_up or 1, tuple(CatchUp), f"{field}catch_up"),
     )
     return spec, calendar_of(spec)
 
@@ -78,7 +77,7 @@ def read_template(
         Refused: It has dependencies or a start, or a field breaks its rule.
     """
     if not message.HasField("template"):
-        raise texts.invalid(f"{field}template", "must be given")
+        raise validators.invalid(f"{field}template", "must be given")
     template = reader.read(message.template, f"{field}template")
     for name, given in (
         ("deps", template.dependencies),
@@ -88,9 +87,9 @@ def read_template(
         ("not_before_unix_ns", template.not_before is not None),
     ):
         if given:
-            raise texts.invalid(f"{field}template.{name}", "does not belong to a schedule")
+            raise validators.invalid(f"{field}template.{name}", "does not belong to a schedule")
     if template.key:
-        texts.key(template.key, f"{field}template.key", key_max)
+        validators.key(template.key, f"{field}template.key", key_max)
     return template
 
 
@@ -158,7 +157,7 @@ def read_rate(rate: float) -> int:
         Refused: It is not above 0, or too large.
     """
     if not 0 < rate <= RATE_MAX:
-        raise texts.invalid("rate", f"must be above 0 and at most {RATE_MAX:g}, not {rate:g}")
+        raise validators.invalid("rate", f"must be above 0 and at most {RATE_MAX:g}, not {rate:g}")
     return max(1, round(rate * NANO))
 
 

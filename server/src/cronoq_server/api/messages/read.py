@@ -16,7 +16,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api import texts
+from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.task_fields import EXCLUSIVE, FIELDS, read_reference
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
@@ -88,9 +88,9 @@ class SpecReader:
         self.task_bytes_max = limits.max_message_bytes - RESERVED_BYTES
         self.limits = limits
         self.default_pool = pools[0] if len(pools) == 1 else DEFAULT_POOL
-        self._kinds = _Words(lambda text: texts.word(text, "kind"), DEFAULT_KIND)
-        self._pools = _Words(lambda text: texts.name(text, "pool"), self.default_pool)
-        self._types = _Words(lambda text: texts.word(text, "content_type"), "")
+        self._kinds = _Words(lambda text: validators.word(text, "kind"), DEFAULT_KIND)
+        self._pools = _Words(lambda text: validators.name(text, "pool"), self.default_pool)
+        self._types = _Words(lambda text: validators.word(text, "content_type"), "")
 
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Takes other bounds from now on; that on bytes stays."""
@@ -102,7 +102,7 @@ class SpecReader:
         Raises:
             Refused: It is no name.
         """
-        return texts.name(text, field) if text else self.default_pool
+        return validators.name(text, field) if text else self.default_pool
 
     def reference(self, message: task_pb2.TaskRef, field: str = "task") -> TaskRef:
         """The task that a caller means.
@@ -118,7 +118,7 @@ class SpecReader:
         Raises:
             Refused: It breaks a rule.
         """
-        return texts.key(text, field, self.limits.max_key_len)
+        return validators.key(text, field, self.limits.max_key_len)
 
     def filter(self, request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter) -> TaskFilter:
         """Which tasks a listing is about.
@@ -130,17 +130,17 @@ class SpecReader:
             count = len(getattr(request, field))
             if count > NAMES_MAX:
                 text = f"has {count} entries, the limit is {NAMES_MAX}"
-                raise texts.invalid(field, text, NAMES_MAX)
+                raise validators.invalid(field, text, NAMES_MAX)
         return TaskFilter(
-            pools=tuple(texts.name(pool, "pools") for pool in request.pools),
+            pools=tuple(validators.name(pool, "pools") for pool in request.pools),
             statuses=tuple(
-                texts.choice(status, _STATUSES, "statuses") for status in request.statuses
+                validators.choice(status, _STATUSES, "statuses") for status in request.statuses
             ),
-            kinds=tuple(texts.word(kind, "kinds") for kind in request.kinds),
+            kinds=tuple(validators.word(kind, "kinds") for kind in request.kinds),
             keys=tuple(self.key(key, "keys") for key in request.keys),
-            tags=texts.pairs(request.tags, "tags", NAMES_MAX),
-            tenants=tuple(texts.name(tenant, "tenants") for tenant in request.tenants),
-            schedule=texts.name(request.schedule, "schedule") if request.schedule else "",
+            tags=validators.pairs(request.tags, "tags", NAMES_MAX),
+            tenants=tuple(validators.name(tenant, "tenants") for tenant in request.tenants),
+            schedule=validators.name(request.schedule, "schedule") if request.schedule else "",
         )
 
     def references(
@@ -154,12 +154,12 @@ class SpecReader:
         count = len(request.ids) + len(request.keys)
         if count > REFERENCES_MAX:
             text = f"names {count} tasks, the limit is {REFERENCES_MAX}"
-            raise texts.invalid("ids", text, REFERENCES_MAX)
+            raise validators.invalid("ids", text, REFERENCES_MAX)
         ids, keys = tuple(request.ids), []
         errors: list[tuple[TaskRef, Refusal]] = []
         if 0 in ids:
             errors = [
-                (0, texts.invalid(f"ids[{index}]", "must be above 0").refusal)
+                (0, validators.invalid(f"ids[{index}]", "must be above 0").refusal)
                 for index, task_id in enumerate(ids)
                 if not task_id
             ]
@@ -180,7 +180,7 @@ class SpecReader:
         ids, keys, errors = self.references(request)
         for _, refusal in errors:
             raise Refused(refusal)
-        pools = tuple(texts.name(pool, "pools") for pool in request.pools)
+        pools = tuple(validators.name(pool, "pools") for pool in request.pools)
         return WatchFilter(pools, ids, keys, request.all_transitions)
 
     def timeout(self, request: Message, field: str = "timeout_s") -> int:
@@ -196,7 +196,7 @@ class SpecReader:
         """
         size = message.ByteSize()
         if size > self.task_bytes_max:
-            raise texts.too_large(field, size, self.task_bytes_max)
+            raise validators.too_large(field, size, self.task_bytes_max)
         values: dict[str, Any] = {"kind": DEFAULT_KIND, "pool": self.default_pool}
         fields, limits = _BY_DESCRIPTOR, self.limits
         try:
@@ -205,9 +205,9 @@ class SpecReader:
                 values[attribute] = read(value, name, limits)
             for first, second, relative, absolute in EXCLUSIVE:
                 if absolute in values and relative in values:
-                    raise texts.conflict(first, second)
+                    raise validators.conflict(first, second)
         except Refused as refused:
-            raise texts.within(field, refused.refusal) from refused
+            raise validators.within(field, refused.refusal) from refused
         return TaskSpec(**values)
 
     def read_batch(self, messages: Sequence[task_pb2.TaskSpec], size: int) -> list[TaskSpec]:
@@ -224,13 +224,13 @@ class SpecReader:
         for index, spec in enumerate(self.read_many(messages, size)):
             if isinstance(spec, Refusal):
                 raise Refused(
-                    texts.at_index(self._refusal(messages[index], f"tasks[{index}]"), index)
+                    validators.at_index(self._refusal(messages[index], f"tasks[{index}]"), index)
                 )
             specs.append(spec)
         edges = sum(len(spec.dependencies) for spec in specs)
         if edges > self.limits.max_deps_per_batch:
             limit = self.limits.max_deps_per_batch
-            raise texts.invalid("tasks", f"have {edges} deps, the limit is {limit}", limit)
+            raise validators.invalid("tasks", f"have {edges} deps, the limit is {limit}", limit)
         return specs
 
     def check_count(self, count: int) -> None:
@@ -241,7 +241,7 @@ class SpecReader:
         """
         limit = self.limits.max_tasks_per_batch
         if not count:
-            raise texts.invalid("tasks", f"must have 1 to {limit} members, not none", limit)
+            raise validators.invalid("tasks", f"must have 1 to {limit} members, not none", limit)
         if count > limit:
             raise Refused(
                 Refusal(
@@ -276,7 +276,7 @@ class SpecReader:
         try:
             return self.read(message)
         except Refused as refused:
-            return texts.at_index(refused.refusal, index)
+            return validators.at_index(refused.refusal, index)
 
     def _refusal(self, message: task_pb2.TaskSpec, name: str) -> Refusal:
         """Why a spec that was refused is, in words that tell which of a batch it is."""
@@ -331,7 +331,7 @@ def read_wait(seconds: float | None, field: str, most_s: float) -> int:
         Refused: It is no duration.
     """
     most = round(most_s * SECOND)
-    return most if seconds is None else min(most, texts.duration(seconds, field))
+    return most if seconds is None else min(most, validators.duration(seconds, field))
 
 
 def _field_size(length: int) -> int:

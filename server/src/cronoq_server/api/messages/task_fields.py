@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from cronoq_server._proto import task_pb2
-from cronoq_server.api import texts
+from cronoq_server.api.messages import validators
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import SECOND, Dependency, EdgeCondition, Pairs, RetryPolicy, TaskRef
 
@@ -53,9 +53,9 @@ def read_reference(message: task_pb2.TaskRef, field: str, limits: LimitsConfig) 
         Refused: Neither id nor key is given, or the key is invalid.
     """
     if message.HasField("key"):
-        return texts.key(message.key, f"{field}.key", limits.max_key_len)
+        return validators.key(message.key, f"{field}.key", limits.max_key_len)
     if not message.id:
-        raise texts.invalid(field, "must name a task by an id above 0 or by a key")
+        raise validators.invalid(field, "must name a task by an id above 0 or by a key")
     return message.id
 
 
@@ -71,12 +71,12 @@ def _read_retry(value: task_pb2.RetryPolicy, field: str, _limits: LimitsConfig) 
     multiplier = value.multiplier
     if not math.isfinite(multiplier) or not 0 <= multiplier <= MULTIPLIER_MAX:
         text = f"must be from 0 to {MULTIPLIER_MAX:g}, not {multiplier:g}"
-        raise texts.invalid(f"{field}.multiplier", text, MULTIPLIER_MAX)
+        raise validators.invalid(f"{field}.multiplier", text, MULTIPLIER_MAX)
     return RetryPolicy(
         max_attempts=value.max_attempts,
-        initial_backoff=texts.duration(value.initial_backoff_s, f"{field}.initial_backoff_s"),
+        initial_backoff=validators.duration(value.initial_backoff_s, f"{field}.initial_backoff_s"),
         multiplier=multiplier,
-        max_backoff=texts.duration(value.max_backoff_s, f"{field}.max_backoff_s"),
+        max_backoff=validators.duration(value.max_backoff_s, f"{field}.max_backoff_s"),
         jitter=value.jitter,
         inherit_jitter=value.inherit_jitter,
     )
@@ -87,11 +87,11 @@ def _read_dependencies(
 ) -> tuple[Dependency, ...]:
     limit = limits.max_deps
     if len(value) > limit:
-        raise texts.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
+        raise validators.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
     edges = []
     for index, edge in enumerate(value):
         at = f"{field}[{index}]"
-        texts.choice(edge.cond, _CONDITIONS, f"{at}.cond")
+        validators.choice(edge.cond, _CONDITIONS, f"{at}.cond")
         target = read_reference(edge.target, f"{at}.target", limits)
         edges.append(Dependency(target, _CONDITIONS[edge.cond]))
     return tuple(edges)
@@ -102,29 +102,29 @@ def _read_resources(
 ) -> tuple[tuple[str, int], ...]:
     limit = limits.max_resources
     if len(value) > limit:
-        raise texts.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
+        raise validators.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
     amounts = []
     for entry in sorted(value):
-        at = f"{field}[{texts.shown(entry)}]"
-        texts.resource(entry, at)
+        at = f"{field}[{validators.shown(entry)}]"
+        validators.resource(entry, at)
         if value[entry] < 1:
-            raise texts.invalid(at, "must be at least 1", 1)
+            raise validators.invalid(at, "must be at least 1", 1)
         amounts.append((entry, value[entry]))
     return tuple(amounts)
 
 
 def _read_trace(value: Mapping[str, str], field: str, _limits: LimitsConfig) -> Pairs:
-    if len(value) > texts.TRACE_ENTRIES_MAX:
-        limit = texts.TRACE_ENTRIES_MAX
-        raise texts.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
+    if len(value) > validators.TRACE_ENTRIES_MAX:
+        limit = validators.TRACE_ENTRIES_MAX
+        raise validators.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
     return tuple(
         (
-            texts.word(entry, field),
-            texts.word(
+            validators.word(entry, field),
+            validators.word(
                 value[entry],
-                f"{field}[{texts.shown(entry)}]",
+                f"{field}[{validators.shown(entry)}]",
                 empty=True,
-                limit=texts.TRACE_VALUE_MAX,
+                limit=validators.TRACE_VALUE_MAX,
             ),
         )
         for entry in sorted(value)
@@ -156,19 +156,25 @@ def _write_seconds(target: task_pb2.TaskSpec, name: str, nanoseconds: int) -> No
 
 
 # Few distinct words occur: each is checked once, and all tasks share its string.
-_word = lru_cache(4096)(texts.word)
-_name = lru_cache(4096)(texts.name)
+_word = lru_cache(4096)(validators.word)
+_name = lru_cache(4096)(validators.name)
 
 BYTES: Final = FieldType(lambda value, _field, _limits: value)
 WORD: Final = FieldType(lambda value, field, _: _word(value, field))
 NAME: Final = FieldType(lambda value, field, _: _name(value, field))
-KEY: Final = FieldType(lambda value, field, limits: texts.key(value, field, limits.max_key_len))
-SECONDS: Final = FieldType(lambda value, field, _: texts.duration(value, field), _write_seconds)
-INSTANT: Final = FieldType(lambda value, field, _: texts.instant(value, field))
-PRIORITY: Final = FieldType(lambda value, field, _: texts.choice(value, _PRIORITIES, field))
-MISS_POLICY: Final = FieldType(lambda value, field, _: texts.choice(value, _MISS_POLICIES, field))
+KEY: Final = FieldType(
+    lambda value, field, limits: validators.key(value, field, limits.max_key_len)
+)
+SECONDS: Final = FieldType(
+    lambda value, field, _: validators.duration(value, field), _write_seconds
+)
+INSTANT: Final = FieldType(lambda value, field, _: validators.instant(value, field))
+PRIORITY: Final = FieldType(lambda value, field, _: validators.choice(value, _PRIORITIES, field))
+MISS_POLICY: Final = FieldType(
+    lambda value, field, _: validators.choice(value, _MISS_POLICIES, field)
+)
 PAIRS: Final = FieldType(
-    lambda value, field, limits: texts.pairs(value, field, limits.max_tags), _write_map
+    lambda value, field, limits: validators.pairs(value, field, limits.max_tags), _write_map
 )
 AMOUNTS: Final = FieldType(_read_resources, _write_map)
 TRACE: Final = FieldType(_read_trace, _write_map)

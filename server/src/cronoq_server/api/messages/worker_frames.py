@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from cronoq_server._proto import workers_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.errors import PROTOCOL
+from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import RESERVED_BYTES, SpecReader
 from cronoq_server.api.messages.write import fill_pairs, fill_progress
 from cronoq_server.engine import (
@@ -80,20 +80,20 @@ def read_register(
     """
     if len(message.kinds) > KINDS_MAX:
         text = f"has {len(message.kinds)} entries, the limit is {KINDS_MAX}"
-        raise texts.invalid("register.kinds", text, KINDS_MAX)
+        raise validators.invalid("register.kinds", text, KINDS_MAX)
     version = min(PROTOCOL, message.protocol_version or PROTOCOL - 1)
     resume = None
     if version >= PROTOCOL and message.HasField("resume"):
-        token = message.resume.session_token[: texts.TOKEN_MAX]
+        token = message.resume.session_token[: validators.TOKEN_MAX]
         resume = Resume(token, tuple(message.resume.leases))
     return Registration(
         pool=reader.pool(message.pool, "register.pool"),
         slots=message.slots,
-        name=texts.clean(message.worker_name, texts.LABEL_MAX),
-        labels=texts.pairs(message.labels, "register.labels", labels_max),
-        kinds=tuple(sorted({texts.word(kind, "register.kinds") for kind in message.kinds})),
+        name=validators.clean(message.worker_name, validators.LABEL_MAX),
+        labels=validators.pairs(message.labels, "register.labels", labels_max),
+        kinds=tuple(sorted({validators.word(kind, "register.kinds") for kind in message.kinds})),
         version=version,
-        sdk=texts.clean(message.sdk, texts.LABEL_MAX),
+        sdk=validators.clean(message.sdk, validators.LABEL_MAX),
         resume=resume,
     )
 
@@ -135,7 +135,7 @@ class ReportReader:
         """Cleans a media type once; outputs then share the one text."""
         if len(self._types) >= TYPES_KEPT:
             self._types = {"": ""}
-        content_type = self._types[said] = texts.clean(said, texts.LABEL_MAX)
+        content_type = self._types[said] = validators.clean(said, validators.LABEL_MAX)
         return content_type
 
 
@@ -144,16 +144,16 @@ def fail(message: workers_pb2.Fail) -> Failed:
     after = message.retry_after_s if message.HasField("retry_after_s") else None
     return Failed(
         message.lease,
-        texts.clean(message.message),
+        validators.clean(message.message),
         message.permanent,
-        texts.clean_delay(after),
+        validators.clean_delay(after),
         message.interrupted,
     )
 
 
 def nack(message: workers_pb2.Nack) -> Nacked:
     """An attempt given back, its reason cleaned."""
-    return Nacked(message.lease, texts.clean(message.reason))
+    return Nacked(message.lease, validators.clean(message.reason))
 
 
 def read_progress(message: workers_pb2.Heartbeats) -> tuple[tuple[int, Progress], ...]:
@@ -162,8 +162,8 @@ def read_progress(message: workers_pb2.Heartbeats) -> tuple[tuple[int, Progress]
     for entry in message.progress:
         progress = entry.progress
         fraction = progress.fraction if progress.HasField("fraction") else None
-        content = progress.data if len(progress.data) <= texts.PROGRESS_MAX else b""
-        news.append((entry.lease, Progress(content, texts.clean_fraction(fraction))))
+        content = progress.data if len(progress.data) <= validators.PROGRESS_MAX else b""
+        news.append((entry.lease, Progress(content, validators.clean_fraction(fraction))))
     return tuple(news)
 
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.errors import to_status
+from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.task_fields import FIELDS, fill_reference
 from cronoq_server.engine import (
     SCHEDULE_TAG,
@@ -63,9 +63,9 @@ def fill_info(target: task_pb2.TaskInfo, view: TaskView) -> None:
     target.kind = spec.kind
     target.priority = spec.priority  # type: ignore[assignment]
     target.created_unix_ns = view.created_at
-    target.max_attempts = min(view.attempts_max, texts.UINT32_MAX)
+    target.max_attempts = min(view.attempts_max, validators.UINT32_MAX)
     if view.attempt:
-        target.attempt = min(view.attempt, texts.UINT32_MAX)
+        target.attempt = min(view.attempt, validators.UINT32_MAX)
     if spec.key:
         target.key = spec.key
     if view.started_at is not None:
@@ -118,7 +118,7 @@ def fill_event(target: task_pb2.StatusEvent, event: StatusEvent) -> None:
     target.status = event.status  # type: ignore[assignment]
     target.at_unix_ns = event.at
     if event.attempt:
-        target.attempt = min(event.attempt, texts.UINT32_MAX)
+        target.attempt = min(event.attempt, validators.UINT32_MAX)
     if event.key:
         target.key = event.key
     if event.message:
@@ -158,7 +158,7 @@ def submit_many_response(
             continue
         position, task_id = next(asked)
         if position in errors:
-            refusal = texts.at_index(errors[position], index)
+            refusal = validators.at_index(errors[position], index)
             outcome.error.CopyFrom(to_status(refusal, submitting=True))
         else:
             outcome.response.id = task_id
@@ -216,7 +216,7 @@ def detail_response(detail: TaskDetail, bytes_max: int) -> task_pb2.TaskDetail:
 
 
 def _fill_attempt(target: task_pb2.Attempt, attempt: PastAttempt) -> None:
-    target.number = min(attempt.number, texts.UINT32_MAX)
+    target.number = min(attempt.number, validators.UINT32_MAX)
     target.worker = attempt.worker
     target.started_unix_ns = attempt.started_at
     target.ended_unix_ns = attempt.ended_at

@@ -12,9 +12,9 @@ from typing import Any, Final, TypeAlias
 from google.protobuf.message import Message
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import caller, missing_shards
+from cronoq_server.api.messages import validators
 from cronoq_server.api.shards import streams, submits
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.remote import METHODS
@@ -124,7 +124,7 @@ async def _by_schedule(
     if not request.name:
         return await _own_shard(shards, method, request)
     if not request.pool:
-        lookup = admin_pb2.GetRecurringRequest(name=texts.name(request.name, "name"))
+        lookup = admin_pb2.GetRecurringRequest(name=validators.name(request.name, "name"))
         found = await shards.locate(
             "GetRecurring", lookup, f"name {lookup.name!r}", changes=changes
         )
@@ -146,7 +146,7 @@ async def _put_schedule(
     pool = request.template.pool or shards.reader.default_pool
     owner = shards.pool_owner(pool)
     if pool in owner.pools and caller().may_use(pool):
-        lookup = admin_pb2.GetRecurringRequest(name=texts.name(request.name, "name"))
+        lookup = admin_pb2.GetRecurringRequest(name=validators.name(request.name, "name"))
         route = shards.fan_out(OnName(changes=False))
         found, _ = await shards.gather(route, "GetRecurring", lookup)
         if found and all(shard is not owner for shard, _ in found):

@@ -14,9 +14,9 @@ from typing import Any
 from google.protobuf.message import Message
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api import texts
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.errors import to_status
+from cronoq_server.api.messages import validators
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.tasks import add_result
 from cronoq_server.engine import ErrorReason, Refusal
@@ -68,7 +68,7 @@ def _batch_owner(shards: ShardClient, tasks: Sequence[task_pb2.TaskSpec]) -> Sha
         return shards.own
     for index, task in enumerate(tasks):
         if (refusal := _crossing(shards, task)) is not None:
-            raise Refused(texts.in_batch(refusal, index, len(tasks)))
+            raise Refused(validators.in_batch(refusal, index, len(tasks)))
     owners = {_shard_of(shards, pool).name for pool in pools}
     if len(owners) > 1:
         names = ", ".join(sorted(owners))
@@ -99,7 +99,7 @@ async def submit_many(
         for index, outcome in zip(indexes, response.outcomes, strict=True):
             refusal = read_status(outcome.error) if outcome.HasField("error") else None
             outcomes[index] = (
-                outcome if refusal is None else _refused(texts.at_index(refusal, index))
+                outcome if refusal is None else _refused(validators.at_index(refusal, index))
             )
 
     await asyncio.gather(*(submit_part(name, indexes) for name, indexes in parts.items()))
@@ -150,6 +150,6 @@ def _crossing(shards: ShardClient, task: task_pb2.TaskSpec) -> Refusal | None:
             return Refusal(ErrorReason.CROSS_SHARD_DEPENDENCY, text)
     for resource in sorted(islice(task.resources, limits.max_resources)):
         if shards.topology.of_resource(resource) not in (None, owner):
-            text = f"resources: {texts.shown(resource)} is counted by another shard"
+            text = f"resources: {validators.shown(resource)} is counted by another shard"
             return Refusal(ErrorReason.CROSS_SHARD_RESOURCE, text, (("resource", resource),))
     return None
