@@ -66,7 +66,7 @@ async def test_watch_goes_on_behind_the_last_event(edge: Edge, web: httpx.AsyncC
         ids = [await submit(web) for _ in range(4)]
         await cancel(web, ids[0])
         last = await watch.status()
-    await until(lambda: edge.server.api.engine.gate.inside("streams") == 0)
+    await until(lambda: edge.server.api.engine.limiter.inside("streams") == 0)
     for task_id in ids[1:3]:
         await cancel(web, task_id)
     async with watching(web, "pool=default", last.cursor) as watch:
@@ -136,12 +136,12 @@ async def test_shutdown_ends_the_stream_with_its_reason(edge: Edge, web: httpx.A
 async def test_watcher_who_leaves_is_forgotten(edge: Edge, web: httpx.AsyncClient) -> None:
     """A broken connection frees the stream's place without an event having to come."""
     del web
-    gate = edge.server.api.engine.gate
+    limiter = edge.server.api.engine.limiter
     line = await Line.open(edge.server.http_address)
     line.send("GET", "/v1/watch")
-    await until(lambda: gate.inside("streams") == 1)
+    await until(lambda: limiter.inside("streams") == 1)
     line.close()
-    await until(lambda: gate.inside("streams") == 0)
+    await until(lambda: limiter.inside("streams") == 0)
 
 
 @pytest.mark.parametrize("extra", [0, 1])
@@ -151,11 +151,11 @@ async def test_streams_have_a_bound(serve: Serve, extra: int) -> None:
     async with browsing(edge) as web, watching(web) as watch:
         await watch.next()
         if extra:
-            edge.server.api.engine.gate.enter("streams")
+            edge.server.api.engine.limiter.enter("streams")
             answer = await web.get("/v1/watch")
             assert refused(answer)[:2] == (429, "too_many_streams")
             assert answer.headers["retry-after"] == "1"
-            edge.server.api.engine.gate.leave("streams")
+            edge.server.api.engine.limiter.leave("streams")
         async with watching(web) as second:
             assert (await second.next()).kind == "bookmark"
 

@@ -278,10 +278,10 @@ async def test_parked_submit_of_a_caller_who_left_is_withdrawn(serve: Serve) -> 
         line = await Line.open(edge.server.http_address)
         line.send("POST", "/v1/tasks", submission(key="gone"))
         behind = asyncio.create_task(web.post("/v1/tasks", json={"key": "behind"}))
-        gate = edge.server.api.engine.gate
-        await until(lambda: gate.inside("requests") + gate.inside("waiters") == 2)
+        limiter = edge.server.api.engine.limiter
+        await until(lambda: limiter.inside("requests") + limiter.inside("waiters") == 2)
         line.close()
-        await until(lambda: gate.inside("requests") + gate.inside("waiters") == 1)
+        await until(lambda: limiter.inside("requests") + limiter.inside("waiters") == 1)
         await web.post(f"/v1/tasks/{first}/cancel")
         assert (await behind).status_code == 201
         assert (await web.get("/v1/task-by-key?key=gone")).status_code == 404
@@ -310,12 +310,12 @@ async def test_waiting_ends_with_the_task(edge: Edge, web: httpx.AsyncClient) ->
 async def test_wait_of_a_caller_who_left_is_forgotten(edge: Edge, web: httpx.AsyncClient) -> None:
     """A broken connection ends the wait at once: no waiter is left behind."""
     task_id = await submit(web)
-    gate = edge.server.api.engine.gate
+    limiter = edge.server.api.engine.limiter
     line = await Line.open(edge.server.http_address)
     line.send("GET", f"/v1/tasks/{task_id}/wait?timeout_s=60")
-    await until(lambda: gate.inside("waiters") == 1)
+    await until(lambda: limiter.inside("waiters") == 1)
     line.close()
-    await until(lambda: gate.inside("waiters") == 0)
+    await until(lambda: limiter.inside("waiters") == 0)
     assert (await web.get(f"/v1/tasks/{task_id}")).json()["status"] == "ready"
 
 

@@ -191,7 +191,7 @@ async def test_requests_are_bounded() -> None:
         store.hold()
         bulk = tasks_pb2.SubmitManyRequest(tasks=[task_pb2.TaskSpec()])
         calls = [asyncio.ensure_future(edge.tasks.SubmitMany(bulk)) for _ in range(3)]
-        await until(lambda: edge.server.api.engine.gate.inside("requests") == 3)
+        await until(lambda: edge.server.api.engine.limiter.inside("requests") == 3)
         assert await outcome(edge.tasks.SubmitMany(bulk)) == "TOO_MANY_REQUESTS"
         store.let_go()
         await asyncio.gather(*calls)
@@ -207,13 +207,13 @@ async def test_waiters_and_streams_are_bounded_apart() -> None:
         watches = [edge.tasks.Watch(tasks_pb2.WatchRequest(bookmarks=True)) for _ in range(2)]
         for watch in watches:
             await watch.read()
-        await until(lambda: edge.server.api.engine.gate.inside("waiters") == 2)
+        await until(lambda: edge.server.api.engine.limiter.inside("waiters") == 2)
         assert await outcome(edge.tasks.Wait(wait)) == "TOO_MANY_REQUESTS"
         late = edge.tasks.Watch(tasks_pb2.WatchRequest(bookmarks=True))
         assert await outcome(late.read()) == "TOO_MANY_STREAMS"
         assert await outcome(edge.worker()) == "TOO_MANY_STREAMS"
         watches.pop().cancel()
-        await until(lambda: edge.server.api.engine.gate.inside("streams") == 1)
+        await until(lambda: edge.server.api.engine.limiter.inside("streams") == 1)
         again = edge.tasks.Watch(tasks_pb2.WatchRequest(bookmarks=True))
         assert await outcome(again.read()) == "OK"
         for watch in (again, watches[0]):
@@ -232,7 +232,7 @@ async def test_longest_wait_ends_a_call_that_would_wait_longer() -> None:
         waiting = asyncio.ensure_future(
             outcome(edge.tasks.Wait(tasks_pb2.WaitRequest(task=ref, timeout_s=1000)))
         )
-        await until(lambda: edge.server.api.engine.gate.inside("waiters") == 1)
+        await until(lambda: edge.server.api.engine.limiter.inside("waiters") == 1)
         testing = testing_pb2_grpc.TestingStub(edge.channel)
         await testing.Advance(testing_pb2.AdvanceRequest(seconds=9.9))
         assert await edge.status(task_id) == task_pb2.TASK_STATUS_READY

@@ -12,8 +12,8 @@ from contextlib import aclosing, asynccontextmanager
 from typing import Final, TypeAlias, TypeVar
 
 from cronoq_server.api.access.auth import ANONYMOUS, Principal
+from cronoq_server.api.access.concurrency import ConcurrencyLimiter
 from cronoq_server.api.access.rates import SubmitRates
-from cronoq_server.api.gate import Gate
 from cronoq_server.api.tracing import Tracing
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
@@ -61,21 +61,21 @@ class EngineClient:
     Attributes:
         limits: Bounds on what callers may ask for.
         leader: The current driver; raises `Refused` when this process does not lead.
-        gate: Bounds concurrent requests, waits and streams.
+        limiter: Bounds concurrent requests, waits and streams.
         tracing: Records what happens to traced tasks; None = tracing is off.
     """
 
     def __init__(self, limits: LimitsConfig, leader: Callable[[], Driver]) -> None:
         self.limits = limits
         self.leader = leader
-        self.gate = Gate(limits)
+        self.limiter = ConcurrencyLimiter(limits)
         self.tracing: Tracing | None = None
         self._rates = SubmitRates(limits.submits_per_second_per_token)
 
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Applies other limits from now on."""
         self.limits = limits
-        self.gate.replace(limits)
+        self.limiter.replace(limits)
         self._rates.per_second = limits.submits_per_second_per_token
 
     def wall(self) -> Instant:
@@ -84,12 +84,12 @@ class EngineClient:
 
     async def ask(self, kind: type[A], build: Callable[[int], Event]) -> A:
         """Sends the event that `build` makes of a call number, and returns its answer."""
-        with self.gate.request():
+        with self.limiter.request():
             return await self._ask(kind, build, self.limits.request_timeout_s)
 
     async def get(self, target: TaskRef, scope: Scope = None) -> TaskView:
         """Shows a task."""
-        with self.gate.request():
+        with self.limiter.request():
             return await self.look_up(target, scope)
 
     async def look_up(self, target: TaskRef, scope: Scope) -> TaskView:
@@ -141,7 +141,7 @@ class EngineClient:
         if parking_s is None:
             parking_s = self.limits.max_wait_s
         until = now.mono + min(YEAR, round(parking_s * SECOND))
-        with self.gate.request(may_park=parks):
+        with self.limiter.request(may_park=parks):
             self._rates.take(who.name, len(specs), now.mono)
             try:
                 admitted = await self._ask(
@@ -183,7 +183,7 @@ class EngineClient:
         """The results of tasks as they come, until all have come or the time is over."""
         driver = self.leader()
         until = driver.clock.now().mono + timeout
-        with self.gate.waiter():
+        with self.limiter.waiter():
             stream = driver.inbox.results(
                 lambda call: Wait(call, ids, keys, until, scope), outputs=outputs
             )

@@ -269,7 +269,7 @@ class TaskCalls:
         """Status events, many per message."""
         who, wanted = caller(), self._reader.watch_filter(request)
         require_pools(who, *wanted.pools)
-        with self._engine.gate.stream():
+        with self._engine.limiter.stream():
             wanted = await tenancy.own_watch(self._engine, who, wanted)
             watch = self._engine.watch(
                 wanted, request.after_cursor, bookmarks=request.bookmarks, scope=who.pools

@@ -72,7 +72,7 @@ class WorkApi:
         Raises:
             Refused: The worker was not let in, or broke the protocol.
         """
-        with self._engine.gate.stream():
+        with self._engine.limiter.stream():
             await context.send_initial_metadata(PROTOCOL_METADATA)
             message = await self._first(context)
             if message is None:

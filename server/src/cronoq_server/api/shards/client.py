@@ -121,7 +121,7 @@ class ShardClient:
         """Makes a call that does not block at one shard."""
         if shard is self.own:
             return await self.local.calls[method](request)
-        with self.engine.gate.request():
+        with self.engine.limiter.request():
             timeout_s = self.engine.limits.request_timeout_s
             return await self.remotes[shard.name].ask(method, request, timeout_s)
 
@@ -130,7 +130,7 @@ class ShardClient:
         if shard is self.own:
             return await self.local.calls["Wait"](request)
         request.timeout_s = self.reader.timeout(request) / SECOND
-        with self.engine.gate.waiter():
+        with self.engine.limiter.waiter():
             return await self.remotes[shard.name].ask("Wait", request, request.timeout_s)
 
     async def ask_part(self, shard: Shard, method: str, request: Message) -> Any | None:
@@ -138,7 +138,7 @@ class ShardClient:
         if shard is self.own:
             return await self.local.calls[method](request)
         try:
-            with self.engine.gate.request():
+            with self.engine.limiter.request():
                 return await self.remotes[shard.name].ask(method, request)
         except Refused as refused:
             if refused.refusal.reason not in LOST:

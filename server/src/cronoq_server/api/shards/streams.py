@@ -74,7 +74,7 @@ async def _results(
             if is_own:
                 stream = shards.local.streams["WaitMany"](request)
             else:
-                stack.enter_context(shards.engine.gate.waiter())
+                stack.enter_context(shards.engine.limiter.waiter())
                 remote = shards.remotes[shard]
                 stream = aclosing(remote.listen("WaitMany", request, request.timeout_s))
             async for message in await stack.enter_async_context(stream):
@@ -126,7 +126,7 @@ async def watch_batches(
     merged = MergedWatch(request.after_cursor, bytes_max, bookmarks=request.bookmarks)
     async with AsyncExitStack() as stack:
         if shards.own not in asked:  # the own shard's part counts the stream otherwise
-            stack.enter_context(shards.engine.gate.stream())
+            stack.enter_context(shards.engine.limiter.stream())
         for shard in asked:
             part = tasks_pb2.WatchRequest(
                 pools=request.pools,

@@ -53,7 +53,7 @@ async def _admit(shards: ShardClient, owner: Shard, method: str, request: Messag
     parked_s = context.parked_s
     if parked_s is None and context.until is None:
         parked_s = shards.engine.limits.max_wait_s
-    with shards.engine.gate.request(may_park=True):
+    with shards.engine.limiter.request(may_park=True):
         return await shards.remotes[owner.name].ask(method, request, parked_s)
 
 

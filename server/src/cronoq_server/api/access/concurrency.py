@@ -22,7 +22,7 @@ PARKED_AFTER_S = 1.0
 """A submit without an answer after this long is taken to be parked."""
 
 
-class Gate:
+class ConcurrencyLimiter:
     """Counts who is inside and refuses whoever would be too many."""
 
     def __init__(self, limits: LimitsConfig) -> None:
@@ -38,17 +38,17 @@ class Gate:
             "streams": limits.max_concurrent_streams,
         }
 
-    def request(self, *, may_park: bool = False) -> Place:
+    def request(self, *, may_park: bool = False) -> _Entry:
         """A place for a call that is answered soon, or may turn out to be parked."""
-        return Place(self, "requests", may_park)
+        return _Entry(self, "requests", may_park)
 
-    def waiter(self) -> Place:
+    def waiter(self) -> _Entry:
         """A place for a call that waits for something to happen."""
-        return Place(self, "waiters")
+        return _Entry(self, "waiters")
 
-    def stream(self) -> Place:
+    def stream(self) -> _Entry:
         """A place for a worker or a watcher."""
-        return Place(self, "streams")
+        return _Entry(self, "streams")
 
     def inside(self, kind: Kind) -> int:
         """How many of a kind are inside."""
@@ -73,19 +73,19 @@ class Gate:
         self._inside[kind] -= 1
 
 
-class Place:
+class _Entry:
     """One caller's place inside, from entering to leaving the context."""
 
-    __slots__ = ("_gate", "_kind", "_may_park", "_parking")
+    __slots__ = ("_limiter", "_kind", "_may_park", "_parking")
 
-    def __init__(self, gate: Gate, kind: Kind, may_park: bool = False) -> None:
-        self._gate = gate
+    def __init__(self, limiter: ConcurrencyLimiter, kind: Kind, may_park: bool = False) -> None:
+        self._limiter = limiter
         self._kind = kind
         self._may_park = may_park
         self._parking: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
-        self._gate.enter(self._kind)
+        self._limiter.enter(self._kind)
         if self._may_park:
             loop = asyncio.get_running_loop()
             self._parking = loop.call_later(PARKED_AFTER_S, self._park)
@@ -98,13 +98,13 @@ class Place:
     ) -> None:
         if self._parking is not None:
             self._parking.cancel()
-        self._gate.leave(self._kind)
+        self._limiter.leave(self._kind)
 
     def _park(self) -> None:
         """Moves among the waiters; stays a request while there are too many of those."""
         try:
-            self._gate.enter("waiters")
+            self._limiter.enter("waiters")
         except Refused:
             return
-        self._gate.leave(self._kind)
+        self._limiter.leave(self._kind)
         self._kind = "waiters"

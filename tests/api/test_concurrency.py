@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cronoq_server.api import gate
+from cronoq_server.api.access import concurrency
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import ErrorReason
 from cronoq_server.runtime.refusals import Refused
@@ -24,7 +24,7 @@ LIMITS = LimitsConfig(max_concurrent_requests=1, max_waiters=1, max_concurrent_s
 )
 def test_one_too_many_is_refused(place: str, reason: ErrorReason) -> None:
     """Each kind has a bound of its own, and leaving makes room again."""
-    door = gate.Gate(LIMITS)
+    door = concurrency.ConcurrencyLimiter(LIMITS)
     with getattr(door, place)():
         with pytest.raises(Refused) as caught:
             getattr(door, place)().__enter__()
@@ -35,8 +35,8 @@ def test_one_too_many_is_refused(place: str, reason: ErrorReason) -> None:
 
 async def test_parked_submit_becomes_a_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
     """A submit that gets no answer leaves its place to short calls, if waiters have room."""
-    monkeypatch.setattr(gate, "PARKED_AFTER_S", 0)
-    door = gate.Gate(LIMITS)
+    monkeypatch.setattr(concurrency, "PARKED_AFTER_S", 0)
+    door = concurrency.ConcurrencyLimiter(LIMITS)
     with door.request(may_park=True):
         assert (door.inside("requests"), door.inside("waiters")) == (1, 0)
         await asyncio.sleep(0)
