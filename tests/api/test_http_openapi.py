@@ -14,7 +14,7 @@ import pytest
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.errors import STATUSES
-from cronoq_server.api.http import names, openapi, reading, requests
+from cronoq_server.api.http import names, openapi, parse, requests
 from cronoq_server.api.http.routes import Route
 from cronoq_server.api.http.table import all_routes
 from cronoq_server.api.http.writing import error_body
@@ -83,7 +83,7 @@ def test_examples_are_what_their_schemas_say(routes: list[Route]) -> None:
     """Every example of a body is read, every example of an answer has its shape."""
     for route in routes:
         if route.body is not None and route.example is not None:
-            reading.body(json.dumps(route.example).encode(), route.body)
+            parse.body(json.dumps(route.example).encode(), route.body)
         for answer in route.answers.values():
             if answer.shape is not None and answer.example is not None:
                 msgspec.json.decode(json.dumps(answer.example).encode(), type=answer.shape)

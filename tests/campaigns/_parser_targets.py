@@ -18,7 +18,7 @@ from msgspec import UNSET, UnsetType
 from cronoq import _endpoint, _payload
 from cronoq.errors import PayloadError
 from cronoq_server._proto import tasks_pb2, workers_pb2
-from cronoq_server.api.http import forms, names, reading, requests, streams
+from cronoq_server.api.http import forms, names, parse, requests, streams
 from cronoq_server.api.http.front import HEADERS, HOLDING, WHO
 from cronoq_server.api.http.routes import Call
 from cronoq_server.api.messages import admin, validators, worker_frames, write
@@ -192,7 +192,7 @@ def _query(content: bytes, shape: type[Any]) -> None:
     }
     found = Call(scope).query(shape)
     if isinstance(found, requests.ListQuery):
-        reading.filter_message(reading.query_filter(found))
+        parse.filter_message(parse.query_filter(found))
         names.whole(found.after, "after", validators.ID_MAX)
     if isinstance(found, requests.WatchQuery):
         names.identities(found.id, "id")
@@ -231,14 +231,12 @@ def _is_written_as_loopback(host: str) -> bool:
 
 BODIES: Final[dict[type[Any], Callable[[Any], Any]]] = {
     requests.NewTask: lambda task: _task(task),
-    requests.BatchHead: lambda batch: reading.add_members(
-        tasks_pb2.SubmitManyRequest(), batch.tasks
-    ),
-    requests.TaskFilter: reading.filter_message,
+    requests.BatchHead: lambda batch: parse.add_members(tasks_pb2.SubmitManyRequest(), batch.tasks),
+    requests.TaskFilter: parse.filter_message,
     requests.BulkOrder: lambda order: names.whole(order.after, "after", validators.ID_MAX),
     requests.WaitOrder: lambda order: names.identities(order.ids, "ids"),
-    requests.NewSchedule: lambda schedule: _schedule(reading.schedule_message("s", schedule)),
-    requests.SchedulePreview: lambda preview: _schedule(reading.preview_message(preview)),
+    requests.NewSchedule: lambda schedule: _schedule(parse.schedule_message("s", schedule)),
+    requests.SchedulePreview: lambda preview: _schedule(parse.preview_message(preview)),
     requests.Backfill: lambda order: names.instant(order.from_unix_ns, "from_unix_ns"),
     requests.ResourceSize: lambda size: size,
 }
@@ -248,14 +246,14 @@ def bodies(content: bytes) -> None:
     """JSON of every shape that callers send, down to what the engine would be told."""
     for shape, read in BODIES.items():
         try:
-            read(reading.body(content, shape))
+            read(parse.body(content, shape))
         except Refused as refused:
-            reading.renamed(refused.refusal, 1).message.encode()
+            parse.renamed(refused.refusal, 1).message.encode()
 
 
 def _task(task: Any) -> None:
     message = tasks_pb2.SubmitRequest()
-    reading.fill_task(message.task, task)
+    parse.fill_task(message.task, task)
     spec = READER.read(message.task)
     if task.payload is not UNSET:
         assert spec.payload == bytes(task.payload)

@@ -10,7 +10,7 @@ from starlette.responses import Response
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import missing_shards
-from cronoq_server.api.http import answers, names, reading, responses, writing
+from cronoq_server.api.http import answers, names, parse, responses, writing
 from cronoq_server.api.http.requests import (
     Backfill,
     NewSchedule,
@@ -51,7 +51,7 @@ class AdminRoutes:
     async def put_schedule(self, call: Call) -> Response:
         """Puts a schedule."""
         call.query(NoQuery)
-        request = reading.schedule_message(_name(call), call.body(NewSchedule))
+        request = parse.schedule_message(_name(call), call.body(NewSchedule))
         await self._calls["AddRecurring"](request)
         return answers.nothing()
 
@@ -102,7 +102,7 @@ class AdminRoutes:
         call.query(NoQuery)
         preview = call.body(SchedulePreview)
         request = admin_pb2.PreviewRecurringRequest(
-            spec=reading.preview_message(preview), count=preview.count
+            spec=parse.preview_message(preview), count=preview.count
         )
         return answers.json(writing.occurrences(await self._calls["PreviewRecurring"](request)))
 

@@ -18,7 +18,7 @@ from starlette.responses import Response
 
 from cronoq_server.api.access.auth import Principal, require
 from cronoq_server.api.call_context import missing_metadata
-from cronoq_server.api.http import answers, reading
+from cronoq_server.api.http import answers, parse
 from cronoq_server.api.http.front import BODY, HEADERS, HOLDING, WHO, Holding, Unreadable
 from cronoq_server.api.http.requests import NoQuery
 from cronoq_server.api.messages import validators
@@ -99,7 +99,7 @@ class Call:
         try:
             return msgspec.convert(values, shape, strict=False)
         except msgspec.ValidationError as error:
-            raise reading.misshapen(error, "query") from error
+            raise parse.misshapen(error, "query") from error
 
     def body(self, shape: type[T]) -> T:
         """What the body says.
@@ -114,7 +114,7 @@ class Call:
             shown = validators.shown(media) if media else "absent"
             text = f"content-type: must be application/json (curl: --json), is {shown}"
             raise Unreadable(415, ErrorReason.INVALID_FIELD, text, ("field", "content-type"))
-        return reading.body(self._scope[BODY], shape)
+        return parse.body(self._scope[BODY], shape)
 
     def optional_body(self, shape: type[T]) -> T:
         """What the body says; without one, what its defaults are."""
@@ -190,7 +190,7 @@ class Route:
             require(call.who, OPERATIONS[self.mirrors[0]])
             response = await self.serve(call)
         except Refused as refused:
-            refusal = reading.renamed(refused.refusal)
+            refusal = parse.renamed(refused.refusal)
             response = answers.refusal(refusal, submitting=self.submits)
         except Unreadable as unreadable:
             response = answers.refusal(unreadable.refusal, code=unreadable.code)

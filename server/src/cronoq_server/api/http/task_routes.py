@@ -13,7 +13,7 @@ from starlette.responses import Response
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import call_context, missing_shards
-from cronoq_server.api.http import answers, names, reading, responses, writing
+from cronoq_server.api.http import answers, names, parse, responses, writing
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.requests import (
     BatchHead,
@@ -100,7 +100,7 @@ class TaskRoutes:
         """Admits one task, and waits for its end if asked to."""
         query, task = call.query(SubmitQuery), call.body(NewTask)
         request = tasks_pb2.SubmitRequest(wait=query.wait, wait_timeout_s=query.wait_timeout_s)
-        reading.fill_task(request.task, task)
+        parse.fill_task(request.task, task)
         _add_headers(request.task, call)
         self._bound_parking(query.timeout_s)
         response = await self._calls["Submit"](request)
@@ -120,13 +120,13 @@ class TaskRoutes:
 
     async def _submit_atomically(self, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
         request = tasks_pb2.SubmitBatchRequest()
-        for refusal in reading.add_members(request, tasks).values():
+        for refusal in parse.add_members(request, tasks).values():
             raise Refused(refusal)
         return [writing.outcome(one) for one in (await self._calls["SubmitBatch"](request)).tasks]
 
     async def _submit_each(self, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
         request = tasks_pb2.SubmitManyRequest()
-        unreadable = reading.add_members(request, tasks)
+        unreadable = parse.add_members(request, tasks)
         sent = iter((await self._calls["SubmitMany"](request)).outcomes if request.tasks else ())
         outcomes = []
         for index in range(len(tasks)):
@@ -134,7 +134,7 @@ class TaskRoutes:
                 answer = unreadable[index]
             elif (outcome := next(sent)).HasField("error"):
                 refusal = validators.at_index(writing.refusal_in(outcome.error), index)
-                answer = reading.renamed(refusal, index)
+                answer = parse.renamed(refusal, index)
             else:
                 answer = outcome.response
             outcomes.append(writing.outcome(answer))
@@ -238,7 +238,7 @@ class TaskRoutes:
     async def list_tasks(self, call: Call) -> Response:
         """One page of tasks."""
         query = call.query(ListQuery)
-        message = reading.filter_message(reading.query_filter(query))
+        message = parse.filter_message(parse.query_filter(query))
         # The filter's fields have the same numbers in both messages.
         request = tasks_pb2.ListTasksRequest.FromString(message.SerializeToString())
         request.after = names.whole(query.after, "after", validators.ID_MAX)
@@ -280,7 +280,7 @@ class TaskRoutes:
         call.query(NoQuery)
         order = call.body(BulkOrder)
         request = tasks_pb2.BulkRequest(
-            filter=reading.filter_message(order.filter),
+            filter=parse.filter_message(order.filter),
             action=names.ACTIONS[order.action],  # type: ignore[arg-type]
             after=names.whole(order.after, "after", validators.ID_MAX),
             limit=order.limit,

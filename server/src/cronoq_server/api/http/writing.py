@@ -158,8 +158,8 @@ _spec_fields: Final = _converter(
 def spec(message: task_pb2.TaskSpec) -> responses.Spec:
     """What was asked for."""
     shown = _spec_fields(message)
-    if payload := message.payload:
-        form = forms.write(payload, message.content_type)
+    if content := message.payload:
+        form = forms.write(content, message.content_type)
         shown.payload, shown.payload_text, shown.payload_base64 = form
     return shown
 
