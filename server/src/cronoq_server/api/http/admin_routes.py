@@ -10,7 +10,7 @@ from starlette.responses import Response
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import missing_shards
-from cronoq_server.api.http import answers, names, parse, responses, writing
+from cronoq_server.api.http import answers, names, parse, responses, serialize
 from cronoq_server.api.http.requests import (
     Backfill,
     NewSchedule,
@@ -44,7 +44,7 @@ class AdminRoutes:
     async def get_schedule(self, call: Call) -> Response:
         """Shows one schedule."""
         request = admin_pb2.GetRecurringRequest(**_schedule(call))
-        shown = writing.schedule_detail(await self._calls["GetRecurring"](request))
+        shown = serialize.schedule_detail(await self._calls["GetRecurring"](request))
         shown.unavailable_shards = missing_shards()
         return answers.json(shown)
 
@@ -87,7 +87,7 @@ class AdminRoutes:
             to_unix_ns=names.instant(order.to_unix_ns, "to_unix_ns"),
             dry_run=order.dry_run,
         )
-        return answers.json(writing.backfilled(await self._calls["BackfillRecurring"](request)))
+        return answers.json(serialize.backfilled(await self._calls["BackfillRecurring"](request)))
 
     async def next_occurrences(self, call: Call) -> Response:
         """The next occurrences of a schedule."""
@@ -95,7 +95,7 @@ class AdminRoutes:
         request = admin_pb2.PreviewRecurringRequest(
             name=_name(call), pool=query.pool, count=query.count
         )
-        return answers.json(writing.occurrences(await self._calls["PreviewRecurring"](request)))
+        return answers.json(serialize.occurrences(await self._calls["PreviewRecurring"](request)))
 
     async def preview_schedule(self, call: Call) -> Response:
         """The next occurrences of an expression."""
@@ -104,7 +104,7 @@ class AdminRoutes:
         request = admin_pb2.PreviewRecurringRequest(
             spec=parse.preview_message(preview), count=preview.count
         )
-        return answers.json(writing.occurrences(await self._calls["PreviewRecurring"](request)))
+        return answers.json(serialize.occurrences(await self._calls["PreviewRecurring"](request)))
 
     # Capacity
 
@@ -127,7 +127,7 @@ class AdminRoutes:
         request = admin_pb2.SetResourceRequest(
             name=_name(call), permits=size.permits, rate=size.rate, burst=size.burst
         )
-        return answers.json(writing.resource(await self._calls["SetResource"](request)))
+        return answers.json(serialize.resource(await self._calls["SetResource"](request)))
 
 
 def _name(call: Call) -> str:

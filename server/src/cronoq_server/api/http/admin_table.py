@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from cronoq_server.api.backend import Backend
-from cronoq_server.api.http import requests, responses, writing
+from cronoq_server.api.http import requests, responses, serialize
 from cronoq_server.api.http.admin_routes import AdminRoutes
 from cronoq_server.api.http.routes import ID, NOW, Answers, Route, answered
 
@@ -45,7 +45,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/schedules",
-            serve=admin.listing("ListRecurring", writing.schedules),
+            serve=admin.listing("ListRecurring", serialize.schedules),
             summary="List the schedules",
             group=SCHEDULES,
             answers=answered(
@@ -182,7 +182,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/pools",
-            serve=admin.listing("ListPools", writing.pools),
+            serve=admin.listing("ListPools", serialize.pools),
             summary="List the pools with their figures",
             group=CAPACITY,
             answers=answered(responses.Pools, None, "All of them."),
@@ -211,7 +211,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/resources",
-            serve=admin.listing("ListResources", writing.resources),
+            serve=admin.listing("ListResources", serialize.resources),
             summary="List the resources and how much of them is out",
             group=CAPACITY,
             answers=answered(responses.Resources, None, "All of them."),
@@ -232,7 +232,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/workers",
-            serve=admin.listing("ListWorkers", writing.workers),
+            serve=admin.listing("ListWorkers", serialize.workers),
             summary="List the workers that are connected",
             group=CAPACITY,
             answers=answered(responses.Workers, None, "All of them."),
@@ -241,7 +241,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/snapshot",
-            serve=admin.listing("Snapshot", writing.snapshot),
+            serve=admin.listing("Snapshot", serialize.snapshot),
             summary="Show figures of everything",
             group=CAPACITY,
             answers=answered(responses.Snapshot, None, "At this moment."),

@@ -14,7 +14,7 @@ import msgspec
 from starlette.responses import Response
 
 from cronoq_server.api import errors
-from cronoq_server.api.http import writing
+from cronoq_server.api.http import serialize
 from cronoq_server.api.http.responses import Error
 from cronoq_server.engine import ErrorReason, Refusal
 
@@ -68,7 +68,7 @@ def refusal(refused: Refusal, *, code: int | None = None, submitting: bool = Fal
         code: The status, if it is not that of the table.
         submitting: Whether a submission was refused.
     """
-    body = writing.error_body(refused, code=code, submitting=submitting)
+    body = serialize.error_body(refused, code=code, submitting=submitting)
     headers: Headers = []
     if body.code in RETRY_LATER:
         headers.append((b"retry-after", _retry_after(refused, RETRY_LATER[body.code])))

@@ -20,7 +20,7 @@ from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.access.auth import UNAUTHENTICATED
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import missing_shards
-from cronoq_server.api.http import answers, names, responses, writing
+from cronoq_server.api.http import answers, names, responses, serialize
 from cronoq_server.api.http.requests import NoQuery, WaitOrder, WatchQuery
 from cronoq_server.api.http.routes import Call
 from cronoq_server.api.messages import validators
@@ -120,7 +120,7 @@ class StreamRoutes:
             try:
                 request.ids.append(names.identity(given, f"ids[{index}]"))
             except Refused as refused:
-                error = writing.error_body(refused.refusal)
+                error = serialize.error_body(refused.refusal)
                 invalid.append(responses.WaitLine(id=str(given), error=error))
         messages = self._messages(call, "WaitMany", request)
         await anext(messages)
@@ -136,7 +136,7 @@ class StreamRoutes:
                     async for message in messages:
                         await write_lines(_lines(message))
                 except Refused as refused:
-                    error = writing.error_body(refused.refusal)
+                    error = serialize.error_body(refused.refusal)
                     await write_lines([responses.WaitLine(error=error)])
 
         return Stream(LINES, produce)
@@ -162,8 +162,8 @@ class StreamRoutes:
 
 def _lines(message: tasks_pb2.TaskResults) -> Iterator[responses.WaitLine]:
     for result in message.results:
-        yield responses.WaitLine(result=writing.result(result))
-    yield from map(writing.wait_error, message.errors)
+        yield responses.WaitLine(result=serialize.result(result))
+    yield from map(serialize.wait_error, message.errors)
 
 
 def pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
@@ -218,7 +218,7 @@ def sse(batch: tasks_pb2.StatusEvents, missing: Sequence[str] = ()) -> bytes:
         content = msgspec.json.encode({"unavailable_shards": missing} if missing else {})
         return _sse_event("bookmark", cursor_text(batch.cursor), content)
     return b"".join(
-        _sse_event("status", cursor_text(event.cursor), one_line(writing.event(event)))
+        _sse_event("status", cursor_text(event.cursor), one_line(serialize.event(event)))
         for event in batch.events
     )
 
@@ -228,7 +228,7 @@ def sse_error(refusal: Refusal, restart_id: str) -> bytes:
 
     An unknown cursor is replaced by `restart_id`, or a browser would send it again for ever.
     """
-    content = one_line(responses.Error(error=writing.error_body(refusal)))
+    content = one_line(responses.Error(error=serialize.error_body(refusal)))
     if refusal.reason is ErrorReason.CURSOR_UNKNOWN:
         return _sse_event("error", restart_id, content)
     return b"event: error\ndata: %s\n\n" % content

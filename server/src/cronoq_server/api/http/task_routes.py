@@ -13,7 +13,7 @@ from starlette.responses import Response
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import call_context, missing_shards
-from cronoq_server.api.http import answers, names, parse, responses, writing
+from cronoq_server.api.http import answers, names, parse, responses, serialize
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.requests import (
     BatchHead,
@@ -106,7 +106,7 @@ class TaskRoutes:
         response = await self._calls["Submit"](request)
         answer = responses.Submitted(id=str(response.id), duplicate=response.duplicate)
         if query.wait:
-            answer.result = writing.result(response.result)
+            answer.result = serialize.result(response.result)
         location = (b"location", b"/v1/tasks/%d" % response.id)
         return answers.json(answer, 200 if response.duplicate else 201, [location])
 
@@ -122,7 +122,7 @@ class TaskRoutes:
         request = tasks_pb2.SubmitBatchRequest()
         for refusal in parse.add_members(request, tasks).values():
             raise Refused(refusal)
-        return [writing.outcome(one) for one in (await self._calls["SubmitBatch"](request)).tasks]
+        return [serialize.outcome(one) for one in (await self._calls["SubmitBatch"](request)).tasks]
 
     async def _submit_each(self, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
         request = tasks_pb2.SubmitManyRequest()
@@ -133,11 +133,11 @@ class TaskRoutes:
             if index in unreadable:
                 answer = unreadable[index]
             elif (outcome := next(sent)).HasField("error"):
-                refusal = validators.at_index(writing.refusal_in(outcome.error), index)
+                refusal = validators.at_index(serialize.refusal_in(outcome.error), index)
                 answer = parse.renamed(refusal, index)
             else:
                 answer = outcome.response
-            outcomes.append(writing.outcome(answer))
+            outcomes.append(serialize.outcome(answer))
         return outcomes
 
     def _bound_parking(self, timeout_s: float | None) -> None:
@@ -178,7 +178,7 @@ class TaskRoutes:
         """Shows a task."""
 
         async def serve(call: Call) -> Response:
-            told = writing.task(await self._calls["Get"](tasks_pb2.GetRequest(task=by(call))))
+            told = serialize.task(await self._calls["Get"](tasks_pb2.GetRequest(task=by(call))))
             told.unavailable_shards = missing_shards()
             return answers.json(told)
 
@@ -188,7 +188,7 @@ class TaskRoutes:
         """Shows everything known of a task."""
 
         async def serve(call: Call) -> Response:
-            told = writing.detail(
+            told = serialize.detail(
                 await self._calls["Describe"](tasks_pb2.GetRequest(task=by(call)))
             )
             told.unavailable_shards = missing_shards()
@@ -208,7 +208,7 @@ class TaskRoutes:
 
     async def _wait(self, task: task_pb2.TaskRef, timeout_s: float | None) -> Response:
         request = tasks_pb2.WaitRequest(task=task, timeout_s=timeout_s)
-        told = writing.result(await self._calls["Wait"](request))
+        told = serialize.result(await self._calls["Wait"](request))
         told.unavailable_shards = missing_shards()
         return answers.json(told)
 
@@ -267,7 +267,7 @@ class TaskRoutes:
         shown: list[bytes] = []
         size, last = _PAGE_MARGIN, 0
         for task in tasks:
-            told = msgspec.json.encode(writing.task(task))
+            told = msgspec.json.encode(serialize.task(task))
             size += len(told) + 1
             if shown and size > self._reader.limits.max_message_bytes:
                 return shown, last
@@ -287,7 +287,7 @@ class TaskRoutes:
             dry_run=order.dry_run,
         )
         try:
-            return answers.json(writing.bulked(await self._calls["Bulk"](request)))
+            return answers.json(serialize.bulked(await self._calls["Bulk"](request)))
         except Refused as refused:
             field = dict(refused.refusal.details).get("field", "")
             if field.partition("[")[0] in order.filter.__struct_fields__:
