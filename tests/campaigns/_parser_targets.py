@@ -18,7 +18,7 @@ from msgspec import UNSET, UnsetType
 from cronoq import _endpoint, _payload
 from cronoq.errors import PayloadError
 from cronoq_server._proto import tasks_pb2, workers_pb2
-from cronoq_server.api.http import forms, names, parse, requests, streams
+from cronoq_server.api.http import names, parse, payload, requests, streams
 from cronoq_server.api.http.front import HEADERS, HOLDING, WHO
 from cronoq_server.api.http.routes import Call
 from cronoq_server.api.messages import admin, validators, worker_frames, write
@@ -267,7 +267,7 @@ def payloads(content: bytes) -> None:
     """Payloads of any type: told exactly as JSON, and decoded by the SDK or refused by it."""
     head, _, body = content.partition(b"\n")
     media = head.decode("latin-1")
-    for form in (forms.write(body, media), forms.guess(body)):
+    for form in (payload.write(body, media), payload.guess(body)):
         if form.text is not None:
             assert form.text.encode() == body
         elif form.base64 is not None:

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api.http import forms, names
+from cronoq_server.api.http import names, payload
 from cronoq_server.api.http.requests import (
     ListQuery,
     NewDep,
@@ -171,7 +171,7 @@ def fill_task(target: task_pb2.TaskSpec, task: NewTask) -> None:
     Raises:
         Refused: A form of the payload, an instant or a dependency has no sense.
     """
-    target.payload, target.content_type = forms.read(
+    target.payload, target.content_type = payload.read(
         task.payload, task.payload_text, task.payload_base64, task.content_type
     )
     for name in _OPTIONS:

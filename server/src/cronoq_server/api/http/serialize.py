@@ -15,7 +15,7 @@ from google.rpc import status_pb2
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.errors import status_of
-from cronoq_server.api.http import forms, names, responses
+from cronoq_server.api.http import names, payload, responses
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.sharding.answers import read_status
 
@@ -110,7 +110,7 @@ _condition: Final[Callable[[int], Any]] = names.CONDITION_WORDS.get
 
 
 def _progress(progress: task_pb2.Progress) -> responses.Progress:
-    form = forms.guess(progress.data)
+    form = payload.guess(progress.data)
     return responses.Progress(
         fraction=progress.fraction if progress.HasField("fraction") else None,
         data=form.value,
@@ -159,7 +159,7 @@ def spec(message: task_pb2.TaskSpec) -> responses.Spec:
     """What was asked for."""
     shown = _spec_fields(message)
     if content := message.payload:
-        form = forms.write(content, message.content_type)
+        form = payload.write(content, message.content_type)
         shown.payload, shown.payload_text, shown.payload_base64 = form
     return shown
 
@@ -168,7 +168,7 @@ def result(message: task_pb2.TaskResult) -> responses.Result:
     """How a task ended."""
     shown = _result_fields(message)
     if message.HasField("output"):
-        form = forms.write(message.output, message.content_type)
+        form = payload.write(message.output, message.content_type)
         shown.output, shown.output_text, shown.output_base64 = form
     return shown
 
