@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cronoq_server.api.http import connection, front
+from cronoq_server.api.http import connection, middleware
 from cronoq_server.api.http.gateway import Probes
 from cronoq_server.api.http.listener import HttpListener
 from cronoq_server.api.listener import AddressInUse
@@ -21,7 +21,7 @@ LOOPBACK = Address("127.0.0.1", 0)
 
 
 class Stage:
-    """A role that the test decides, and a front that shows it."""
+    """A role that the test decides, and a middleware that shows it."""
 
     is_leading = False
     is_ready = False
@@ -32,8 +32,8 @@ class Stage:
         self.asked = 0
         self.released = asyncio.Event()
         self.cancelled = asyncio.Event()
-        self.front = front.Front(self.inner, self, lambda *_: None)  # type: ignore[arg-type]
-        self.listener = HttpListener(LOOPBACK, LimitsConfig(**limits), self.front)
+        self.middleware = middleware.Middleware(self.inner, self, lambda *_: None)  # type: ignore[arg-type]
+        self.listener = HttpListener(LOOPBACK, LimitsConfig(**limits), self.middleware)
 
     async def inner(self, scope: Any, _receive: Any, send: Any) -> None:
         """Answers when it may."""
@@ -44,7 +44,7 @@ class Stage:
         except asyncio.CancelledError:
             self.cancelled.set()
             raise
-        body = scope[front.BODY] or scope["path"].encode()
+        body = scope[middleware.BODY] or scope["path"].encode()
         headers = [(b"content-length", str(len(body)).encode())]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         await send({"type": "http.response.body", "body": body})
@@ -121,7 +121,7 @@ async def test_standby_refuses_and_closes(stage: Stage) -> None:
 
 async def test_what_is_open_is_served_by_a_standby(stage: Stage) -> None:
     """Figures are told whatever the role, on a connection that is then closed all the same."""
-    stage.front.is_open = frozenset({"/metrics"})
+    stage.middleware.is_open = frozenset({"/metrics"})
     line = await stage.line()
     line.send("GET", "/metrics")
     assert (await line.answer()).body == b"/metrics"
@@ -318,7 +318,7 @@ async def test_head_has_a_largest_size(stage: Stage, extra: int) -> None:
 async def test_body_has_a_largest_size(stage: Stage, extra: int, is_chunked: bool) -> None:
     """A body of the limit is read; a larger one is refused, however it comes."""
     stage.lead()
-    stage.front.body_bytes_max = most = 100_000
+    stage.middleware.body_bytes_max = most = 100_000
     body = b"x" * (most + extra)
     line = await stage.line()
     if is_chunked:
@@ -355,7 +355,7 @@ async def test_body_is_asked_for_when_the_caller_waits_for_that(stage: Stage) ->
 
 async def test_slow_body_is_given_up(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """A body that does not arrive in time is refused and its connection closed."""
-    monkeypatch.setattr(front, "BODY_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(middleware, "BODY_TIMEOUT_S", 0.02)
     stage.lead()
     line = await stage.line()
     line.send("POST", "/a", None, content_length="2")
@@ -370,12 +370,12 @@ async def test_bodies_that_are_arriving_have_a_bound_together(
 ) -> None:
     """What is held of bodies never exceeds the bound; who is too much comes later, and can."""
     stage.lead()
-    stage.front.body_bytes_max = 60_000
-    monkeypatch.setattr(front, "HELD_BYTES_MAX", 100_000)
+    stage.middleware.body_bytes_max = 60_000
+    monkeypatch.setattr(middleware, "HELD_BYTES_MAX", 100_000)
     slow = await stage.line()
     slow.send("POST", "/a", None, content_length="60000")
     slow.writer.write(b"x" * 59_999)
-    await until(lambda: stage.front.held_bytes == 59_999)
+    await until(lambda: stage.middleware.held_bytes == 59_999)
     for body, status in ((b"y" * 40_001, 200), (b"y" * 40_002, 429)):
         line = await stage.line()
         line.send("POST", "/a", body)
@@ -385,7 +385,7 @@ async def test_bodies_that_are_arriving_have_a_bound_together(
     assert answer.reason == "too_many_requests"
     slow.writer.write(b"x")
     assert (await slow.answer()).body == b"x" * 60_000
-    assert stage.front.held_bytes == 0
+    assert stage.middleware.held_bytes == 0
 
 
 @pytest.mark.regression("R34")
@@ -490,7 +490,7 @@ async def test_address_in_use_is_named(stage: Stage) -> None:
     """Neither a second listener nor a whole second server gets the port."""
     address = stage.listener.address
     with pytest.raises(AddressInUse, match=f"{address} is already in use"):
-        await HttpListener(address, LimitsConfig(), stage.front).start()
+        await HttpListener(address, LimitsConfig(), stage.middleware).start()
     with pytest.raises(AddressInUse, match=f"{address} is already in use"):
         Server(parse(f"[server]\ngrpc_addr = '127.0.0.1:0'\nhttp_addr = '{address}'"))
 

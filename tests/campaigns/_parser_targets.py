@@ -19,12 +19,13 @@ from cronoq import _endpoint, _payload
 from cronoq.errors import PayloadError
 from cronoq_server._proto import tasks_pb2, workers_pb2
 from cronoq_server.api.http import names, parse, payload, requests, streams
-from cronoq_server.api.http.front import HEADERS, HOLDING, WHO
+from cronoq_server.api.http.middleware import HEADERS, HOLDING, WHO
 from cronoq_server.api.http.routes import Call
 from cronoq_server.api.messages import admin, validators, worker_frames, write
 from cronoq_server.api.messages.read import SpecReader, read_wait
 from cronoq_server.api.shards.merging import MergedWatch
-from cronoq_server.config import ConfigError, LimitsConfig, parse, to_toml
+from cronoq_server.config import ConfigError, LimitsConfig, to_toml
+from cronoq_server.config import parse as parse_config
 from cronoq_server.engine import StatusEvent
 from cronoq_server.engine.cron import Calendar, Fold, Gap
 from cronoq_server.engine.cron import parse as parse_cron
@@ -66,7 +67,7 @@ def config(content: bytes) -> None:
     file, *lines = text.split(SPLIT)
     environment = dict(line.partition("=")[::2] for line in lines)
     try:
-        found = parse(file, "cronoq.toml", environment)
+        found = parse_config(file, "cronoq.toml", environment)
     except ConfigError as error:
         str(error).encode()
         if not error.problems:
@@ -75,7 +76,7 @@ def config(content: bytes) -> None:
     shown = to_toml(found)
     shown.encode()
     if "not shown" not in shown:
-        assert to_toml(parse(shown)) == shown
+        assert to_toml(parse_config(shown)) == shown
 
 
 def cron(content: bytes) -> None:

@@ -76,7 +76,7 @@ class ConcurrencyLimiter:
 class _Entry:
     """One caller's place inside, from entering to leaving the context."""
 
-    __slots__ = ("_limiter", "_kind", "_may_park", "_parking")
+    __slots__ = ("_kind", "_limiter", "_may_park", "_parking")
 
     def __init__(self, limiter: ConcurrencyLimiter, kind: Kind, may_park: bool = False) -> None:
         self._limiter = limiter

@@ -16,7 +16,7 @@ from starlette.routing import BaseRoute, Route
 from cronoq_server.api.access.auth import Authenticator, Operation, Principal, require
 from cronoq_server.api.console.history import History, PoolSample, Sample
 from cronoq_server.api.http import answers
-from cronoq_server.api.http.front import HEADERS, WHO
+from cronoq_server.api.http.middleware import HEADERS, WHO
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 

@@ -1,4 +1,4 @@
-"""How the gateway is put together: routes into an application, the front before it."""
+"""How the gateway is put together: routes into an application, the middleware before it."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ from cronoq_server.api.access.auth import Authenticator, Operation, require
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
-from cronoq_server.api.http.front import (
+from cronoq_server.api.http.listener import HttpListener
+from cronoq_server.api.http.middleware import (
     HEADERS,
     METRICS,
     PROBES,
     WHO,
-    Front,
+    Middleware,
     Receive,
     Role,
     Scope,
@@ -37,7 +38,6 @@ from cronoq_server.api.http.front import (
     closing,
     probe,
 )
-from cronoq_server.api.http.listener import HttpListener
 from cronoq_server.api.http.openapi import document
 from cronoq_server.api.http.profiling import PROFILE, Profiler, read_seconds
 from cronoq_server.api.http.table import WATCH, all_routes
@@ -242,13 +242,15 @@ class HttpServer:
             is_public: Whether a path is served without a credential.
         """
         server, limits = config.server, config.limits
-        self._front = Front(app, role, authenticator.identify, is_open=frozenset({METRICS}))
-        self._front.is_public = is_public
-        self._front.holding = authenticator.holding
-        self._front.body_bytes_max = limits.max_http_body_bytes
+        self._middleware = Middleware(
+            app, role, authenticator.identify, is_open=frozenset({METRICS})
+        )
+        self._middleware.is_public = is_public
+        self._middleware.holding = authenticator.holding
+        self._middleware.body_bytes_max = limits.max_http_body_bytes
         is_local = server.http_addr.is_loopback
-        self._front.only_local = lambda: is_local and not authenticator.is_on
-        self._gateway = HttpListener(server.http_addr, limits, self._front, tls)
+        self._middleware.only_local = lambda: is_local and not authenticator.is_on
+        self._gateway = HttpListener(server.http_addr, limits, self._middleware, tls)
         self._listeners = [self._gateway]
         if server.metrics_addr is not None:
             self._listeners.append(HttpListener(server.metrics_addr, limits, Probes(role, metrics)))
@@ -270,7 +272,7 @@ class HttpServer:
 
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Takes other bounds on bodies and connections from now on."""
-        self._front.body_bytes_max = limits.max_http_body_bytes
+        self._middleware.body_bytes_max = limits.max_http_body_bytes
         for listener in self._listeners:
             listener.bound(limits.max_concurrent_streams)
 

@@ -99,7 +99,7 @@ class Role(Protocol):
         """Why a standby could not take over; None = it could, or it leads."""
 
 
-class Front:
+class Middleware:
     """Stands before the routes.
 
     Attributes:

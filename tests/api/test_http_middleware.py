@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from cronoq_server import config
-from cronoq_server.api.http import answers, front
+from cronoq_server.api.http import answers, middleware
 from tests.api.certificates import Place
 from tests.api.conftest import ANY_PORT, Edge, serving
 from tests.api.web import Line, browsing, refused, submission
@@ -211,10 +211,10 @@ def test_unpacked_body_has_a_largest_size(extra: int) -> None:
     """A body of the limit is unpacked, one more byte is too much."""
     body = gzip.compress(b"x" * (1000 + extra))
     if extra < 1:
-        assert front.unpack(body, 1000) == b"x" * (1000 + extra)
+        assert middleware.unpack(body, 1000) == b"x" * (1000 + extra)
     else:
-        with pytest.raises(front.Unreadable):
-            front.unpack(body, 1000)
+        with pytest.raises(middleware.Unreadable):
+            middleware.unpack(body, 1000)
 
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
