@@ -208,7 +208,7 @@ async def test_line_breaks_of_others_break_no_line(edge: Edge, web: httpx.AsyncC
 async def test_wait_for_many_is_refused_for_what_it_says(web: httpx.AsyncClient) -> None:
     """Ids that are none are refused before anything is waited for; nothing to wait for is done."""
     assert refused(await web.post("/v1/waits", json={"ids": ["1", "x"]}))[2] == "ids[1]"
-    assert refused(await web.post("/v1/waits", json={"keys": [""]}))[2] == "keys"
+    assert refused(await web.post("/v1/waits", json={"keys": "k"}))[2] == "keys"
     assert refused(await web.post("/v1/waits", json={"timeout_s": -1}))[2] == "timeout_s"
     assert (await web.post("/v1/waits", json={})).content == b""
 
