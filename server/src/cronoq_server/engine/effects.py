@@ -21,7 +21,7 @@ from cronoq_server.engine.model import (
     TaskRef,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import StoredSchedule
+from cronoq_server.engine.mutations import JournalEntry, StoredSchedule
 from cronoq_server.engine.quality import Spread
 
 
@@ -61,6 +61,7 @@ class TaskView(msgspec.Struct, frozen=True, gc=False):
     next_run_at: Instant | None = None
     progress: Progress | None = None
     waiting_for: tuple[str, ...] = ()
+    journal_rows: int = 0
 
 
 class ParentView(msgspec.Struct, frozen=True, gc=False):
@@ -72,12 +73,22 @@ class ParentView(msgspec.Struct, frozen=True, gc=False):
 
 
 class TaskDetail(msgspec.Struct, frozen=True, gc=False):
-    """A task with its past attempts, its parents and its first 100 children."""
+    """A task with its past attempts, its parents, its first 100 children and its journal."""
 
     view: TaskView
     attempts: tuple[PastAttempt, ...]
     parents: tuple[ParentView, ...]
     children: tuple[int, ...]
+    journal: tuple[JournalEntry, ...] = ()
+
+
+class JournalView(msgspec.Struct, frozen=True, gc=False):
+    """The steps and waits of a leased task; the loader fills in `entries` from the store."""
+
+    lease: int
+    task_id: int
+    rows: int
+    entries: tuple[JournalEntry, ...] = ()
 
 
 class Page(msgspec.Struct, frozen=True, gc=False):
@@ -158,6 +169,8 @@ class Wanted(IntEnum):
     """`Done(whether it ended as cancelled)`."""
     OUTPUT = 4
     """A `Result` with its output, for a worker that asks for a parent's."""
+    SIGNAL = 5
+    """`Done(False)` if it had a signal with `signal_id`, else the refusal `task_ended`."""
 
 
 class FromStore(msgspec.Struct, frozen=True, gc=False):
@@ -169,6 +182,7 @@ class FromStore(msgspec.Struct, frozen=True, gc=False):
     target: TaskRef
     want: Wanted
     scope: frozenset[str] | None = None
+    signal_id: str = ""
 
 
 class PartPage(msgspec.Struct, frozen=True, gc=False):
@@ -234,8 +248,8 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     """Counts and figures of one pool.
 
     `pending_by_class` goes from critical to low, `waits` are the median, the 90th and the 99th
-    percentile in seconds, `cost` is in slot-seconds, `waited`, `ran`
-    and `lagged` count nanoseconds; formulas stand in `quality`.
+    percentile in seconds, `cost` is in slot-seconds, `waited`, `ran`, `lagged`
+    and `woke` count nanoseconds; formulas stand in `quality`.
     """
 
     name: str
@@ -262,10 +276,12 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     waited: Spread = Spread()
     ran: Spread = Spread()
     lagged: Spread = Spread()
+    suspended: int = 0
+    woke: Spread = Spread()
 
 
 class TotalsView(msgspec.Struct, frozen=True, gc=False):
-    """Counts since this leadership began."""
+    """Counts since this leadership began; `entries` are by kind, `signals` by outcome."""
 
     submitted: int
     dispatched: int
@@ -280,6 +296,8 @@ class TotalsView(msgspec.Struct, frozen=True, gc=False):
     timeouts: int
     lease_expiries: int
     stale_completions: int
+    entries: tuple[tuple[str, int], ...] = ()
+    signals: tuple[tuple[str, int], ...] = ()
 
 
 class SnapshotView(msgspec.Struct, frozen=True, gc=False):
@@ -298,6 +316,7 @@ Answer: TypeAlias = (
     | Done
     | TaskView
     | TaskDetail
+    | JournalView
     | Page
     | Result
     | FromStore
@@ -347,7 +366,8 @@ class Results(msgspec.Struct, frozen=True, gc=False):
 class Lease(msgspec.Struct, frozen=True, gc=False):
     """One attempt handed to a worker; `spec` carries payload, kind, key, tags and so on.
 
-    `waited` says for how long the task had been ready, nanoseconds.
+    `waited` says for how long the task had been ready, nanoseconds. `journal_rows` is 0 unless a
+    handler has written to the journal.
     """
 
     lease: int
@@ -359,6 +379,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     progress: Progress | None = None
     parents: tuple[int, ...] = ()
     waited: int = 0
+    journal_rows: int = 0
 
 
 class Dispatch(msgspec.Struct, frozen=True, gc=False):

@@ -301,6 +301,32 @@ class GetOutput(msgspec.Struct, frozen=True, gc=False):
     scope: Scope = None
 
 
+class Signal(msgspec.Struct, frozen=True, gc=False):
+    """A signal for a task. Answered with `Done(True)`, or `Done(False)` for a duplicate id."""
+
+    call: int
+    target: TaskRef
+    name: str
+    payload: bytes = b""
+    content_type: str = ""
+    signal_id: str = ""
+    scope: Scope = None
+
+
+class GetJournal(msgspec.Struct, frozen=True, gc=False):
+    """A worker wants the journal of the task whose lease it holds."""
+
+    call: int
+    lease: int
+    scope: Scope = None
+
+
+class JournalUnreadable(msgspec.Struct, frozen=True, gc=False):
+    """The store could not give back every row of the journal that this lease needs."""
+
+    lease: int
+
+
 class Resume(msgspec.Struct, frozen=True, gc=False):
     """What a worker says of the session it had: its token and the leases without receipt."""
 
@@ -318,7 +344,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
         name: What it calls itself; identifies nothing.
         labels: Labels it has, as sorted pairs.
         kinds: Kinds it serves; empty = any.
-        protocol: Version spoken on this stream, 3 or 4.
+        protocol: Version spoken on this stream, 3 to 5.
         credential: Who it authenticated as; a token adopts only under the same one.
         token: The token of the new session (v4), made by the runtime.
         sdk: What the worker's SDK calls itself.
@@ -385,7 +411,43 @@ class CancelledByWorker(msgspec.Struct, frozen=True, gc=False):
     lease: int
 
 
-Report: TypeAlias = Completed | Failed | Nacked | CancelledByWorker
+class Recorded(msgspec.Struct, frozen=True, gc=False):
+    """A step's result, or the message of its permanent `failure`. The attempt goes on."""
+
+    lease: int
+    name: str
+    output: bytes = b""
+    content_type: str = ""
+    failure: str | None = None
+
+
+class WaitSpec(msgspec.Struct, frozen=True, gc=False):
+    """One wait: for a signal, for a subtask, or, with neither, a sleep.
+
+    Attributes:
+        name: The name of its journal entry.
+        signal: The name of the signal.
+        subtask: Validated like a submitted spec. An empty pool, tenant or trace context and
+            priority 0 stand for the starter's.
+        limit_in: Nanoseconds until a sleep ends or a receive times out.
+        limit_at: The same as a wall instant.
+    """
+
+    name: str
+    signal: str = ""
+    subtask: TaskSpec | None = None
+    limit_in: int | None = None
+    limit_at: Instant | None = None
+
+
+class Suspended(msgspec.Struct, frozen=True, gc=False):
+    """An attempt ends without failing; the next one starts when all waits are over."""
+
+    lease: int
+    waits: tuple[WaitSpec, ...] = ()
+
+
+Report: TypeAlias = Completed | Failed | Nacked | CancelledByWorker | Recorded | Suspended
 
 
 class AttemptsReported(msgspec.Struct, frozen=True, gc=False):
@@ -502,6 +564,9 @@ Event: TypeAlias = (
     | SnapshotQuery
     | ListWorkers
     | GetOutput
+    | Signal
+    | GetJournal
+    | JournalUnreadable
     | WorkerJoined
     | WorkerLost
     | AttemptsReported

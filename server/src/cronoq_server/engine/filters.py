@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-from cronoq_server.engine.model import TaskFilter, TaskSpec
+from cronoq_server.engine.model import Instant, TaskFilter, TaskSpec
 
 SCHEDULE_TAG = "cronoq.schedule"
 """Tag that names the schedule of an occurrence."""
 
 
-def passes(spec: TaskSpec, status: int, wanted: TaskFilter) -> bool:
+def passes(
+    spec: TaskSpec,
+    status: int,
+    wanted: TaskFilter,
+    message: str = "",
+    ended_at: Instant | None = None,
+) -> bool:
     """Whether a task passes; an empty part of the filter allows all."""
+    since, before = wanted.ended_since, wanted.ended_before
     return (
         (not wanted.pools or spec.pool in wanted.pools)
         and (not wanted.statuses or status in wanted.statuses)
@@ -18,4 +25,17 @@ def passes(spec: TaskSpec, status: int, wanted: TaskFilter) -> bool:
         and (not wanted.tenants or spec.tenant in wanted.tenants)
         and (not wanted.tags or all(pair in spec.tags for pair in wanted.tags))
         and (not wanted.schedule or (SCHEDULE_TAG, wanted.schedule) in spec.tags)
+        and (since is None or (ended_at is not None and ended_at >= since))
+        and (before is None or (ended_at is not None and ended_at < before))
+        and (not wanted.text or _mentions(spec, message, fold_case(wanted.text)))
     )
+
+
+def fold_case(text: str) -> bytes:
+    """A text as searches compare it. Only ASCII is folded, which every database does alike."""
+    return text.encode(errors="replace").lower()
+
+
+def _mentions(spec: TaskSpec, message: str, part: bytes) -> bool:
+    texts = (spec.key, spec.kind, message, *(text for pair in spec.tags for text in pair))
+    return any(part in fold_case(text) for text in texts)

@@ -110,6 +110,25 @@ class Overlap(IntEnum):
     """It waits for the one before to succeed; any other end breaks the chain."""
 
 
+class EntryKind(IntEnum):
+    """What a journal entry is about."""
+
+    STEP = 1
+    SLEEP = 2
+    RECEIVE = 3
+    SUBTASK = 4
+    SIGNAL = 5
+
+
+class EntryState(IntEnum):
+    """The state of a journal entry. A signal is open until a receive takes it."""
+
+    OPEN = 1
+    DONE = 2
+    TIMED_OUT = 3
+    FAILED = 4
+
+
 class BulkAction(IntEnum):
     """What is done to every task that a filter lets through."""
 
@@ -174,6 +193,8 @@ class ErrorReason(StrEnum):
     UNSUPPORTED = "unsupported"
     IDS_EXHAUSTED = "ids_exhausted"
     INTERNAL = "internal"
+    TASK_ENDED = "task_ended"
+    MAILBOX_FULL = "mailbox_full"
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -232,7 +253,7 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """What a caller asks for, as it was said: relative times stay relative to the arrival.
 
     Durations are nanoseconds, `*_at` are wall instants; None means not given. Maps are sorted
-    pairs.
+    pairs. `starter` is set by the engine alone: the task that submitted this one as its subtask.
     """
 
     pool: str
@@ -259,6 +280,7 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     delay: Duration | None = None
     not_before: Instant | None = None
     expires_in: Duration | None = None
+    starter: int = 0
 
 
 class Progress(msgspec.Struct, frozen=True, gc=False):
@@ -304,7 +326,13 @@ class Outcome(StrEnum):
 
 
 class TaskFilter(msgspec.Struct, frozen=True):
-    """Which tasks a listing, a bulk action or a look-up concerns; an empty part allows all."""
+    """Which tasks a listing, a bulk action or a look-up concerns; an empty part allows all.
+
+    Attributes:
+        text: Part of a key, kind, tag name, tag value or message; ASCII letters match in any case.
+        ended_since: Only tasks that ended at or after this wall instant.
+        ended_before: Only tasks that ended before this wall instant.
+    """
 
     pools: tuple[str, ...] = ()
     statuses: tuple[int, ...] = ()
@@ -313,6 +341,9 @@ class TaskFilter(msgspec.Struct, frozen=True):
     tags: Pairs = ()
     tenants: tuple[str, ...] = ()
     schedule: str = ""
+    text: str = ""
+    ended_since: Instant | None = None
+    ended_before: Instant | None = None
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -417,6 +448,11 @@ class EngineSettings(msgspec.Struct, frozen=True):
         catch_up_max: Most missed occurrences that one schedule creates after a pause.
         catch_up_window: How old a missed occurrence may be to be created, nanoseconds.
         backfill_max: Most occurrences that one backfill creates.
+        store_journals: Whether the store keeps journals.
+        max_journal_rows: Most rows in one journal; a step or a signal is one, a wait two.
+        max_journal_bytes: Most bytes of names, contents and messages in one journal.
+        max_waits: Most waits of one suspension.
+        max_unread_signals: Most signals that one task has not received yet.
     """
 
     pools: tuple[PoolSettings, ...]
@@ -433,3 +469,8 @@ class EngineSettings(msgspec.Struct, frozen=True):
     catch_up_max: int = 1000
     catch_up_window: Duration = 604_800 * SECOND
     backfill_max: int = 1000
+    store_journals: bool = True
+    max_journal_rows: int = 10_000
+    max_journal_bytes: int = 16 * 1024 * 1024
+    max_waits: int = 1000
+    max_unread_signals: int = 100

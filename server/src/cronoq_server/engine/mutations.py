@@ -29,13 +29,86 @@ class TaskInserted(msgspec.Struct, frozen=True, gc=False):
     spec: TaskSpec
 
 
+class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
+    """One row of a journal, or an entry folded from rows. New fields go to the end.
+
+    Attributes:
+        kind: An `EntryKind`; in a row also 0, which marks a redrive.
+        name: Unique among the task's steps, or among its waits.
+        state: An `EntryState`.
+        at: Wall instant at which it got this state.
+        attempt: The task's last attempt at that time.
+        content: A step's result, a signal's payload or a subtask's output.
+        content_type: Of the content.
+        message: Why it failed.
+        limit_at: Wall instant at which a sleep ends or a receive times out.
+        signal: The signal that a receive waits for.
+        signal_row: The row of the signal that a receive took, which holds the content.
+        subtask: The id of the subtask.
+        status: The subtask's terminal status.
+    """
+
+    kind: int
+    name: str
+    state: int
+    at: Instant
+    attempt: int
+    content: bytes = b""
+    content_type: str = ""
+    message: str = ""
+    limit_at: Instant | None = None
+    signal: str = ""
+    signal_row: int = 0
+    subtask: int = 0
+    status: int = 0
+
+
+class JournalAppended(msgspec.Struct, frozen=True, gc=False):
+    """A row was added to a task's journal. Rows count from 1; one written again is replaced."""
+
+    task_id: int
+    row: int
+    entry: JournalEntry
+
+
+class OpenWait(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What a suspended task waits for: a signal, a subtask, or only the time limit."""
+
+    name: str
+    limit_at: Instant | None = None
+    signal: str = ""
+    subtask: int = 0
+
+
+class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """All that recovery needs of a journal, stored with its task. New fields go to the end.
+
+    Attributes:
+        rows: How many rows it has.
+        size: Their bytes, as counted against the limit.
+        used: Whether a handler has written to it; signals alone don't count.
+        was_suspended: Whether an attempt was suspended since submission or the last redrive.
+        waits: The open waits.
+        unread: Row and name of each signal not yet received, oldest first.
+        signal_ids: Digests of the last signal ids.
+    """
+
+    rows: int
+    size: int
+    used: bool = False
+    was_suspended: bool = False
+    waits: tuple[OpenWait, ...] = ()
+    unread: tuple[tuple[int, str], ...] = ()
+    signal_ids: tuple[bytes, ...] = ()
+
+
 class StatusChanged(msgspec.Struct, frozen=True, gc=False):
     """The state of a task after a change that must survive.
 
     Attributes:
         task_id: Whose.
-        status: `RUNNING`, `RETRYING`, a terminal status, or `READY` after a redrive (it lives
-            again; where it stands is derived).
+        status: `RUNNING`, `RETRYING`, a terminal status, or `READY` after a redrive, a suspension
+            or a signal (it lives; where it stands is derived).
         attempt: Number of the last attempt started.
         attempts_max: Highest attempt number its budget allows.
         at: Wall instant of the change.
@@ -52,6 +125,7 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
         holder: Digest that identifies the session holding the lease; empty if it can't resume. A
             store that drops this and `lease` works, but a failover then ends running attempts.
         children: Of a finished task, the first 100 tasks that depended on it when it ended.
+        journal: The state of its journal, if it has one.
     """
 
     task_id: int
@@ -69,6 +143,7 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
     lease: int = 0
     holder: bytes = b""
     children: tuple[int, ...] = ()
+    journal: JournalState | None = None
 
 
 class OutputStored(msgspec.Struct, frozen=True, gc=False):
@@ -172,6 +247,7 @@ Mutation: TypeAlias = (
     TaskInserted
     | StatusChanged
     | OutputStored
+    | JournalAppended
     | TasksPruned
     | TaskDeleted
     | ScheduleSaved

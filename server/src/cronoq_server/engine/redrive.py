@@ -237,7 +237,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> Bulked:
             continue
         if stored.task_id in unit.state.tasks or stored.task_id in unit.state.deleted:
             continue
-        if not passes(stored.spec, change.status, wanted):
+        if not passes(stored.spec, change.status, wanted, change.message, change.at):
             continue
         matched += 1
         if not event.dry_run and put_back(unit, stored, event.parents) is None:

@@ -331,7 +331,7 @@ def scan(
             return found, last
         looked_at += 1
         last = task_id
-        if passes(task.spec, task.status, wanted):
+        if passes(task.spec, task.status, wanted, task.message):
             found.append(task)
     return found, 0
 
