@@ -43,6 +43,63 @@ extra:
   generator: false
   # Where links that leave docs/ lead, by tools/site_hooks.py.
   source: https://github.com/cronoq/cronoq
+  # Old addresses, which the site redirects.
+  moved:
+    adr/0001-monorepo-layout.md: internals/architecture.md#design-decisions
+    adr/0002-pure-engine-and-step-contract.md: internals/architecture.md#design-decisions
+    adr/0003-generated-code-is-committed.md: internals/architecture.md#design-decisions
+    adr/0004-store-as-write-ahead-log.md: internals/architecture.md#design-decisions
+    adr/0005-what-a-failed-commit-does.md: internals/stores.md#commits
+    adr/0006-task-id-layout.md: internals/engine.md#ids
+    adr/0007-listener-follows-the-role.md: internals/architecture.md#design-decisions
+    adr/0008-reads-are-events.md: internals/architecture.md#design-decisions
+    adr/0009-redirect-and-reconnect-policy.md: internals/worker-protocol.md#connecting
+    adr/0011-error-reasons.md: internals/architecture.md#design-decisions
+    adr/0012-cron-dialect-and-time-zones.md: internals/architecture.md#design-decisions
+    adr/0013-append-only-tables.md: internals/stores.md#postgresql
+    adr/0014-json-over-http.md: internals/architecture.md#design-decisions
+    adr/0017-edges-across-a-redrive.md: internals/engine.md#redrives-and-deletions
+    adr/0018-a-restored-store-begins-another-history.md: stores.md#what-raise-epoch-does
+    adr/0019-the-engine-stays-interpreted.md: internals/architecture.md#design-decisions
+    adr/index.md: internals/architecture.md#design-decisions
+    architecture.md: internals/architecture.md
+    comparison.md: coming-from.md
+    glossary.md: concepts.md#terms
+    guarantees.md: concepts.md#guarantees
+    guide/cron.md: schedules.md
+    guide/custom-stores.md: internals/stores.md#custom-stores
+    guide/durability.md: stores.md
+    guide/embedding.md: embedding.md
+    guide/fan-out.md: dependencies.md
+    guide/idempotency.md: tasks.md#idempotency-keys
+    guide/kubernetes.md: kubernetes.md
+    guide/migrating.md: coming-from.md
+    guide/new-language.md: internals/worker-protocol.md#writing-an-sdk
+    guide/operations.md: operations.md
+    guide/ordering.md: order-and-limits.md
+    guide/python-tasks.md: tasks.md#python-task-functions
+    guide/rate-limits.md: order-and-limits.md#rate-and-concurrency-limits
+    guide/retries.md: tasks.md#retries
+    guide/security.md: security.md
+    guide/sharding.md: shards.md
+    guide/tracing.md: operations.md#tracing
+    guide/troubleshooting.md: troubleshooting.md
+    guide/upgrade.md: operations.md#upgrades
+    guide/values.md: tasks.md#payloads-and-outputs
+    reference/conformance.md: ../conformance/RESULTS.md
+    reference/dependencies.md: ../requirements/LICENSES.md
+    spec/engine.md: internals/engine.md
+    spec/faults-across-hosts.md: internals/testing.md#network-faults
+    spec/fuzzing.md: internals/testing.md#fuzzing
+    spec/outcomes.md: dependencies.md
+    spec/redirect-and-reconnect.md: internals/worker-protocol.md#connecting
+    spec/regressions.md: internals/testing.md#known-failure-modes
+    spec/routing.md: shards.md#routing
+    spec/schedules.md: schedules.md
+    spec/simulator.md: internals/testing.md#simulator
+    spec/store-contract.md: internals/stores.md
+    spec/task-lifecycle.md: internals/engine.md#transitions
+    spec/worker-protocol.md: internals/worker-protocol.md
 
 # The navigation is drawn from the tables of docs/index.md, by tools/site_hooks.py.
 hooks:
@@ -71,6 +128,8 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
+# guide/ and spec/ hold only pointers, for paths that released packages name.
 exclude_docs: |
-  adr/template.md
+  /guide/
+  /spec/
   performance/*.json

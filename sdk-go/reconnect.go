@@ -9,7 +9,7 @@ import (
 )
 
 // When and where a worker connects: pure policy without sockets, clock or chance. Rules RR-01 … of
-// docs/spec/redirect-and-reconnect.md are cited below. Input is what happened and when (an instant
+// docs/internals/worker-protocol.md are cited below. Input is what happened and when (an instant
 // of a monotonic clock), output is one decision. The same events and fractions of chance lead to the
 // same decisions in every language; conformance/vectors/reconnect.json holds them.
 

@@ -12,9 +12,9 @@ import (
 )
 
 // What a worker says to its server and believes of its leases: one session, no IO. Rules WP-01 … of
-// docs/spec/worker-protocol.md are cited below. A session outlives its streams: reports keep their
-// numbers and are kept until their receipt, leases are named in every resume. Messages in, messages
-// out: write is whatever puts a message on the present stream, in order, without waiting.
+// docs/internals/worker-protocol.md are cited below. A session outlives its streams: reports keep
+// their numbers and are kept until their receipt, leases are named in every resume. Messages in,
+// messages out: write is whatever puts a message on the present stream, in order, without waiting.
 //
 // Called from the goroutine that reads the stream, the one that keeps time and the one that reports,
 // so every method takes the lock; none waits for anything else.

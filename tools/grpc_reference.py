@@ -83,8 +83,8 @@ def page(mark: str) -> str:
         mark,
         "",
         "The contract as it stands in `proto/cronoq/v1`, with the words of its files. SDKs speak",
-        "it for you; [a client in a new language](../guide/new-language.md) does without. Tokens",
-        "travel as metadata, `authorization: Bearer TOKEN`. Refusals carry a reason, see",
+        "it for you; [a new SDK](../internals/worker-protocol.md#writing-an-sdk) starts here.",
+        "Tokens travel as metadata, `authorization: Bearer TOKEN`. Refusals carry a reason, see",
         "[Errors](errors.md). Health checks and reflection are served beside it.",
         "",
     ]

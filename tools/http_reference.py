@@ -20,7 +20,7 @@ Served at `server.http_addr`, 127.0.0.1:7071 unless configured. `GET /openapi.js
 it for programs; this page is drawn from the same document.
 
 **Credentials.** `Authorization: Bearer TOKEN`, or a client certificate;
-[security](../guide/security.md) says who may do what. `/healthz` and `/readyz` need none. Without
+[security](../security.md) says who may do what. `/healthz` and `/readyz` need none. Without
 any credential configured, a server that listens on loopback answers only requests whose `Host`
 names this machine, and takes no changes from pages of other origins.
 

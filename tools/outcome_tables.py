@@ -1,6 +1,6 @@
 """Decides nothing: plays small worlds through the engine and writes down what became of tasks.
 
-The tables of `docs/spec/outcomes.md` come from here, so that they can't say what the engine does
+The manual's outcome tables come from here, so that they can't say what the engine does
 not do.
 """
 
@@ -100,32 +100,3 @@ def _next_occurrence(overlap: Overlap, stand: str) -> str:
     world.advance(60 * SECOND)
     made = sorted(set(world.ledger.rows) - before)
     return word(world.status(made[0])) if made else "none is created"
-
-
-def sections() -> list[str]:
-    """All tables with what to know about them."""
-    return [
-        "## Dependencies",
-        "",
-        "All edges of a task must hold. The first that no longer can ends it `skipped`, and that",
-        "is an end like any other for its own children.",
-        "",
-        *dependencies(),
-        "",
-        "A parent that ended before the retention window counts as satisfied for every edge.",
-        "",
-        "## Missed starts",
-        "",
-        "A fixed start is missed once its tolerance is over and the task has not started.",
-        "",
-        *misses(),
-        "",
-        "## Overlapping occurrences",
-        "",
-        "What the next occurrence of a schedule does when it is due; a worker with a free slot is",
-        "there. Under `queue_on_success` an end without success breaks the chain until the",
-        "schedule is put again.",
-        "",
-        *overlaps(),
-        "",
-    ]

@@ -1,7 +1,7 @@
 """Decides nothing: what becomes of each operation when another shard's server is asked.
 
 Rows are the operations that the permission matrix has, columns the ways to show who one is; every
-cell is what the router says. `docs/guide/security.md` prints it, and a test makes the calls.
+cell is what the router says. `docs/security.md` prints it, and a test makes the calls.
 """
 
 from __future__ import annotations

@@ -1,17 +1,19 @@
 """Decides what the generated pages of docs/ say: they are drawn from the tables that the code uses.
 
 ``python -m tools.render_docs`` writes them, ``--check`` only compares. A page is a function of the
-source alone, so that comparing is enough to know that it is current.
+source alone, so that comparing is enough to know that it is current. Hand-written pages get
+generated tables between ``<!-- table: NAME -->`` and ``<!-- end of table -->``.
 """
 
 from __future__ import annotations
 
 import ast
 import dataclasses
+import functools
 import inspect
 import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -19,20 +21,21 @@ from typing import Any
 import typer
 
 import cronoq.cli.app
+from cronoq_server.api.access.auth import PERMISSIONS, Operation, Role
 from cronoq_server.api.errors import STATUSES
 from cronoq_server.api.metrics import FAMILIES
 from cronoq_server.config import Config, parse
 from cronoq_server.engine import lifecycle
-from cronoq_server.engine.model import Status
 from tools import (
     doc_blocks,
     grpc_reference,
     http_reference,
     outcome_tables,
+    passing_table,
     pictures,
     regression_marks,
     routing_table,
-    security_page,
+    sdk_options,
 )
 from tools.config_words import WORDS
 from tools.fault_kinds import FAULT_KINDS, FaultKind
@@ -60,8 +63,8 @@ def member_docs(enum: type[Enum]) -> dict[str, str]:
     return found
 
 
-def task_lifecycle() -> str:
-    """Return the page on statuses: the chart, each transition, each cause."""
+def transition_tables() -> list[str]:
+    """Return the tables of status transitions and their causes."""
     rows = sorted(lifecycle.TRANSITIONS.items(), key=lambda row: (row[0][0] or 0, row[0][1]))
     transitions = [
         f"| {before.name.lower() if before else 'admission'} "
@@ -70,35 +73,15 @@ def task_lifecycle() -> str:
     ]
     docs = member_docs(lifecycle.Cause)
     causes = [f"| {cause.name.lower()} | {docs[cause.name]} |" for cause in lifecycle.Cause]
-    left = {before for (before, _), _ in rows}
-    terminal = [f"`{status.name.lower()}`" for status in Status if status not in left]
-    return "\n".join(
-        [
-            "# Task lifecycle",
-            "",
-            MARK,
-            "",
-            "Drawn from the table in `server/src/cronoq_server/engine/lifecycle.py`, which every",
-            "change of a status passes. A change that is not in it cannot happen.",
-            "",
-            "![The statuses of a task, and how they follow](../pictures/lifecycle.svg)",
-            "",
-            f"Terminal: {', '.join(terminal)}.",
-            "",
-            "## Transitions",
-            "",
-            "| from | cause | to |",
-            "| --- | --- | --- |",
-            *transitions,
-            "",
-            "## Causes",
-            "",
-            "| cause | meaning |",
-            "| --- | --- |",
-            *causes,
-            "",
-        ]
-    )
+    return [
+        "| from | cause | to |",
+        "| --- | --- | --- |",
+        *transitions,
+        "",
+        "| cause | meaning |",
+        "| --- | --- |",
+        *causes,
+    ]
 
 
 EXAMPLE = """\
@@ -247,29 +230,13 @@ def errors() -> str:
     )
 
 
-def regressions() -> str:
-    """Return the page on kinds of fault: each with the tests that say that they cover it."""
+def regressions() -> list[str]:
+    """Return the table of known failure modes and their tests."""
     rows = [
         f"| {kind.number} | {kind.fault} | {kind.right} | {'<br>'.join(links)} |"
         for kind, links in covered(FAULT_KINDS, regression_marks.collect())
     ]
-    return "\n".join(
-        [
-            "# Kinds of fault",
-            "",
-            MARK,
-            "",
-            "Faults that systems of this kind have had, what is right here, and the tests that",
-            "hold it. The rows come from `tools/fault_kinds.py`; tests name the rows that they",
-            "cover themselves, in the ways that `tools/regression_marks.py` reads. A row without",
-            "a test, and a mark without a row, fail the check of the generated pages.",
-            "",
-            "| no. | fault | right | tests |",
-            "| --- | --- | --- | --- |",
-            *rows,
-            "",
-        ]
-    )
+    return ["| no. | failure | correct behaviour | tests |", "| --- | --- | --- | --- |", *rows]
 
 
 def covered(
@@ -290,34 +257,6 @@ def covered(
     if bare:
         raise LookupError(f"no test covers {'; '.join(bare)}")
     return [(kind, list(tests[kind.number])) for kind in kinds]
-
-
-def outcomes() -> str:
-    """Return the page on what becomes of tasks: dependencies, missed starts, overlaps."""
-    intro = "Played through the engine by `tools/outcome_tables.py`."
-    return "\n".join(["# Outcomes", "", MARK, "", intro, "", *outcome_tables.sections()])
-
-
-def routing() -> str:
-    """Return the page on where calls go in a sharded deployment."""
-    return "\n".join(
-        [
-            "# Routing",
-            "",
-            MARK,
-            "",
-            "Where a call goes that reaches the server of one shard and is about another, drawn",
-            "from the decisions of `server/src/cronoq_server/sharding/router.py`. What is about",
-            "the server's own shard is answered there, always. Who may not use any pool of the",
-            "other shard hears what a caller hears about things that do not exist.",
-            "",
-            *routing_table.page_lines(),
-            "",
-            "`wrong_shard` comes with the shard's name and endpoint, so that the caller can go",
-            "there. Reads that lack a shard name it in `unavailable_shards`.",
-            "",
-        ]
-    )
 
 
 def metrics() -> str:
@@ -347,9 +286,13 @@ def metrics() -> str:
     )
 
 
-def security() -> str:
-    """Return the page on who may do what."""
-    return security_page.page(MARK)
+def roles() -> Iterator[str]:
+    """Yield the table of each role's permissions."""
+    yield f"| | {' | '.join(Role)} |"
+    yield f"| --- |{' --- |' * len(Role)}"
+    for operation in Operation:
+        cells = ("yes" if operation in PERMISSIONS[role] else "" for role in Role)
+        yield f"| {operation} | {' | '.join(cells)} |"
 
 
 def command_line() -> str:
@@ -403,18 +346,40 @@ def _options(command: Any) -> Iterator[str]:
         yield from ("| | |", "| --- | --- |", *rows)
 
 
+TABLE = re.compile(r"^(<!-- table: (\w+) -->)$.*?^(<!-- end of table -->)$", re.M | re.S)
+TABLES: dict[str, Callable[[], Iterable[str]]] = {
+    "dependencies": outcome_tables.dependencies,
+    "forwarding": passing_table.page_lines,
+    "misses": outcome_tables.misses,
+    "overlaps": outcome_tables.overlaps,
+    "regressions": regressions,
+    "roles": roles,
+    "routing": routing_table.page_lines,
+    "transitions": transition_tables,
+}
+
+
+def with_tables(page: Path) -> str:
+    """Return a hand-written page with its generated tables up to date."""
+    return TABLE.sub(
+        lambda mark: "\n".join([mark[1], "", *TABLES[mark[2]](), "", mark[3]]),
+        page.read_text(encoding="utf-8"),
+    )
+
+
 PAGES: dict[str, Callable[[], str]] = {
-    "docs/guide/security.md": security,
     "docs/reference/cli.md": command_line,
     "docs/reference/configuration.md": configuration,
     "docs/reference/errors.md": errors,
     "docs/reference/grpc.md": lambda: grpc_reference.page(MARK),
     "docs/reference/http-api.md": lambda: http_reference.page(MARK),
     "docs/reference/metrics.md": metrics,
-    "docs/spec/outcomes.md": outcomes,
-    "docs/spec/regressions.md": regressions,
-    "docs/spec/routing.md": routing,
-    "docs/spec/task-lifecycle.md": task_lifecycle,
+    "docs/reference/sdk-options.md": lambda: sdk_options.page(MARK),
+    **{
+        page.relative_to(ROOT).as_posix(): functools.partial(with_tables, page)
+        for page in sorted(ROOT.glob("docs/**/*.md"))
+        if TABLE.search(page.read_text(encoding="utf-8"))
+    },
     **pictures.PICTURES,
 }
 

@@ -1,6 +1,6 @@
 """Decides nothing: asks the router about every kind of call and writes down what it says.
 
-The table of `docs/spec/routing.md` comes from here, so that it can't say what the router does not.
+The table of `docs/shards.md` comes from here, so that it can't say what the router does not.
 """
 
 from __future__ import annotations

@@ -19,31 +19,42 @@ FENCED = re.compile(r"(^ *```.*?^ *```$)", re.DOTALL | re.MULTILINE)
 TABS = re.compile(r"^<!-- tabs -->\n(.*?)^<!-- end of tabs -->$", re.DOTALL | re.MULTILINE)
 TAB = re.compile(r"^\*\*([^*\n]+)\*\*$", re.MULTILINE)
 MARK = re.compile(r"^<!-- (?:run|from|config|tested|output|illustration)\b.*?-->\n", re.MULTILINE)
-TEMPLATE = "docs/adr/template.md"  # not a page: mkdocs.yml leaves it out
 SECTION = re.compile(r"^## (.+)$", re.MULTILINE)
 ROW = re.compile(r"^\| .* \| \[([^\]]+)\]\((?!\.\./)([\w/.-]+)\) \|$", re.MULTILINE)
-RECORD = re.compile(r"^\| \[\d+\]\((\d{4}-[\w-]+\.md)\) \| (.+) \|$", re.MULTILINE)
+REDIRECT = """\
+<!doctype html>
+<meta charset="utf-8">
+<title>Moved</title>
+<meta http-equiv="refresh" content="0; url={url}">
+<a href="{url}">This page has moved.</a>
+"""
 
 
 def on_config(config: Any, **_: Any) -> Any:
     """Give mkdocs the navigation."""
     docs = Path(config["docs_dir"])
-    config["nav"] = navigation(
-        (docs / "index.md").read_text("utf-8"), (docs / "adr/index.md").read_text("utf-8")
-    )
+    config["nav"] = navigation((docs / "index.md").read_text("utf-8"))
     return config
 
 
-def navigation(index: str, records: str) -> list[Any]:
+def on_post_build(config: Any, **_: Any) -> None:
+    """Write a redirect at the old address of each moved page."""
+    for old, new in config["extra"]["moved"].items():
+        if new.startswith("../"):
+            url = f"{config['extra']['source']}/blob/main/{new.removeprefix('../')}"
+        else:
+            url = "../" * old.count("/") + new.replace(".md", ".html")
+        path = Path(config["site_dir"], old).with_suffix(".html")
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(REDIRECT.format(url=url), encoding="utf-8")
+
+
+def navigation(index: str) -> list[Any]:
     """Return the navigation: a section for each heading above a table of pages."""
     _, *parts = SECTION.split(index)
     sections: list[Any] = [{"Home": "index.md"}]
     for title, content in zip(parts[::2], parts[1::2], strict=True):
         pages: list[Any] = [{name: path} for name, path in ROW.findall(content)]
-        for page in pages:
-            if page.get("Decision records") is not None:
-                adrs = [{name: f"adr/{path}"} for path, name in RECORD.findall(records)]
-                page["Decision records"] = ["adr/index.md", *adrs]
         if pages:
             sections.append({title: pages})
     return sections
@@ -62,7 +73,7 @@ def lead_out(text: str, page: str, source: str) -> str:
 
     def led(link: re.Match[str]) -> str:
         path = posixpath.normpath(posixpath.join("docs", posixpath.dirname(page), link[1]))
-        if path.startswith("docs/") and path != TEMPLATE:
+        if path.startswith("docs/"):
             return link[0]
         kind = "blob" if posixpath.splitext(path)[1] else "tree"
         return f"{source}/{kind}/main/{path}{link[2] or ''}"

@@ -1,7 +1,8 @@
 """A worker in a fifth language: plain generated stubs, and the few rules that every worker needs.
 
-The example of docs/guide/new-language.md; the language is Python without the SDK. `handle(lease)`
-returns the field of a Report that says how an attempt ended, `tell(fact, …)` hears what happens.
+The example of docs/internals/worker-protocol.md; the language is Python without the SDK.
+`handle(lease)` returns the field of a Report that says how an attempt ended, `tell(fact, …)` hears
+what happens.
 """
 
 import queue

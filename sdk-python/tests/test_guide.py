@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 pytest_plugins = ["pytest_cronoq"]
 
-GUIDE = ROOT / "docs/guide/python-tasks.md"
+GUIDE = "".join(
+    (ROOT / page).read_text(encoding="utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    for page, heading in (("docs/tasks.md", "Python task functions"), ("docs/testing.md", "pytest"))
+)
 README = ROOT / "sdk-python/README.md"
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 OUTPUT = re.compile(r"^```text\n(.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -44,7 +47,7 @@ asyncio.run(main())
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
     """The guide's files, word for word but for a clock that would not move by itself."""
-    for block in BLOCK.findall(GUIDE.read_text(encoding="utf-8")):
+    for block in BLOCK.findall(GUIDE):
         name = re.match(r"# (\w+\.py)\n", block)
         assert name is not None, f"a block of the guide names no file:\n{block}"
         text = block.replace(", delay=0.1", "") if name[1] == "submit.py" else block
@@ -71,7 +74,7 @@ def test_the_guides_programs_print_what_they_show(project: Path) -> None:
     """With the worker beside them, against a real server."""
     worker = subprocess.Popen([sys.executable, "-W", "error", "tasks.py"], cwd=project)
     try:
-        (shown,) = OUTPUT.findall(GUIDE.read_text(encoding="utf-8"))
+        (shown,) = OUTPUT.findall(GUIDE)
         assert _run(project, "submit.py") == shown
         assert _run(project, "-c", WEB) == "200 Ada owes 0.05\n"
     finally:

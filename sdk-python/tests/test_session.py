@@ -1,4 +1,4 @@
-"""Holds one worker's session to docs/spec/worker-protocol.md, without any connection."""
+"""Holds one worker's session to docs/internals/worker-protocol.md, without any connection."""
 
 from __future__ import annotations
 

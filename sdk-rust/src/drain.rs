@@ -1,7 +1,7 @@
 //! Decides how a worker stops: what may finish, what is told to stop, what is reported anyway.
 //!
-//! Rules WP-40 … WP-44 of docs/spec/worker-protocol.md. A stop goes through its phases in order; a
-//! second one can only draw the end of the present phase nearer.
+//! Rules WP-40 … WP-44 of docs/internals/worker-protocol.md. A stop goes through its phases in
+//! order; a second one can only draw the end of the present phase nearer.
 
 use std::time::Duration;
 

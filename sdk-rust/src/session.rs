@@ -1,6 +1,6 @@
 //! Decides what a worker says to its server and believes of its leases: one session, no IO.
 //!
-//! Rules WP-01 … of docs/spec/worker-protocol.md, cited below. A session outlives its streams:
+//! Rules WP-01 … of docs/internals/worker-protocol.md, cited below. A session outlives its streams:
 //! reports keep their numbers and are kept until their receipt, leases are named in every resume.
 //! Messages in, messages out: they are written to whatever stream there is, in order.
 //!

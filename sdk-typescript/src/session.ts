@@ -1,7 +1,7 @@
 /**
  * Decides what a worker says to its server and believes of its leases: one session, no IO.
  *
- * Rules WP-01 … of docs/spec/worker-protocol.md, cited below. A session outlives its streams:
+ * Rules WP-01 … of docs/internals/worker-protocol.md, cited below. A session outlives its streams:
  * reports keep their numbers and are kept until their receipt, leases are named in every resume.
  * Messages in, messages out: `write` is whatever puts a message on the present stream, in order.
  * Instants and durations are milliseconds of one monotonic clock, which the caller reads.

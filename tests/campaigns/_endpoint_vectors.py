@@ -20,7 +20,7 @@ ABOUT: Final = (
     "Endpoint texts and what every SDK makes of them; null is a refusal. 'configured' and 'tls' "
     "are what a user configures without and with TLS settings, 'redirect' is what a server names. "
     "Written by python -m tests.campaigns._endpoint_vectors. "
-    "Rules: docs/spec/redirect-and-reconnect.md."
+    "Rules: docs/internals/worker-protocol.md."
 )
 MADE: Final = 200
 LONGEST: Final = 120

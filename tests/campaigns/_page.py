@@ -1,4 +1,4 @@
-"""Writes the tables of `docs/spec/faults-across-hosts.md` from the results of the campaigns.
+"""Writes the tables of `docs/performance.md` from the results of the campaigns.
 
 A table stands between two marks; the rest of the page is left alone. Results and page come from
 the same commit, so that no figure was ever typed.
@@ -15,7 +15,7 @@ from tests.bench.environment import RESULTS, ROOT, quantile
 from tests.bench.page import NAMES, Result
 from tests.campaigns._hosts_faults import FAULTS
 
-PAGE = ROOT / "docs" / "spec" / "faults-across-hosts.md"
+PAGE = ROOT / "docs" / "performance.md"
 
 
 def write() -> None:

@@ -415,7 +415,7 @@ def test_who_may_connect_can_be_limited(chosen: bool) -> None:
 
 def test_values_of_the_guide_work(tmp_path: Path) -> None:
     """The first block alone, and each other one on top of it."""
-    text = (ROOT / "docs/guide/kubernetes.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```yaml\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
     assert len(blocks) == 4
     files = []

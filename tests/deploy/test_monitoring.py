@@ -17,7 +17,7 @@ from tests.api.web import browsing
 from tools.check_text import ROOT
 
 DEPLOY = ROOT / "server/deploy"
-GUIDE = ROOT / "docs/guide/operations.md"
+GUIDE = ROOT / "docs/operations.md"
 RULES: list[dict[str, Any]] = [
     rule
     for group in yaml.safe_load((DEPLOY / "prometheus/alerts.yaml").read_text("utf-8"))["groups"]

@@ -19,13 +19,13 @@ from tests.api.web import browsing, watching
 from tests.stores.pg import Cluster, find_programs
 from tools.check_text import ROOT
 
-GUIDE = ROOT / "docs/guide/operations.md"
+GUIDE = ROOT / "docs/operations.md"
 SOURCE = ROOT / "server/src"
 
 
 def blocks(heading: str) -> list[str]:
     """The commands below a heading, in order."""
-    text = GUIDE.read_text(encoding="utf-8").split(f"\n### {heading}\n")[1]
+    text = (ROOT / "docs/stores.md").read_text(encoding="utf-8").split(f"\n### {heading}\n")[1]
     found = re.findall(r"```sh\n(.*?)```", re.split(r"\n##+ ", text)[0], re.DOTALL)
     assert found, heading
     return found

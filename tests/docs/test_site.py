@@ -78,12 +78,15 @@ def built(site: Path) -> dict[Path, Page]:
 
 
 def test_every_page_is_there(built: dict[Path, Page], site: Path) -> None:
-    """All of docs/ but the template of decision records."""
+    """Each page of docs/, and a redirect for each moved one."""
     expected = {
         path.relative_to(ROOT / "docs").with_suffix(".html").as_posix()
         for path in (ROOT / "docs").rglob("*.md")
     }
-    assert {path.relative_to(site).as_posix() for path in built} == expected - {"adr/template.html"}
+    moved = re.findall(r"^    (\S+)\.md: ", (ROOT / "mkdocs.yml").read_text("utf-8"), re.MULTILINE)
+    expected |= {f"{name}.html" for name in moved}
+    assert {path.relative_to(site).as_posix() for path in built} == expected
+    assert built[site / "guide/retries.html"].links == ["../tasks.html#retries"]
 
 
 def test_nothing_is_fetched_from_elsewhere(built: dict[Path, Page], site: Path) -> None:
@@ -153,4 +156,4 @@ def test_bold_lines_between_the_marks_become_tabs() -> None:
 def test_the_navigation_is_what_the_index_lists() -> None:
     """One list of pages, in one order."""
     index = "## A\n\n| to learn | read |\n| --- | --- |\n| x | [X](x.md) |\n| y | [Y](../Y.md) |\n"
-    assert navigation(index, "") == [{"Home": "index.md"}, {"A": [{"X": "x.md"}]}]
+    assert navigation(index) == [{"Home": "index.md"}, {"A": [{"X": "x.md"}]}]

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 HERE = Path(__file__).parent
-RULES = HERE.parents[1] / "docs" / "spec" / "engine.md"
+RULES = HERE.parents[1] / "docs" / "internals" / "engine.md"
 _RULE = re.compile(r"\bEN-\d+\b")
 
 

@@ -1,4 +1,4 @@
-"""The example of docs/guide/sharding.md, run as it stands but for its ports."""
+"""The example of docs/shards.md, run as it stands but for its ports."""
 
 import asyncio
 import os
@@ -14,7 +14,7 @@ import httpx
 from cronoq_server.engine.ids import shard_of
 from tests.sharding.conftest import free_ports
 
-PAGE = Path(__file__).parents[2] / "docs/guide/sharding.md"
+PAGE = Path(__file__).parents[2] / "docs/shards.md"
 
 
 async def stop(process):

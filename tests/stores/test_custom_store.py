@@ -15,7 +15,7 @@ from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import *  # noqa: F403 (a store's tests are the suite)
 from cronoq_server.testing.store_suite import Place, ids, lead, opened, recovered
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs/guide/custom-stores.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs/internals/stores.md"
 BLOCK = re.compile(r'^```python title="(\w+)\.py"\n(.*?)^```$', re.DOTALL | re.MULTILINE)
 
 

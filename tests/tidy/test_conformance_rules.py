@@ -29,9 +29,10 @@ def scenarios() -> list[Scenario]:
 
 
 def written_rules() -> Iterator[str]:
-    """Yields the ids of the rules in the two documents."""
-    for name in ("redirect-and-reconnect.md", "worker-protocol.md"):
-        yield from RULE.findall((ROOT / "docs" / "spec" / name).read_text(encoding="utf-8"))
+    """Yields the ids of the rules of the worker protocol."""
+    yield from RULE.findall(
+        (ROOT / "docs/internals/worker-protocol.md").read_text(encoding="utf-8")
+    )
 
 
 def test_each_rule_has_a_scenario(scenarios: list[Scenario]) -> None:

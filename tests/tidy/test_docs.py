@@ -35,7 +35,7 @@ FOREIGN_WORDS = {
     "visibility timeout": "lease",
 }
 # These pages speak of other systems, and give their words as hints.
-MAY_SAY_FOREIGN_WORDS = {"docs/comparison.md", "docs/glossary.md", "docs/guide/migrating.md"}
+MAY_SAY_FOREIGN_WORDS = {"docs/coming-from.md", "docs/concepts.md"}
 
 
 def name_of(path: Path) -> str:
@@ -123,19 +123,5 @@ def test_every_page_is_on_the_index() -> None:
     docs = ROOT / "docs"
     index = (docs / "index.md").read_text(encoding="utf-8")
     pages = {path.relative_to(docs).as_posix() for path in docs.rglob("*.md")}
-    pages -= {page for page in pages if page.startswith("adr/") and page != "adr/index.md"}
+    pages -= {page for page in pages if (docs / page).read_text("utf-8").startswith("Moved to ")}
     assert pages - {"index.md"} - set(LINK.findall(index)) == set()
-
-
-def test_decision_records_are_numbered_and_indexed() -> None:
-    """Each record has its own number, the usual headings, and a line on the index page."""
-    records = sorted((ROOT / "docs/adr").glob("[0-9]*.md"))
-    index = (ROOT / "docs/adr/index.md").read_text(encoding="utf-8")
-    assert records
-    assert len({record.name[:4] for record in records}) == len(records)
-    for record in records:
-        text = record.read_text(encoding="utf-8")
-        headings = HEADING.findall(text)
-        assert headings[1:] == ["Context", "Decision", "Consequences"], record.name
-        assert re.search(r"^Status: (proposed|accepted|superseded by \d{4})$", text, re.MULTILINE)
-        assert f"({record.name})" in index

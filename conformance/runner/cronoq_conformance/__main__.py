@@ -38,7 +38,7 @@ from .run import VERBS, play_all
 from .scenario import Scenario, read_scenarios
 
 JOBS = 12
-PAGE = ROOT / "docs" / "reference" / "conformance.md"
+PAGE = ROOT / "conformance" / "RESULTS.md"
 README = ROOT / "README.md"
 
 

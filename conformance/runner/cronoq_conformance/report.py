@@ -20,8 +20,8 @@ PAGE_HEAD = """# Conformance
 Every SDK is held against one list of scenarios: a program per language does what it is told and
 says what it sees, and one runner judges. What each scenario plays is in `conformance/scenarios/`;
 `./justw conformance explain RULE` lists those of a rule of
-[redirect and reconnect](../spec/redirect-and-reconnect.md) or of the
-[worker protocol](../spec/worker-protocol.md).
+[redirect and reconnect](../docs/internals/worker-protocol.md#connecting) or of the
+[worker protocol](../docs/internals/worker-protocol.md).
 
 """
 

@@ -3,7 +3,7 @@
 # They expect every server to be scraped, with a label `shard` on the targets if there are shards;
 # see prometheus.yaml beside this file. Several installations in one Prometheus must differ in the
 # label `namespace` or `release`. What each alert means, and where to look first, is in
-# docs/guide/operations.md.
+# docs/operations.md.
 
 groups:
   - name: cronoq-servers

@@ -1,5 +1,5 @@
 # What can be set, at its default. values.schema.json holds the types; the guide is
-# docs/guide/kubernetes.md. Durations are seconds.
+# docs/kubernetes.md. Durations are seconds.
 
 image:
   repository: cronoq-server       # built from server/deploy/Dockerfile

@@ -1,7 +1,7 @@
 """Which status follows which, and why: the one table that code, tests and docs read.
 
 `TRANSITIONS` is data: (status, cause) → status. A change that is not in it is a bug and raises.
-Every change of a task's status passes `next_status`; `docs/spec/task-lifecycle.md` is generated
+Every change of a task's status passes `next_status`; `docs/internals/engine.md` is generated
 from the table, and a test demands that some engine test exercises each row.
 """
 
