@@ -102,6 +102,7 @@ PARTS = (
     suite("docs", "tests/docs"),
     suite("sdk-python", "sdk-python/tests", "tests/cli"),
     suite("api", "tests/api"),
+    suite("outbox", "tests/outbox"),
     suite("sim", "tests/sim"),
     suite("stores postgres", *found("tests/stores", with_="postgres")),
     suite("console", "tests/console"),
