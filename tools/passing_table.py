@@ -36,6 +36,7 @@ _EVERYWHERE: Final[About] = lambda _: OnAll()  # noqa: E731
 
 ABOUT: Final[Mapping[Operation, About]] = {
     Operation.SUBMIT: OnPool,
+    Operation.SIGNAL: _CHANGED_BY_KEY,
     Operation.CANCEL: _CHANGED_BY_KEY,
     Operation.RETRY: _CHANGED_BY_KEY,
     Operation.DELETE: _CHANGED_BY_KEY,
@@ -62,6 +63,7 @@ ABOUT: Final[Mapping[Operation, About]] = {
     Operation.BACKFILL_SCHEDULE: _CHANGED_BY_KEY,
     Operation.PAUSE_POOL: OnPool,
     Operation.SET_RESOURCE: lambda _: OnResource("rb"),
+    Operation.OUTBOXES: lambda _: OnOwn(),
     Operation.PROFILE: lambda _: OnOwn(),
     Operation.MOVE_CLOCK: lambda _: OnOwn(),
 }
@@ -70,6 +72,7 @@ ALSO_BY_ID: Final = (
     Operation.GET,
     Operation.DESCRIBE,
     Operation.WAIT,
+    Operation.SIGNAL,
     Operation.CANCEL,
     Operation.RETRY,
     Operation.DELETE,

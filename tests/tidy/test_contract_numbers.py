@@ -31,6 +31,13 @@ Attempt: 1 number uint32, 2 worker string, 3 started_unix_ns int64, 4 ended_unix
     5 outcome string, 6 message string
 Dep: 1 target TaskRef, 2 cond EdgeCond
 Empty:
+FeedEntries: 1 entries FeedEntry *
+FeedEntry: 1 at_unix_ns int64, 2 level LogLevel, 3 content bytes, 4 content_type string
+Journal: 1 entries JournalEntry *
+JournalEntry: 1 name string, 2 kind EntryKind, 3 state EntryState, 4 content bytes,
+    5 content_type string, 6 at_unix_ns int64, 7 attempt uint32, 8 limit_unix_ns int64 ?,
+    9 task_id uint64, 10 status TaskStatus, 11 message string, 12 signal string,
+    13 content_omitted bool
 Parent: 1 task TaskRef, 2 cond EdgeCond, 3 status TaskStatus
 Progress: 1 data bytes, 2 fraction double ?
 RetryPolicy: 1 max_attempts uint32, 2 initial_backoff_s double, 3 multiplier double,
@@ -38,13 +45,13 @@ RetryPolicy: 1 max_attempts uint32, 2 initial_backoff_s double, 3 multiplier dou
 StatusEvent: 1 id uint64, 2 pool string, 3 key string, 4 status TaskStatus, 5 attempt uint32,
     6 at_unix_ns int64, 7 message string, 8 cursor bytes, 9 progress Progress
 TaskDetail: 1 info TaskInfo, 2 spec TaskSpec, 3 attempts Attempt *, 4 parents Parent *,
-    5 children uint64 *
+    5 children uint64 *, 6 entries JournalEntry *, 7 entries_omitted uint32
 TaskInfo: 1 id uint64, 2 status TaskStatus, 3 pool string, 4 key string, 5 kind string,
-    6 attempt uint32, 7 max_attempts uint32, 8 created_unix_ns int64 ?,
-    9 started_unix_ns int64 ?, 10 finished_unix_ns int64 ?, 11 message string,
-    12 output_available bool, 13 tenant string, 14 priority Priority, 15 tags map<string,string>,
-    16 labels map<string,string>, 17 next_run_unix_ns int64 ?, 18 progress Progress,
-    19 waiting_for string *, 20 schedule string
+    6 attempt uint32, 7 max_attempts uint32, 8 created_unix_ns int64 ?, 9 started_unix_ns int64 ?,
+    10 finished_unix_ns int64 ?, 11 message string, 12 output_available bool, 13 tenant string,
+    14 priority Priority, 15 tags map<string,string>, 16 labels map<string,string>,
+    17 next_run_unix_ns int64 ?, 18 progress Progress, 19 waiting_for string *,
+    20 schedule string, 21 starter uint64, 22 journal uint32
 TaskRef: 1 id uint64 |, 2 key string |
 TaskResult: 1 id uint64, 2 status TaskStatus, 3 output bytes ?, 4 message string,
     5 output_available bool, 6 content_type string
@@ -66,16 +73,27 @@ CancelRequest: 1 task TaskRef
 CancelResponse: 1 cancelled bool
 DeleteRequest: 1 task TaskRef
 DeleteResponse: 1 deleted bool
+FeedPart: 1 attempt uint32, 2 first uint64, 3 count uint32, 4 entries bytes, 5 missed uint64,
+    6 ended TaskStatus, 7 continues bool
 GetRequest: 1 task TaskRef
 ListTasksRequest: 1 pools string *, 2 statuses TaskStatus *, 3 after uint64, 4 limit uint32,
     5 kinds string *, 6 keys string *, 7 tags map<string,string>, 8 tenants string *,
     9 schedule string, 10 newest_first bool
 ListTasksResponse: 1 tasks TaskInfo *, 2 next_after uint64, 3 unavailable_shards string *
+ReadFeedRequest: 1 task TaskRef, 2 feed Feed, 3 attempt uint32, 4 after uint64, 5 wait_s double ?,
+    6 max_bytes uint32
+ResultColumns: 1 ids uint64 *, 2 outputs bytes *, 3 content_type string
 RetryRequest: 1 task TaskRef
 RetryResponse: 1 retried bool
+SignalRequest: 1 task TaskRef, 2 name string, 3 payload bytes, 4 content_type string, 5 id string
+SignalResponse: 1 duplicate bool
 StatusEvents: 1 events StatusEvent *, 2 cursor bytes
 SubmitBatchRequest: 1 tasks TaskSpec *
 SubmitBatchResponse: 1 tasks SubmitResponse *
+SubmitColumnsRequest: 1 specs TaskSpec *, 2 spec_indexes uint32 *, 3 payloads bytes *,
+    4 keys string *, 5 atomic bool
+SubmitColumnsResponse: 1 ids uint64 *, 2 duplicates uint32 *, 3 errors SubmitError *
+SubmitError: 1 index uint32, 2 status google.rpc.Status
 SubmitManyRequest: 1 tasks TaskSpec *
 SubmitManyResponse: 1 outcomes SubmitOutcome *
 SubmitOutcome: 1 response SubmitResponse |, 2 error google.rpc.Status |
@@ -83,9 +101,10 @@ SubmitRequest: 1 task TaskSpec, 2 wait bool, 3 wait_timeout_s double ?
 SubmitResponse: 1 id uint64, 2 duplicate bool, 3 result TaskResult
 TaskFilter: 1 pools string *, 2 statuses TaskStatus *, 5 kinds string *, 6 keys string *,
     7 tags map<string,string>, 8 tenants string *, 9 schedule string
-TaskResults: 1 results TaskResult *, 2 errors WaitError *
+TaskResults: 1 results TaskResult *, 2 errors WaitError *, 3 succeeded ResultColumns *
 WaitError: 1 task TaskRef, 2 status google.rpc.Status
-WaitManyRequest: 1 ids uint64 *, 2 keys string *, 3 timeout_s double ?, 4 without_output bool
+WaitManyRequest: 1 ids uint64 *, 2 keys string *, 3 timeout_s double ?, 4 without_output bool,
+    5 columns bool
 WaitRequest: 1 task TaskRef, 2 timeout_s double ?
 WatchRequest: 1 pools string *, 2 ids uint64 *, 3 keys string *, 4 all_transitions bool,
     5 after_cursor bytes, 6 bookmarks bool
@@ -95,46 +114,63 @@ Abort: 1 lease uint64, 2 reason string
 AbortBatch: 1 aborts Abort *
 Cancelled: 1 lease uint64
 Complete: 1 lease uint64, 2 output bytes, 3 content_type string
+CompleteColumns: 1 leases uint64 *, 2 outputs bytes *, 3 content_type string
 Fail: 1 lease uint64, 2 message string, 3 permanent bool, 4 retry_after_s double ?,
     5 interrupted bool
+FeedBlock: 1 task_id uint64, 2 attempt uint32, 3 feed Feed, 4 first uint64, 5 count uint32,
+    6 entries bytes, 7 continues bool
+Feeds: 1 number uint64, 2 blocks FeedBlock *
+GetJournalRequest: 1 lease uint64
 GetOutputRequest: 1 lease uint64, 2 task_id uint64
 Heartbeat: 1 lease uint64
 Heartbeats: 1 leases uint64 *, 2 progress LeaseProgress *, 3 number uint64, 4 last_lease uint64
-Lease: 1 lease uint64, 2 task_id uint64, 3 attempt uint32, 4 payload bytes,
-    5 content_type string, 6 kind string, 7 key string, 8 tags map<string,string>,
-    9 timeout_s double ?, 10 deadline_unix_ns int64 ?, 11 pool string, 12 priority Priority,
-    13 lease_ttl_s double ?, 14 trace_context map<string,string>, 15 last_progress Progress,
-    16 parents uint64 *
+JournalWait: 1 name string, 2 signal string |, 3 subtask TaskSpec |, 5 limit_s double ?,
+    6 limit_unix_ns int64 ?
+Lease: 1 lease uint64, 2 task_id uint64, 3 attempt uint32, 4 payload bytes, 5 content_type string,
+    6 kind string, 7 key string, 8 tags map<string,string>, 9 timeout_s double ?,
+    10 deadline_unix_ns int64 ?, 11 pool string, 12 priority Priority, 13 lease_ttl_s double ?,
+    14 trace_context map<string,string>, 15 last_progress Progress, 16 parents uint64 *,
+    17 journal uint32
 LeaseBatch: 1 leases Lease *
+LeaseColumns: 1 shared Lease *, 2 shared_indexes uint32 *, 3 leases uint64 *, 4 task_ids uint64 *,
+    5 payloads bytes *, 6 keys string *
 LeaseProgress: 1 lease uint64, 2 progress Progress
 Nack: 1 lease uint64, 2 reason string
 Output: 1 output bytes ?, 2 content_type string, 3 status TaskStatus
-Receipt: 1 reports uint64, 2 heartbeats uint64
+Receipt: 1 reports uint64, 2 heartbeats uint64, 3 feeds uint64, 4 feeds_read uint64
 Register: 1 pool string, 2 slots uint32, 3 worker_name string, 4 protocol_version uint32,
-    5 labels map<string,string>, 6 resume Resume, 7 sdk string, 8 kinds string *
-Registered: 1 worker_id uint64, 2 lease_ttl_s double ?, 3 slots uint32,
-    4 protocol_version uint32, 5 max_message_bytes uint32, 6 session_token bytes,
-    7 adopted uint64 *, 8 reports_seen uint64
-Report: 1 complete Complete |, 2 fail Fail |, 3 nack Nack |, 4 cancelled Cancelled |
+    5 labels map<string,string>, 6 resume Resume, 7 sdk string, 8 kinds string *, 9 columns bool
+Registered: 1 worker_id uint64, 2 lease_ttl_s double ?, 3 slots uint32, 4 protocol_version uint32,
+    5 max_message_bytes uint32, 6 session_token bytes, 7 adopted uint64 *, 8 reports_seen uint64,
+    9 feeds bool, 10 columns bool
+Report: 1 complete Complete |, 2 fail Fail |, 3 nack Nack |, 4 cancelled Cancelled |,
+    5 record StepRecord |, 6 suspend Suspend |, 7 completes CompleteColumns |
 Reports: 1 reports Report *, 2 number uint64
 Resume: 1 session_token bytes, 2 leases uint64 *
-ServerMessage: 1 registered Registered |, 2 lease Lease |, 3 abort Abort |,
-    4 shutdown Shutdown |, 5 leases LeaseBatch |, 6 aborts AbortBatch |, 7 receipt Receipt |
+ServerMessage: 1 registered Registered |, 2 lease Lease |, 3 abort Abort |, 4 shutdown Shutdown |,
+    5 leases LeaseBatch |, 6 aborts AbortBatch |, 7 receipt Receipt |,
+    8 lease_columns LeaseColumns |
 SetSlots: 1 slots uint32
 Shutdown: 1 reason string, 2 not_leader bool
+StepRecord: 1 lease uint64, 2 name string, 3 output bytes, 4 content_type string,
+    5 failure string ?
+Suspend: 1 lease uint64, 2 waits JournalWait *
 WorkerMessage: 1 register Register |, 2 heartbeat Heartbeat |, 3 complete Complete |,
     4 fail Fail |, 5 set_slots SetSlots |, 6 nack Nack |, 7 cancelled Cancelled |,
-    8 reports Reports |, 9 heartbeats Heartbeats |
+    8 reports Reports |, 9 heartbeats Heartbeats |, 10 feeds Feeds |
 """,
     "admin.proto": """
 BackfillRecurringRequest: 1 name string, 2 from_unix_ns int64, 3 to_unix_ns int64,
     4 pool string ?, 5 dry_run bool
 BackfillRecurringResponse: 1 created uint64, 2 next_unix_ns int64 ?
 GetRecurringRequest: 1 name string, 2 pool string ?
+ListOutboxesResponse: 1 outboxes OutboxInfo *
 ListPoolsResponse: 1 pools PoolSnapshot *, 2 unavailable_shards string *
 ListRecurringResponse: 1 schedules RecurringInfo *, 2 unavailable_shards string *
 ListResourcesResponse: 1 resources Resource *, 2 unavailable_shards string *
 ListWorkersResponse: 1 workers WorkerInfo *, 2 unavailable_shards string *
+OutboxInfo: 1 name string, 2 error string, 3 waiting uint64, 4 oldest_s double, 5 refused uint64,
+    6 refused_rows RefusedRow *
 PausePoolRequest: 1 pool string
 PauseRecurringRequest: 1 name string, 2 paused bool, 3 pool string ?
 PoolSnapshot: 1 name string, 2 capacity uint32, 3 busy uint32, 4 held uint32, 5 desired uint32,
@@ -153,6 +189,9 @@ RecurringInfo: 1 name string, 2 cron string, 3 tz string, 4 pool string, 5 kind 
     10 gap Gap, 11 fold Fold, 12 catch_up CatchUp
 RecurringRequest: 1 name string, 2 cron string, 3 tz string, 4 template TaskSpec,
     6 overlap Overlap, 7 gap Gap, 8 fold Fold, 9 catch_up CatchUp, 10 paused bool
+RefusedRow: 1 key string, 2 pool string, 3 reason string, 4 message string
+RefusedRowsRequest: 1 name string, 2 keys string *, 3 all bool
+RefusedRowsResponse: 1 changed uint64
 RemoveRecurringRequest: 1 name string, 2 pool string ?
 RemoveRecurringResponse: 1 removed bool
 Resource: 1 name string, 2 kind string, 3 permits uint32, 4 rate double, 5 burst uint32,
@@ -184,6 +223,10 @@ ENUMS = {
     "BulkAction": "CANCEL RETRY",
     "CatchUp": "LATEST NONE ALL",
     "EdgeCond": "ON_SUCCESS ON_COMPLETE ON_FAILURE",
+    "EntryKind": "STEP SLEEP RECEIVE SUBTASK SIGNAL",
+    "EntryState": "OPEN DONE TIMED_OUT FAILED",
+    "Feed": "LOG LIVE",
+    "LogLevel": "DEBUG INFO WARNING ERROR",
     "Fold": "FIRST LAST BOTH",
     "Gap": "RUN_AFTER SKIP",
     "MissPolicy": "RUN_LATE SKIP FAIL",
@@ -199,14 +242,16 @@ ENUMS = {
     "RESOURCE_NOT_FOUND RESERVATION_CONFLICT WRONG_SHARD KEY_AMBIGUOUS DEPENDENCY_IMPOSSIBLE "
     "NOT_TERMINAL QUEUE_FULL SHED_NONE TOO_MANY_REQUESTS TOO_MANY_STREAMS RATE_LIMITED "
     "NOT_LEADER STOPPING STORE_UNAVAILABLE SHARD_UNAVAILABLE WAIT_TIMEOUT WATCH_TOO_SLOW "
-    "CURSOR_UNKNOWN UNSUPPORTED IDS_EXHAUSTED INTERNAL",
+    "CURSOR_UNKNOWN UNSUPPORTED IDS_EXHAUSTED INTERNAL TASK_ENDED MAILBOX_FULL",
 }
 
 SERVICES = {
     "Admin": """
 AddRecurring: RecurringRequest -> Empty
 BackfillRecurring: BackfillRecurringRequest -> BackfillRecurringResponse
+DropOutbox: RefusedRowsRequest -> RefusedRowsResponse
 GetRecurring: GetRecurringRequest -> RecurringDetail
+ListOutboxes: Empty -> ListOutboxesResponse
 ListPools: Empty -> ListPoolsResponse
 ListRecurring: Empty -> ListRecurringResponse
 ListResources: Empty -> ListResourcesResponse
@@ -216,6 +261,7 @@ PauseRecurring: PauseRecurringRequest -> Empty
 PreviewRecurring: PreviewRecurringRequest -> PreviewRecurringResponse
 RemoveRecurring: RemoveRecurringRequest -> RemoveRecurringResponse
 ResumePool: ResumePoolRequest -> Empty
+RetryOutbox: RefusedRowsRequest -> RefusedRowsResponse
 SetResource: SetResourceRequest -> Resource
 Snapshot: Empty -> SnapshotResponse
 TriggerRecurring: TriggerRecurringRequest -> TriggerRecurringResponse
@@ -227,9 +273,12 @@ Delete: DeleteRequest -> DeleteResponse
 Describe: GetRequest -> TaskDetail
 Get: GetRequest -> TaskInfo
 ListTasks: ListTasksRequest -> ListTasksResponse
+ReadFeed: ReadFeedRequest -> FeedPart
 Retry: RetryRequest -> RetryResponse
+Signal: SignalRequest -> SignalResponse
 Submit: SubmitRequest -> SubmitResponse
 SubmitBatch: SubmitBatchRequest -> SubmitBatchResponse
+SubmitColumns: SubmitColumnsRequest -> SubmitColumnsResponse
 SubmitMany: SubmitManyRequest -> SubmitManyResponse
 Wait: WaitRequest -> TaskResult
 WaitMany: WaitManyRequest -> stream TaskResults
@@ -241,6 +290,7 @@ Advance: AdvanceRequest -> Empty
 Settle: Empty -> Empty
 """,
     "Workers": """
+GetJournal: GetJournalRequest -> stream Journal
 GetOutput: GetOutputRequest -> Output
 Work: stream WorkerMessage -> stream ServerMessage
 """,

@@ -2395,6 +2395,326 @@ func (x *ListRecurringResponse) GetUnavailableShards() []string {
 	return nil
 }
 
+// A row of an outbox that did not become a task.
+type RefusedRow struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key that `cronoq_outbox.submit` returned.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The pool that it names. Empty: the default one.
+	Pool string `protobuf:"bytes,2,opt,name=pool,proto3" json:"pool,omitempty"`
+	// The error reason in snake case, such as "pool_unknown".
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The error's message.
+	Message       string `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RefusedRow) Reset() {
+	*x = RefusedRow{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RefusedRow) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RefusedRow) ProtoMessage() {}
+
+func (x *RefusedRow) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RefusedRow.ProtoReflect.Descriptor instead.
+func (*RefusedRow) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *RefusedRow) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *RefusedRow) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *RefusedRow) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *RefusedRow) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
+// One outbox, over the pools of all shards.
+type OutboxInfo struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its name in the configuration.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Why its rows cannot be relayed; the other fields are then unset. Empty: it is up.
+	Error string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	// Rows that wait for admission.
+	Waiting uint64 `protobuf:"varint,3,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	// Age of the oldest of them in seconds. 0: none waits.
+	OldestS float64 `protobuf:"fixed64,4,opt,name=oldest_s,json=oldestS,proto3" json:"oldest_s,omitempty"`
+	// Rows that were refused.
+	Refused uint64 `protobuf:"varint,5,opt,name=refused,proto3" json:"refused,omitempty"`
+	// The newest of them, newest first; at most 20.
+	RefusedRows   []*RefusedRow `protobuf:"bytes,6,rep,name=refused_rows,json=refusedRows,proto3" json:"refused_rows,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OutboxInfo) Reset() {
+	*x = OutboxInfo{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OutboxInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OutboxInfo) ProtoMessage() {}
+
+func (x *OutboxInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OutboxInfo.ProtoReflect.Descriptor instead.
+func (*OutboxInfo) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *OutboxInfo) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *OutboxInfo) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *OutboxInfo) GetWaiting() uint64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *OutboxInfo) GetOldestS() float64 {
+	if x != nil {
+		return x.OldestS
+	}
+	return 0
+}
+
+func (x *OutboxInfo) GetRefused() uint64 {
+	if x != nil {
+		return x.Refused
+	}
+	return 0
+}
+
+func (x *OutboxInfo) GetRefusedRows() []*RefusedRow {
+	if x != nil {
+		return x.RefusedRows
+	}
+	return nil
+}
+
+// The outboxes.
+type ListOutboxesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In the order of the configuration.
+	Outboxes      []*OutboxInfo `protobuf:"bytes,1,rep,name=outboxes,proto3" json:"outboxes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOutboxesResponse) Reset() {
+	*x = ListOutboxesResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOutboxesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOutboxesResponse) ProtoMessage() {}
+
+func (x *ListOutboxesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOutboxesResponse.ProtoReflect.Descriptor instead.
+func (*ListOutboxesResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *ListOutboxesResponse) GetOutboxes() []*OutboxInfo {
+	if x != nil {
+		return x.Outboxes
+	}
+	return nil
+}
+
+// Names refused rows of an outbox, by either `keys` or `all`.
+type RefusedRowsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the outbox.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The rows with these keys.
+	Keys []string `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	// Every refused row.
+	All           bool `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RefusedRowsRequest) Reset() {
+	*x = RefusedRowsRequest{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RefusedRowsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RefusedRowsRequest) ProtoMessage() {}
+
+func (x *RefusedRowsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RefusedRowsRequest.ProtoReflect.Descriptor instead.
+func (*RefusedRowsRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *RefusedRowsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RefusedRowsRequest) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *RefusedRowsRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+// What was done to refused rows.
+type RefusedRowsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Rows put back or deleted.
+	Changed       uint64 `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RefusedRowsResponse) Reset() {
+	*x = RefusedRowsResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RefusedRowsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RefusedRowsResponse) ProtoMessage() {}
+
+func (x *RefusedRowsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RefusedRowsResponse.ProtoReflect.Descriptor instead.
+func (*RefusedRowsResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *RefusedRowsResponse) GetChanged() uint64 {
+	if x != nil {
+		return x.Changed
+	}
+	return 0
+}
+
 var File_cronoq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_admin_proto_rawDesc = "" +
@@ -2595,7 +2915,29 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\r_last_task_id\"~\n" +
 	"\x15ListRecurringResponse\x126\n" +
 	"\tschedules\x18\x01 \x03(\v2\x18.cronoq.v1.RecurringInfoR\tschedules\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards*x\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"d\n" +
+	"\n" +
+	"RefusedRow\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x12\n" +
+	"\x04pool\x18\x02 \x01(\tR\x04pool\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x18\n" +
+	"\amessage\x18\x04 \x01(\tR\amessage\"\xbf\x01\n" +
+	"\n" +
+	"OutboxInfo\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\x12\x18\n" +
+	"\awaiting\x18\x03 \x01(\x04R\awaiting\x12\x19\n" +
+	"\boldest_s\x18\x04 \x01(\x01R\aoldestS\x12\x18\n" +
+	"\arefused\x18\x05 \x01(\x04R\arefused\x128\n" +
+	"\frefused_rows\x18\x06 \x03(\v2\x15.cronoq.v1.RefusedRowR\vrefusedRows\"I\n" +
+	"\x14ListOutboxesResponse\x121\n" +
+	"\boutboxes\x18\x01 \x03(\v2\x15.cronoq.v1.OutboxInfoR\boutboxes\"N\n" +
+	"\x12RefusedRowsRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x10\n" +
+	"\x03all\x18\x03 \x01(\bR\x03all\"/\n" +
+	"\x13RefusedRowsResponse\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\x04R\achanged*x\n" +
 	"\aOverlap\x12\x17\n" +
 	"\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOVERLAP_SKIP\x10\x01\x12\x11\n" +
@@ -2616,7 +2958,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x14CATCH_UP_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fCATCH_UP_LATEST\x10\x01\x12\x11\n" +
 	"\rCATCH_UP_NONE\x10\x02\x12\x10\n" +
-	"\fCATCH_UP_ALL\x10\x032\xcc\b\n" +
+	"\fCATCH_UP_ALL\x10\x032\xaa\n" +
+	"\n" +
 	"\x05Admin\x129\n" +
 	"\bSnapshot\x12\x10.cronoq.v1.Empty\x1a\x1b.cronoq.v1.SnapshotResponse\x12=\n" +
 	"\fAddRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12X\n" +
@@ -2633,7 +2976,11 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"ResumePool\x12\x1c.cronoq.v1.ResumePoolRequest\x1a\x10.cronoq.v1.Empty\x12C\n" +
 	"\rListResources\x12\x10.cronoq.v1.Empty\x1a .cronoq.v1.ListResourcesResponse\x12A\n" +
-	"\vSetResource\x12\x1d.cronoq.v1.SetResourceRequest\x1a\x13.cronoq.v1.ResourceB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\vSetResource\x12\x1d.cronoq.v1.SetResourceRequest\x1a\x13.cronoq.v1.Resource\x12A\n" +
+	"\fListOutboxes\x12\x10.cronoq.v1.Empty\x1a\x1f.cronoq.v1.ListOutboxesResponse\x12L\n" +
+	"\vRetryOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponse\x12K\n" +
+	"\n" +
+	"DropOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_admin_proto_rawDescOnce sync.Once
@@ -2648,7 +2995,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -2680,18 +3027,23 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*ListWorkersResponse)(nil),       // 27: cronoq.v1.ListWorkersResponse
 	(*RecurringInfo)(nil),             // 28: cronoq.v1.RecurringInfo
 	(*ListRecurringResponse)(nil),     // 29: cronoq.v1.ListRecurringResponse
-	nil,                               // 30: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 31: cronoq.v1.WorkerInfo.LabelsEntry
-	(*TaskSpec)(nil),                  // 32: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 33: cronoq.v1.Empty
+	(*RefusedRow)(nil),                // 30: cronoq.v1.RefusedRow
+	(*OutboxInfo)(nil),                // 31: cronoq.v1.OutboxInfo
+	(*ListOutboxesResponse)(nil),      // 32: cronoq.v1.ListOutboxesResponse
+	(*RefusedRowsRequest)(nil),        // 33: cronoq.v1.RefusedRowsRequest
+	(*RefusedRowsResponse)(nil),       // 34: cronoq.v1.RefusedRowsResponse
+	nil,                               // 35: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 36: cronoq.v1.WorkerInfo.LabelsEntry
+	(*TaskSpec)(nil),                  // 37: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 38: cronoq.v1.Empty
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	5,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
-	30, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	35, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 2: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	6,  // 3: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	8,  // 4: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	32, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	37, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 6: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 7: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 8: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -2701,48 +3053,56 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	9,  // 12: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 13: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	8,  // 14: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	31, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	36, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
 	26, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 17: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 18: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
 	2,  // 19: cronoq.v1.RecurringInfo.fold:type_name -> cronoq.v1.Fold
 	3,  // 20: cronoq.v1.RecurringInfo.catch_up:type_name -> cronoq.v1.CatchUp
 	28, // 21: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
-	33, // 22: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	9,  // 23: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	10, // 24: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	33, // 25: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	33, // 26: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	12, // 27: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	14, // 28: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	15, // 29: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	17, // 30: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	19, // 31: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	33, // 32: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	21, // 33: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	22, // 34: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	33, // 35: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	23, // 36: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	7,  // 37: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	33, // 38: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 39: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	27, // 40: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	29, // 41: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	13, // 42: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	33, // 43: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	16, // 44: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	18, // 45: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	20, // 46: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	24, // 47: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	33, // 48: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	33, // 49: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	25, // 50: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	8,  // 51: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	37, // [37:52] is the sub-list for method output_type
-	22, // [22:37] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	30, // 22: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
+	31, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
+	38, // 24: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	9,  // 25: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	10, // 26: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	38, // 27: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	38, // 28: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	12, // 29: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	14, // 30: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	15, // 31: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	17, // 32: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	19, // 33: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	38, // 34: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	21, // 35: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	22, // 36: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	38, // 37: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	23, // 38: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	38, // 39: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	33, // 40: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	33, // 41: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	7,  // 42: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	38, // 43: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	11, // 44: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	27, // 45: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	29, // 46: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	13, // 47: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	38, // 48: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	16, // 49: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	18, // 50: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	20, // 51: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	24, // 52: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	38, // 53: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	38, // 54: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	25, // 55: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	8,  // 56: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	32, // 57: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	34, // 58: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	34, // 59: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	42, // [42:60] is the sub-list for method output_type
+	24, // [24:42] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -2769,7 +3129,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   28,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

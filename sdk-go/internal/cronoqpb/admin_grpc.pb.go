@@ -41,6 +41,9 @@ const (
 	Admin_ResumePool_FullMethodName        = "/cronoq.v1.Admin/ResumePool"
 	Admin_ListResources_FullMethodName     = "/cronoq.v1.Admin/ListResources"
 	Admin_SetResource_FullMethodName       = "/cronoq.v1.Admin/SetResource"
+	Admin_ListOutboxes_FullMethodName      = "/cronoq.v1.Admin/ListOutboxes"
+	Admin_RetryOutbox_FullMethodName       = "/cronoq.v1.Admin/RetryOutbox"
+	Admin_DropOutbox_FullMethodName        = "/cronoq.v1.Admin/DropOutbox"
 )
 
 // AdminClient is the client API for Admin service.
@@ -79,6 +82,12 @@ type AdminClient interface {
 	ListResources(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListResourcesResponse, error)
 	// Resizes a resource; holds until its configured size changes.
 	SetResource(ctx context.Context, in *SetResourceRequest, opts ...grpc.CallOption) (*Resource, error)
+	// Lists the configured outboxes with their waiting and refused rows.
+	ListOutboxes(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListOutboxesResponse, error)
+	// Puts refused rows of an outbox back among the waiting ones.
+	RetryOutbox(ctx context.Context, in *RefusedRowsRequest, opts ...grpc.CallOption) (*RefusedRowsResponse, error)
+	// Deletes refused rows of an outbox.
+	DropOutbox(ctx context.Context, in *RefusedRowsRequest, opts ...grpc.CallOption) (*RefusedRowsResponse, error)
 }
 
 type adminClient struct {
@@ -239,6 +248,36 @@ func (c *adminClient) SetResource(ctx context.Context, in *SetResourceRequest, o
 	return out, nil
 }
 
+func (c *adminClient) ListOutboxes(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListOutboxesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListOutboxesResponse)
+	err := c.cc.Invoke(ctx, Admin_ListOutboxes_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) RetryOutbox(ctx context.Context, in *RefusedRowsRequest, opts ...grpc.CallOption) (*RefusedRowsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RefusedRowsResponse)
+	err := c.cc.Invoke(ctx, Admin_RetryOutbox_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) DropOutbox(ctx context.Context, in *RefusedRowsRequest, opts ...grpc.CallOption) (*RefusedRowsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RefusedRowsResponse)
+	err := c.cc.Invoke(ctx, Admin_DropOutbox_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -275,6 +314,12 @@ type AdminServer interface {
 	ListResources(context.Context, *Empty) (*ListResourcesResponse, error)
 	// Resizes a resource; holds until its configured size changes.
 	SetResource(context.Context, *SetResourceRequest) (*Resource, error)
+	// Lists the configured outboxes with their waiting and refused rows.
+	ListOutboxes(context.Context, *Empty) (*ListOutboxesResponse, error)
+	// Puts refused rows of an outbox back among the waiting ones.
+	RetryOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error)
+	// Deletes refused rows of an outbox.
+	DropOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -329,6 +374,15 @@ func (UnimplementedAdminServer) ListResources(context.Context, *Empty) (*ListRes
 }
 func (UnimplementedAdminServer) SetResource(context.Context, *SetResourceRequest) (*Resource, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetResource not implemented")
+}
+func (UnimplementedAdminServer) ListOutboxes(context.Context, *Empty) (*ListOutboxesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListOutboxes not implemented")
+}
+func (UnimplementedAdminServer) RetryOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RetryOutbox not implemented")
+}
+func (UnimplementedAdminServer) DropOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DropOutbox not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -621,6 +675,60 @@ func _Admin_SetResource_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_ListOutboxes_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Empty)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ListOutboxes(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ListOutboxes_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ListOutboxes(ctx, req.(*Empty))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_RetryOutbox_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RefusedRowsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).RetryOutbox(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_RetryOutbox_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).RetryOutbox(ctx, req.(*RefusedRowsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_DropOutbox_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RefusedRowsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).DropOutbox(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_DropOutbox_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).DropOutbox(ctx, req.(*RefusedRowsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -687,6 +795,18 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetResource",
 			Handler:    _Admin_SetResource_Handler,
+		},
+		{
+			MethodName: "ListOutboxes",
+			Handler:    _Admin_ListOutboxes_Handler,
+		},
+		{
+			MethodName: "RetryOutbox",
+			Handler:    _Admin_RetryOutbox_Handler,
+		},
+		{
+			MethodName: "DropOutbox",
+			Handler:    _Admin_DropOutbox_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

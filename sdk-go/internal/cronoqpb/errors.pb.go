@@ -14,6 +14,8 @@
 //   request   authorization               "Bearer " and a token.
 //   request   cronoq-forwarded            set by a server that passes a call on to another shard;
 //                                         the receiver answers for itself and never forwards again.
+//   request   cronoq-forwarded-to         the shard that a forwarded call is meant for; a server of
+//                                         another shard refuses it.
 //   response  cronoq-protocol             decimal number: the newest worker protocol version that
 //                                         the answering server speaks.
 //   response  cronoq-shard                name of the shard that owns what was asked for, on a
@@ -145,6 +147,10 @@ const (
 	ErrorReason_ERROR_REASON_IDS_EXHAUSTED ErrorReason = 44
 	// INTERNAL, 500: a defect of the server; the message has nothing the caller could act on.
 	ErrorReason_ERROR_REASON_INTERNAL ErrorReason = 45
+	// FAILED_PRECONDITION, 409: a signal for a task that has ended.
+	ErrorReason_ERROR_REASON_TASK_ENDED ErrorReason = 46
+	// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
+	ErrorReason_ERROR_REASON_MAILBOX_FULL ErrorReason = 47
 )
 
 // Enum value maps for ErrorReason.
@@ -196,6 +202,8 @@ var (
 		43: "ERROR_REASON_UNSUPPORTED",
 		44: "ERROR_REASON_IDS_EXHAUSTED",
 		45: "ERROR_REASON_INTERNAL",
+		46: "ERROR_REASON_TASK_ENDED",
+		47: "ERROR_REASON_MAILBOX_FULL",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":               0,
@@ -244,6 +252,8 @@ var (
 		"ERROR_REASON_UNSUPPORTED":               43,
 		"ERROR_REASON_IDS_EXHAUSTED":             44,
 		"ERROR_REASON_INTERNAL":                  45,
+		"ERROR_REASON_TASK_ENDED":                46,
+		"ERROR_REASON_MAILBOX_FULL":              47,
 	}
 )
 
@@ -278,7 +288,7 @@ var File_cronoq_v1_errors_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\n" +
-	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1*\x8d\f\n" +
+	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1*\xc9\f\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1f\n" +
@@ -326,7 +336,9 @@ const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\x1bERROR_REASON_CURSOR_UNKNOWN\x10*\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSUPPORTED\x10+\x12\x1e\n" +
 	"\x1aERROR_REASON_IDS_EXHAUSTED\x10,\x12\x19\n" +
-	"\x15ERROR_REASON_INTERNAL\x10-B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\x15ERROR_REASON_INTERNAL\x10-\x12\x1b\n" +
+	"\x17ERROR_REASON_TASK_ENDED\x10.\x12\x1d\n" +
+	"\x19ERROR_REASON_MAILBOX_FULL\x10/B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_errors_proto_rawDescOnce sync.Once

@@ -301,6 +301,246 @@ func (MissPolicy) EnumDescriptor() ([]byte, []int) {
 	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{3}
 }
 
+// What a journal entry records.
+type EntryKind int32
+
+const (
+	// Never sent.
+	EntryKind_ENTRY_KIND_UNSPECIFIED EntryKind = 0
+	// The result of a step.
+	EntryKind_ENTRY_KIND_STEP EntryKind = 1
+	// A wait for time.
+	EntryKind_ENTRY_KIND_SLEEP EntryKind = 2
+	// A wait for a signal.
+	EntryKind_ENTRY_KIND_RECEIVE EntryKind = 3
+	// A wait for another task.
+	EntryKind_ENTRY_KIND_SUBTASK EntryKind = 4
+	// A signal that no wait has taken yet.
+	EntryKind_ENTRY_KIND_SIGNAL EntryKind = 5
+)
+
+// Enum value maps for EntryKind.
+var (
+	EntryKind_name = map[int32]string{
+		0: "ENTRY_KIND_UNSPECIFIED",
+		1: "ENTRY_KIND_STEP",
+		2: "ENTRY_KIND_SLEEP",
+		3: "ENTRY_KIND_RECEIVE",
+		4: "ENTRY_KIND_SUBTASK",
+		5: "ENTRY_KIND_SIGNAL",
+	}
+	EntryKind_value = map[string]int32{
+		"ENTRY_KIND_UNSPECIFIED": 0,
+		"ENTRY_KIND_STEP":        1,
+		"ENTRY_KIND_SLEEP":       2,
+		"ENTRY_KIND_RECEIVE":     3,
+		"ENTRY_KIND_SUBTASK":     4,
+		"ENTRY_KIND_SIGNAL":      5,
+	}
+)
+
+func (x EntryKind) Enum() *EntryKind {
+	p := new(EntryKind)
+	*p = x
+	return p
+}
+
+func (x EntryKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (EntryKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_cronoq_v1_task_proto_enumTypes[4].Descriptor()
+}
+
+func (EntryKind) Type() protoreflect.EnumType {
+	return &file_cronoq_v1_task_proto_enumTypes[4]
+}
+
+func (x EntryKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use EntryKind.Descriptor instead.
+func (EntryKind) EnumDescriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{4}
+}
+
+// How a journal entry stands.
+type EntryState int32
+
+const (
+	// Never sent.
+	EntryState_ENTRY_STATE_UNSPECIFIED EntryState = 0
+	// A wait that is not over, or an unread signal.
+	EntryState_ENTRY_STATE_OPEN EntryState = 1
+	// It has its result; a sleep is over.
+	EntryState_ENTRY_STATE_DONE EntryState = 2
+	// The wait reached its limit first.
+	EntryState_ENTRY_STATE_TIMED_OUT EntryState = 3
+	// The step failed for good, or the subtask did not succeed.
+	EntryState_ENTRY_STATE_FAILED EntryState = 4
+)
+
+// Enum value maps for EntryState.
+var (
+	EntryState_name = map[int32]string{
+		0: "ENTRY_STATE_UNSPECIFIED",
+		1: "ENTRY_STATE_OPEN",
+		2: "ENTRY_STATE_DONE",
+		3: "ENTRY_STATE_TIMED_OUT",
+		4: "ENTRY_STATE_FAILED",
+	}
+	EntryState_value = map[string]int32{
+		"ENTRY_STATE_UNSPECIFIED": 0,
+		"ENTRY_STATE_OPEN":        1,
+		"ENTRY_STATE_DONE":        2,
+		"ENTRY_STATE_TIMED_OUT":   3,
+		"ENTRY_STATE_FAILED":      4,
+	}
+)
+
+func (x EntryState) Enum() *EntryState {
+	p := new(EntryState)
+	*p = x
+	return p
+}
+
+func (x EntryState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (EntryState) Descriptor() protoreflect.EnumDescriptor {
+	return file_cronoq_v1_task_proto_enumTypes[5].Descriptor()
+}
+
+func (EntryState) Type() protoreflect.EnumType {
+	return &file_cronoq_v1_task_proto_enumTypes[5]
+}
+
+func (x EntryState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use EntryState.Descriptor instead.
+func (EntryState) EnumDescriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{5}
+}
+
+// The two feeds that an attempt writes.
+type Feed int32
+
+const (
+	// Invalid.
+	Feed_FEED_UNSPECIFIED Feed = 0
+	// Log lines.
+	Feed_FEED_LOG Feed = 1
+	// Chunks of live output.
+	Feed_FEED_LIVE Feed = 2
+)
+
+// Enum value maps for Feed.
+var (
+	Feed_name = map[int32]string{
+		0: "FEED_UNSPECIFIED",
+		1: "FEED_LOG",
+		2: "FEED_LIVE",
+	}
+	Feed_value = map[string]int32{
+		"FEED_UNSPECIFIED": 0,
+		"FEED_LOG":         1,
+		"FEED_LIVE":        2,
+	}
+)
+
+func (x Feed) Enum() *Feed {
+	p := new(Feed)
+	*p = x
+	return p
+}
+
+func (x Feed) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Feed) Descriptor() protoreflect.EnumDescriptor {
+	return file_cronoq_v1_task_proto_enumTypes[6].Descriptor()
+}
+
+func (Feed) Type() protoreflect.EnumType {
+	return &file_cronoq_v1_task_proto_enumTypes[6]
+}
+
+func (x Feed) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Feed.Descriptor instead.
+func (Feed) EnumDescriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{6}
+}
+
+// Severity of a log line.
+type LogLevel int32
+
+const (
+	// A chunk of live output; in a log, taken as info.
+	LogLevel_LOG_LEVEL_UNSPECIFIED LogLevel = 0
+	// Debug.
+	LogLevel_LOG_LEVEL_DEBUG LogLevel = 1
+	// Info.
+	LogLevel_LOG_LEVEL_INFO LogLevel = 2
+	// Warning.
+	LogLevel_LOG_LEVEL_WARNING LogLevel = 3
+	// Error.
+	LogLevel_LOG_LEVEL_ERROR LogLevel = 4
+)
+
+// Enum value maps for LogLevel.
+var (
+	LogLevel_name = map[int32]string{
+		0: "LOG_LEVEL_UNSPECIFIED",
+		1: "LOG_LEVEL_DEBUG",
+		2: "LOG_LEVEL_INFO",
+		3: "LOG_LEVEL_WARNING",
+		4: "LOG_LEVEL_ERROR",
+	}
+	LogLevel_value = map[string]int32{
+		"LOG_LEVEL_UNSPECIFIED": 0,
+		"LOG_LEVEL_DEBUG":       1,
+		"LOG_LEVEL_INFO":        2,
+		"LOG_LEVEL_WARNING":     3,
+		"LOG_LEVEL_ERROR":       4,
+	}
+)
+
+func (x LogLevel) Enum() *LogLevel {
+	p := new(LogLevel)
+	*p = x
+	return p
+}
+
+func (x LogLevel) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (LogLevel) Descriptor() protoreflect.EnumDescriptor {
+	return file_cronoq_v1_task_proto_enumTypes[7].Descriptor()
+}
+
+func (LogLevel) Type() protoreflect.EnumType {
+	return &file_cronoq_v1_task_proto_enumTypes[7]
+}
+
+func (x LogLevel) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use LogLevel.Descriptor instead.
+func (LogLevel) EnumDescriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{7}
+}
+
 // Names one task, by id or by key. With neither set the call is refused.
 type TaskRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -859,7 +1099,7 @@ func (x *Progress) GetFraction() float64 {
 // A task as it stands, without payload and output.
 type TaskInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Id.
+	// Id. 0: asked for by key, and its row still waits in an outbox.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Where it is in its life.
 	Status TaskStatus `protobuf:"varint,2,opt,name=status,proto3,enum=cronoq.v1.TaskStatus" json:"status,omitempty"`
@@ -900,7 +1140,11 @@ type TaskInfo struct {
 	// nothing that would be known.
 	WaitingFor []string `protobuf:"bytes,19,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	// Name of the schedule that made it. Empty: it was submitted.
-	Schedule      string `protobuf:"bytes,20,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	Schedule string `protobuf:"bytes,20,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	// The task that started this one as a subtask. 0: none.
+	Starter uint64 `protobuf:"varint,21,opt,name=starter,proto3" json:"starter,omitempty"`
+	// Rows in its journal. 0: it has none.
+	Journal       uint32 `protobuf:"varint,22,opt,name=journal,proto3" json:"journal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1073,6 +1317,20 @@ func (x *TaskInfo) GetSchedule() string {
 		return x.Schedule
 	}
 	return ""
+}
+
+func (x *TaskInfo) GetStarter() uint64 {
+	if x != nil {
+		return x.Starter
+	}
+	return 0
+}
+
+func (x *TaskInfo) GetJournal() uint32 {
+	if x != nil {
+		return x.Journal
+	}
+	return 0
 }
 
 // How a task ended, or how it stands if it has not.
@@ -1454,9 +1712,14 @@ type TaskDetail struct {
 	// The tasks it depends on. Empty: none.
 	Parents []*Parent `protobuf:"bytes,4,rep,name=parents,proto3" json:"parents,omitempty"`
 	// Ids of tasks that depend on it; at most the first 100.
-	Children      []uint64 `protobuf:"varint,5,rep,packed,name=children,proto3" json:"children,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Children []uint64 `protobuf:"varint,5,rep,packed,name=children,proto3" json:"children,omitempty"`
+	// Its journal, oldest first, unread signals included. If all would not fit into a message,
+	// contents are left out, then the oldest entries.
+	Entries []*JournalEntry `protobuf:"bytes,6,rep,name=entries,proto3" json:"entries,omitempty"`
+	// How many of the oldest entries were left out.
+	EntriesOmitted uint32 `protobuf:"varint,7,opt,name=entries_omitted,json=entriesOmitted,proto3" json:"entries_omitted,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *TaskDetail) Reset() {
@@ -1524,6 +1787,20 @@ func (x *TaskDetail) GetChildren() []uint64 {
 	return nil
 }
 
+func (x *TaskDetail) GetEntries() []*JournalEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *TaskDetail) GetEntriesOmitted() uint32 {
+	if x != nil {
+		return x.EntriesOmitted
+	}
+	return 0
+}
+
 // Nothing: for calls that take or return nothing.
 type Empty struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1559,6 +1836,325 @@ func (x *Empty) ProtoReflect() protoreflect.Message {
 // Deprecated: Use Empty.ProtoReflect.Descriptor instead.
 func (*Empty) Descriptor() ([]byte, []int) {
 	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{11}
+}
+
+// One entry of a journal, in its latest state.
+type JournalEntry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the step, wait or signal.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// What it records.
+	Kind EntryKind `protobuf:"varint,2,opt,name=kind,proto3,enum=cronoq.v1.EntryKind" json:"kind,omitempty"`
+	// How it stands.
+	State EntryState `protobuf:"varint,3,opt,name=state,proto3,enum=cronoq.v1.EntryState" json:"state,omitempty"`
+	// The step's result, the signal's payload or the subtask's output.
+	Content []byte `protobuf:"bytes,4,opt,name=content,proto3" json:"content,omitempty"`
+	// Media type of the content. Empty: not stated.
+	ContentType string `protobuf:"bytes,5,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	// When it reached this state, in Unix nanoseconds.
+	AtUnixNs int64 `protobuf:"varint,6,opt,name=at_unix_ns,json=atUnixNs,proto3" json:"at_unix_ns,omitempty"`
+	// The attempt that wrote it.
+	Attempt uint32 `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// When the wait ends at the latest, in Unix nanoseconds. Absent: no limit.
+	LimitUnixNs *int64 `protobuf:"varint,8,opt,name=limit_unix_ns,json=limitUnixNs,proto3,oneof" json:"limit_unix_ns,omitempty"`
+	// The subtask. 0: none.
+	TaskId uint64 `protobuf:"varint,9,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	// How the subtask ended. Unspecified: it has not, or there is none.
+	Status TaskStatus `protobuf:"varint,10,opt,name=status,proto3,enum=cronoq.v1.TaskStatus" json:"status,omitempty"`
+	// Why it failed, for people. Empty: nothing to say.
+	Message string `protobuf:"bytes,11,opt,name=message,proto3" json:"message,omitempty"`
+	// The signal that a receive waits for. Empty: it is no receive.
+	Signal string `protobuf:"bytes,12,opt,name=signal,proto3" json:"signal,omitempty"`
+	// Whether the content was left out for its size; only in a TaskDetail.
+	ContentOmitted bool `protobuf:"varint,13,opt,name=content_omitted,json=contentOmitted,proto3" json:"content_omitted,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *JournalEntry) Reset() {
+	*x = JournalEntry{}
+	mi := &file_cronoq_v1_task_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JournalEntry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JournalEntry) ProtoMessage() {}
+
+func (x *JournalEntry) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_task_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JournalEntry.ProtoReflect.Descriptor instead.
+func (*JournalEntry) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *JournalEntry) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *JournalEntry) GetKind() EntryKind {
+	if x != nil {
+		return x.Kind
+	}
+	return EntryKind_ENTRY_KIND_UNSPECIFIED
+}
+
+func (x *JournalEntry) GetState() EntryState {
+	if x != nil {
+		return x.State
+	}
+	return EntryState_ENTRY_STATE_UNSPECIFIED
+}
+
+func (x *JournalEntry) GetContent() []byte {
+	if x != nil {
+		return x.Content
+	}
+	return nil
+}
+
+func (x *JournalEntry) GetContentType() string {
+	if x != nil {
+		return x.ContentType
+	}
+	return ""
+}
+
+func (x *JournalEntry) GetAtUnixNs() int64 {
+	if x != nil {
+		return x.AtUnixNs
+	}
+	return 0
+}
+
+func (x *JournalEntry) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
+func (x *JournalEntry) GetLimitUnixNs() int64 {
+	if x != nil && x.LimitUnixNs != nil {
+		return *x.LimitUnixNs
+	}
+	return 0
+}
+
+func (x *JournalEntry) GetTaskId() uint64 {
+	if x != nil {
+		return x.TaskId
+	}
+	return 0
+}
+
+func (x *JournalEntry) GetStatus() TaskStatus {
+	if x != nil {
+		return x.Status
+	}
+	return TaskStatus_TASK_STATUS_UNSPECIFIED
+}
+
+func (x *JournalEntry) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
+func (x *JournalEntry) GetSignal() string {
+	if x != nil {
+		return x.Signal
+	}
+	return ""
+}
+
+func (x *JournalEntry) GetContentOmitted() bool {
+	if x != nil {
+		return x.ContentOmitted
+	}
+	return false
+}
+
+// Some entries of a journal.
+type Journal struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The entries, oldest first.
+	Entries       []*JournalEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Journal) Reset() {
+	*x = Journal{}
+	mi := &file_cronoq_v1_task_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Journal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Journal) ProtoMessage() {}
+
+func (x *Journal) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_task_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Journal.ProtoReflect.Descriptor instead.
+func (*Journal) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *Journal) GetEntries() []*JournalEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+// One log line or chunk.
+type FeedEntry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When it was written, by the worker's clock, in Unix nanoseconds.
+	AtUnixNs int64 `protobuf:"varint,1,opt,name=at_unix_ns,json=atUnixNs,proto3" json:"at_unix_ns,omitempty"`
+	// Severity of a log line.
+	Level LogLevel `protobuf:"varint,2,opt,name=level,proto3,enum=cronoq.v1.LogLevel" json:"level,omitempty"`
+	// A line in UTF-8 of at most 16 KiB, or a chunk of at most 64 KiB.
+	Content []byte `protobuf:"bytes,3,opt,name=content,proto3" json:"content,omitempty"`
+	// Media type of a chunk. Empty: not stated.
+	ContentType   string `protobuf:"bytes,4,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FeedEntry) Reset() {
+	*x = FeedEntry{}
+	mi := &file_cronoq_v1_task_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FeedEntry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FeedEntry) ProtoMessage() {}
+
+func (x *FeedEntry) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_task_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FeedEntry.ProtoReflect.Descriptor instead.
+func (*FeedEntry) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *FeedEntry) GetAtUnixNs() int64 {
+	if x != nil {
+		return x.AtUnixNs
+	}
+	return 0
+}
+
+func (x *FeedEntry) GetLevel() LogLevel {
+	if x != nil {
+		return x.Level
+	}
+	return LogLevel_LOG_LEVEL_UNSPECIFIED
+}
+
+func (x *FeedEntry) GetContent() []byte {
+	if x != nil {
+		return x.Content
+	}
+	return nil
+}
+
+func (x *FeedEntry) GetContentType() string {
+	if x != nil {
+		return x.ContentType
+	}
+	return ""
+}
+
+// Consecutive entries of a feed. Serialized, two of these can be joined as bytes.
+type FeedEntries struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The entries, in order.
+	Entries       []*FeedEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FeedEntries) Reset() {
+	*x = FeedEntries{}
+	mi := &file_cronoq_v1_task_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FeedEntries) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FeedEntries) ProtoMessage() {}
+
+func (x *FeedEntries) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_task_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FeedEntries.ProtoReflect.Descriptor instead.
+func (*FeedEntries) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *FeedEntries) GetEntries() []*FeedEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
 }
 
 var File_cronoq_v1_task_proto protoreflect.FileDescriptor
@@ -1639,7 +2235,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\bProgress\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
 	"\bfraction\x18\x02 \x01(\x01H\x00R\bfraction\x88\x01\x01B\v\n" +
-	"\t_fraction\"\xa5\a\n" +
+	"\t_fraction\"\xd9\a\n" +
 	"\bTaskInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\x12\x12\n" +
@@ -1662,7 +2258,9 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\bprogress\x18\x12 \x01(\v2\x13.cronoq.v1.ProgressR\bprogress\x12\x1f\n" +
 	"\vwaiting_for\x18\x13 \x03(\tR\n" +
 	"waitingFor\x12\x1a\n" +
-	"\bschedule\x18\x14 \x01(\tR\bschedule\x1a7\n" +
+	"\bschedule\x18\x14 \x01(\tR\bschedule\x12\x18\n" +
+	"\astarter\x18\x15 \x01(\x04R\astarter\x12\x18\n" +
+	"\ajournal\x18\x16 \x01(\rR\ajournal\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -1704,15 +2302,44 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x06Parent\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12'\n" +
 	"\x04cond\x18\x02 \x01(\x0e2\x13.cronoq.v1.EdgeCondR\x04cond\x12-\n" +
-	"\x06status\x18\x03 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\"\xd7\x01\n" +
+	"\x06status\x18\x03 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\"\xb3\x02\n" +
 	"\n" +
 	"TaskDetail\x12'\n" +
 	"\x04info\x18\x01 \x01(\v2\x13.cronoq.v1.TaskInfoR\x04info\x12'\n" +
 	"\x04spec\x18\x02 \x01(\v2\x13.cronoq.v1.TaskSpecR\x04spec\x12.\n" +
 	"\battempts\x18\x03 \x03(\v2\x12.cronoq.v1.AttemptR\battempts\x12+\n" +
 	"\aparents\x18\x04 \x03(\v2\x11.cronoq.v1.ParentR\aparents\x12\x1a\n" +
-	"\bchildren\x18\x05 \x03(\x04R\bchildren\"\a\n" +
-	"\x05Empty*u\n" +
+	"\bchildren\x18\x05 \x03(\x04R\bchildren\x121\n" +
+	"\aentries\x18\x06 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\x12'\n" +
+	"\x0fentries_omitted\x18\a \x01(\rR\x0eentriesOmitted\"\a\n" +
+	"\x05Empty\"\xcc\x03\n" +
+	"\fJournalEntry\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
+	"\x04kind\x18\x02 \x01(\x0e2\x14.cronoq.v1.EntryKindR\x04kind\x12+\n" +
+	"\x05state\x18\x03 \x01(\x0e2\x15.cronoq.v1.EntryStateR\x05state\x12\x18\n" +
+	"\acontent\x18\x04 \x01(\fR\acontent\x12!\n" +
+	"\fcontent_type\x18\x05 \x01(\tR\vcontentType\x12\x1c\n" +
+	"\n" +
+	"at_unix_ns\x18\x06 \x01(\x03R\batUnixNs\x12\x18\n" +
+	"\aattempt\x18\a \x01(\rR\aattempt\x12'\n" +
+	"\rlimit_unix_ns\x18\b \x01(\x03H\x00R\vlimitUnixNs\x88\x01\x01\x12\x17\n" +
+	"\atask_id\x18\t \x01(\x04R\x06taskId\x12-\n" +
+	"\x06status\x18\n" +
+	" \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\x12\x18\n" +
+	"\amessage\x18\v \x01(\tR\amessage\x12\x16\n" +
+	"\x06signal\x18\f \x01(\tR\x06signal\x12'\n" +
+	"\x0fcontent_omitted\x18\r \x01(\bR\x0econtentOmittedB\x10\n" +
+	"\x0e_limit_unix_ns\"<\n" +
+	"\aJournal\x121\n" +
+	"\aentries\x18\x01 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\"\x91\x01\n" +
+	"\tFeedEntry\x12\x1c\n" +
+	"\n" +
+	"at_unix_ns\x18\x01 \x01(\x03R\batUnixNs\x12)\n" +
+	"\x05level\x18\x02 \x01(\x0e2\x13.cronoq.v1.LogLevelR\x05level\x12\x18\n" +
+	"\acontent\x18\x03 \x01(\fR\acontent\x12!\n" +
+	"\fcontent_type\x18\x04 \x01(\tR\vcontentType\"=\n" +
+	"\vFeedEntries\x12.\n" +
+	"\aentries\x18\x01 \x03(\v2\x14.cronoq.v1.FeedEntryR\aentries*u\n" +
 	"\bPriority\x12\x18\n" +
 	"\x14PRIORITY_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11PRIORITY_CRITICAL\x10\x01\x12\x11\n" +
@@ -1745,7 +2372,31 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x17MISS_POLICY_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14MISS_POLICY_RUN_LATE\x10\x01\x12\x14\n" +
 	"\x10MISS_POLICY_SKIP\x10\x02\x12\x14\n" +
-	"\x10MISS_POLICY_FAIL\x10\x03B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\x10MISS_POLICY_FAIL\x10\x03*\x99\x01\n" +
+	"\tEntryKind\x12\x1a\n" +
+	"\x16ENTRY_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fENTRY_KIND_STEP\x10\x01\x12\x14\n" +
+	"\x10ENTRY_KIND_SLEEP\x10\x02\x12\x16\n" +
+	"\x12ENTRY_KIND_RECEIVE\x10\x03\x12\x16\n" +
+	"\x12ENTRY_KIND_SUBTASK\x10\x04\x12\x15\n" +
+	"\x11ENTRY_KIND_SIGNAL\x10\x05*\x88\x01\n" +
+	"\n" +
+	"EntryState\x12\x1b\n" +
+	"\x17ENTRY_STATE_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10ENTRY_STATE_OPEN\x10\x01\x12\x14\n" +
+	"\x10ENTRY_STATE_DONE\x10\x02\x12\x19\n" +
+	"\x15ENTRY_STATE_TIMED_OUT\x10\x03\x12\x16\n" +
+	"\x12ENTRY_STATE_FAILED\x10\x04*9\n" +
+	"\x04Feed\x12\x14\n" +
+	"\x10FEED_UNSPECIFIED\x10\x00\x12\f\n" +
+	"\bFEED_LOG\x10\x01\x12\r\n" +
+	"\tFEED_LIVE\x10\x02*z\n" +
+	"\bLogLevel\x12\x19\n" +
+	"\x15LOG_LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fLOG_LEVEL_DEBUG\x10\x01\x12\x12\n" +
+	"\x0eLOG_LEVEL_INFO\x10\x02\x12\x15\n" +
+	"\x11LOG_LEVEL_WARNING\x10\x03\x12\x13\n" +
+	"\x0fLOG_LEVEL_ERROR\x10\x04B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_task_proto_rawDescOnce sync.Once
@@ -1759,63 +2410,78 @@ func file_cronoq_v1_task_proto_rawDescGZIP() []byte {
 	return file_cronoq_v1_task_proto_rawDescData
 }
 
-var file_cronoq_v1_task_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_cronoq_v1_task_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
+var file_cronoq_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_cronoq_v1_task_proto_goTypes = []any{
-	(Priority)(0),       // 0: cronoq.v1.Priority
-	(TaskStatus)(0),     // 1: cronoq.v1.TaskStatus
-	(EdgeCond)(0),       // 2: cronoq.v1.EdgeCond
-	(MissPolicy)(0),     // 3: cronoq.v1.MissPolicy
-	(*TaskRef)(nil),     // 4: cronoq.v1.TaskRef
-	(*Dep)(nil),         // 5: cronoq.v1.Dep
-	(*RetryPolicy)(nil), // 6: cronoq.v1.RetryPolicy
-	(*TaskSpec)(nil),    // 7: cronoq.v1.TaskSpec
-	(*Progress)(nil),    // 8: cronoq.v1.Progress
-	(*TaskInfo)(nil),    // 9: cronoq.v1.TaskInfo
-	(*TaskResult)(nil),  // 10: cronoq.v1.TaskResult
-	(*StatusEvent)(nil), // 11: cronoq.v1.StatusEvent
-	(*Attempt)(nil),     // 12: cronoq.v1.Attempt
-	(*Parent)(nil),      // 13: cronoq.v1.Parent
-	(*TaskDetail)(nil),  // 14: cronoq.v1.TaskDetail
-	(*Empty)(nil),       // 15: cronoq.v1.Empty
-	nil,                 // 16: cronoq.v1.TaskSpec.ResourcesEntry
-	nil,                 // 17: cronoq.v1.TaskSpec.TagsEntry
-	nil,                 // 18: cronoq.v1.TaskSpec.LabelsEntry
-	nil,                 // 19: cronoq.v1.TaskSpec.TraceContextEntry
-	nil,                 // 20: cronoq.v1.TaskInfo.TagsEntry
-	nil,                 // 21: cronoq.v1.TaskInfo.LabelsEntry
+	(Priority)(0),        // 0: cronoq.v1.Priority
+	(TaskStatus)(0),      // 1: cronoq.v1.TaskStatus
+	(EdgeCond)(0),        // 2: cronoq.v1.EdgeCond
+	(MissPolicy)(0),      // 3: cronoq.v1.MissPolicy
+	(EntryKind)(0),       // 4: cronoq.v1.EntryKind
+	(EntryState)(0),      // 5: cronoq.v1.EntryState
+	(Feed)(0),            // 6: cronoq.v1.Feed
+	(LogLevel)(0),        // 7: cronoq.v1.LogLevel
+	(*TaskRef)(nil),      // 8: cronoq.v1.TaskRef
+	(*Dep)(nil),          // 9: cronoq.v1.Dep
+	(*RetryPolicy)(nil),  // 10: cronoq.v1.RetryPolicy
+	(*TaskSpec)(nil),     // 11: cronoq.v1.TaskSpec
+	(*Progress)(nil),     // 12: cronoq.v1.Progress
+	(*TaskInfo)(nil),     // 13: cronoq.v1.TaskInfo
+	(*TaskResult)(nil),   // 14: cronoq.v1.TaskResult
+	(*StatusEvent)(nil),  // 15: cronoq.v1.StatusEvent
+	(*Attempt)(nil),      // 16: cronoq.v1.Attempt
+	(*Parent)(nil),       // 17: cronoq.v1.Parent
+	(*TaskDetail)(nil),   // 18: cronoq.v1.TaskDetail
+	(*Empty)(nil),        // 19: cronoq.v1.Empty
+	(*JournalEntry)(nil), // 20: cronoq.v1.JournalEntry
+	(*Journal)(nil),      // 21: cronoq.v1.Journal
+	(*FeedEntry)(nil),    // 22: cronoq.v1.FeedEntry
+	(*FeedEntries)(nil),  // 23: cronoq.v1.FeedEntries
+	nil,                  // 24: cronoq.v1.TaskSpec.ResourcesEntry
+	nil,                  // 25: cronoq.v1.TaskSpec.TagsEntry
+	nil,                  // 26: cronoq.v1.TaskSpec.LabelsEntry
+	nil,                  // 27: cronoq.v1.TaskSpec.TraceContextEntry
+	nil,                  // 28: cronoq.v1.TaskInfo.TagsEntry
+	nil,                  // 29: cronoq.v1.TaskInfo.LabelsEntry
 }
 var file_cronoq_v1_task_proto_depIdxs = []int32{
-	4,  // 0: cronoq.v1.Dep.target:type_name -> cronoq.v1.TaskRef
+	8,  // 0: cronoq.v1.Dep.target:type_name -> cronoq.v1.TaskRef
 	2,  // 1: cronoq.v1.Dep.cond:type_name -> cronoq.v1.EdgeCond
 	0,  // 2: cronoq.v1.TaskSpec.priority:type_name -> cronoq.v1.Priority
 	3,  // 3: cronoq.v1.TaskSpec.on_miss:type_name -> cronoq.v1.MissPolicy
-	6,  // 4: cronoq.v1.TaskSpec.retry:type_name -> cronoq.v1.RetryPolicy
-	5,  // 5: cronoq.v1.TaskSpec.deps:type_name -> cronoq.v1.Dep
-	16, // 6: cronoq.v1.TaskSpec.resources:type_name -> cronoq.v1.TaskSpec.ResourcesEntry
-	17, // 7: cronoq.v1.TaskSpec.tags:type_name -> cronoq.v1.TaskSpec.TagsEntry
-	18, // 8: cronoq.v1.TaskSpec.labels:type_name -> cronoq.v1.TaskSpec.LabelsEntry
-	19, // 9: cronoq.v1.TaskSpec.trace_context:type_name -> cronoq.v1.TaskSpec.TraceContextEntry
+	10, // 4: cronoq.v1.TaskSpec.retry:type_name -> cronoq.v1.RetryPolicy
+	9,  // 5: cronoq.v1.TaskSpec.deps:type_name -> cronoq.v1.Dep
+	24, // 6: cronoq.v1.TaskSpec.resources:type_name -> cronoq.v1.TaskSpec.ResourcesEntry
+	25, // 7: cronoq.v1.TaskSpec.tags:type_name -> cronoq.v1.TaskSpec.TagsEntry
+	26, // 8: cronoq.v1.TaskSpec.labels:type_name -> cronoq.v1.TaskSpec.LabelsEntry
+	27, // 9: cronoq.v1.TaskSpec.trace_context:type_name -> cronoq.v1.TaskSpec.TraceContextEntry
 	1,  // 10: cronoq.v1.TaskInfo.status:type_name -> cronoq.v1.TaskStatus
 	0,  // 11: cronoq.v1.TaskInfo.priority:type_name -> cronoq.v1.Priority
-	20, // 12: cronoq.v1.TaskInfo.tags:type_name -> cronoq.v1.TaskInfo.TagsEntry
-	21, // 13: cronoq.v1.TaskInfo.labels:type_name -> cronoq.v1.TaskInfo.LabelsEntry
-	8,  // 14: cronoq.v1.TaskInfo.progress:type_name -> cronoq.v1.Progress
+	28, // 12: cronoq.v1.TaskInfo.tags:type_name -> cronoq.v1.TaskInfo.TagsEntry
+	29, // 13: cronoq.v1.TaskInfo.labels:type_name -> cronoq.v1.TaskInfo.LabelsEntry
+	12, // 14: cronoq.v1.TaskInfo.progress:type_name -> cronoq.v1.Progress
 	1,  // 15: cronoq.v1.TaskResult.status:type_name -> cronoq.v1.TaskStatus
 	1,  // 16: cronoq.v1.StatusEvent.status:type_name -> cronoq.v1.TaskStatus
-	8,  // 17: cronoq.v1.StatusEvent.progress:type_name -> cronoq.v1.Progress
-	4,  // 18: cronoq.v1.Parent.task:type_name -> cronoq.v1.TaskRef
+	12, // 17: cronoq.v1.StatusEvent.progress:type_name -> cronoq.v1.Progress
+	8,  // 18: cronoq.v1.Parent.task:type_name -> cronoq.v1.TaskRef
 	2,  // 19: cronoq.v1.Parent.cond:type_name -> cronoq.v1.EdgeCond
 	1,  // 20: cronoq.v1.Parent.status:type_name -> cronoq.v1.TaskStatus
-	9,  // 21: cronoq.v1.TaskDetail.info:type_name -> cronoq.v1.TaskInfo
-	7,  // 22: cronoq.v1.TaskDetail.spec:type_name -> cronoq.v1.TaskSpec
-	12, // 23: cronoq.v1.TaskDetail.attempts:type_name -> cronoq.v1.Attempt
-	13, // 24: cronoq.v1.TaskDetail.parents:type_name -> cronoq.v1.Parent
-	25, // [25:25] is the sub-list for method output_type
-	25, // [25:25] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	13, // 21: cronoq.v1.TaskDetail.info:type_name -> cronoq.v1.TaskInfo
+	11, // 22: cronoq.v1.TaskDetail.spec:type_name -> cronoq.v1.TaskSpec
+	16, // 23: cronoq.v1.TaskDetail.attempts:type_name -> cronoq.v1.Attempt
+	17, // 24: cronoq.v1.TaskDetail.parents:type_name -> cronoq.v1.Parent
+	20, // 25: cronoq.v1.TaskDetail.entries:type_name -> cronoq.v1.JournalEntry
+	4,  // 26: cronoq.v1.JournalEntry.kind:type_name -> cronoq.v1.EntryKind
+	5,  // 27: cronoq.v1.JournalEntry.state:type_name -> cronoq.v1.EntryState
+	1,  // 28: cronoq.v1.JournalEntry.status:type_name -> cronoq.v1.TaskStatus
+	20, // 29: cronoq.v1.Journal.entries:type_name -> cronoq.v1.JournalEntry
+	7,  // 30: cronoq.v1.FeedEntry.level:type_name -> cronoq.v1.LogLevel
+	22, // 31: cronoq.v1.FeedEntries.entries:type_name -> cronoq.v1.FeedEntry
+	32, // [32:32] is the sub-list for method output_type
+	32, // [32:32] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_task_proto_init() }
@@ -1832,13 +2498,14 @@ func file_cronoq_v1_task_proto_init() {
 	file_cronoq_v1_task_proto_msgTypes[5].OneofWrappers = []any{}
 	file_cronoq_v1_task_proto_msgTypes[6].OneofWrappers = []any{}
 	file_cronoq_v1_task_proto_msgTypes[8].OneofWrappers = []any{}
+	file_cronoq_v1_task_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_task_proto_rawDesc), len(file_cronoq_v1_task_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   18,
+			NumEnums:      8,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -87,7 +87,8 @@ type SubmitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// What is asked for. Required.
 	Task *TaskSpec `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
-	// Whether to answer only when the task has ended.
+	// Whether to answer only when the task has ended. If it does not end in time, the call fails
+	// with WAIT_TIMEOUT, whose metadata has `task_id` and `duplicate`.
 	Wait bool `protobuf:"varint,2,opt,name=wait,proto3" json:"wait,omitempty"`
 	// Longest wait in seconds, 0 to one year; counts only with `wait`. Absent: as long as the
 	// server allows.
@@ -154,7 +155,7 @@ type SubmitResponse struct {
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Whether a task with this key was there already; nothing was changed then.
 	Duplicate bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
-	// How it ended. Absent: the call did not wait, or it has not ended.
+	// How it ended. Absent: the call did not wait.
 	Result        *TaskResult `protobuf:"bytes,3,opt,name=result,proto3" json:"result,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1320,6 +1321,8 @@ type WaitManyRequest struct {
 	TimeoutS *float64 `protobuf:"fixed64,3,opt,name=timeout_s,json=timeoutS,proto3,oneof" json:"timeout_s,omitempty"`
 	// Whether to leave the outputs out of the results.
 	WithoutOutput bool `protobuf:"varint,4,opt,name=without_output,json=withoutOutput,proto3" json:"without_output,omitempty"`
+	// Whether the caller reads `TaskResults.succeeded`.
+	Columns       bool `protobuf:"varint,5,opt,name=columns,proto3" json:"columns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1382,13 +1385,22 @@ func (x *WaitManyRequest) GetWithoutOutput() bool {
 	return false
 }
 
+func (x *WaitManyRequest) GetColumns() bool {
+	if x != nil {
+		return x.Columns
+	}
+	return false
+}
+
 // Some of the results of a WaitMany.
 type TaskResults struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Tasks that ended.
 	Results []*TaskResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	// Tasks that will not be reported any more.
-	Errors        []*WaitError `protobuf:"bytes,2,rep,name=errors,proto3" json:"errors,omitempty"`
+	Errors []*WaitError `protobuf:"bytes,2,rep,name=errors,proto3" json:"errors,omitempty"`
+	// Further tasks that ended; only if the request set `columns`.
+	Succeeded     []*ResultColumns `protobuf:"bytes,3,rep,name=succeeded,proto3" json:"succeeded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1433,6 +1445,13 @@ func (x *TaskResults) GetResults() []*TaskResult {
 func (x *TaskResults) GetErrors() []*WaitError {
 	if x != nil {
 		return x.Errors
+	}
+	return nil
+}
+
+func (x *TaskResults) GetSucceeded() []*ResultColumns {
+	if x != nil {
+		return x.Succeeded
 	}
 	return nil
 }
@@ -1642,6 +1661,591 @@ func (x *StatusEvents) GetCursor() []byte {
 	return nil
 }
 
+// Tasks in columns: task i is `specs[spec_indexes[i]]` with `payloads[i]` and `keys[i]`.
+type SubmitColumnsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What tasks share; without payload and key. At most one per task.
+	Specs []*TaskSpec `protobuf:"bytes,1,rep,name=specs,proto3" json:"specs,omitempty"`
+	// One per task. Empty: all tasks have the first spec.
+	SpecIndexes []uint32 `protobuf:"varint,2,rep,packed,name=spec_indexes,json=specIndexes,proto3" json:"spec_indexes,omitempty"`
+	// One per task, at least 1, at most 1000 (the server's limit may differ).
+	Payloads [][]byte `protobuf:"bytes,3,rep,name=payloads,proto3" json:"payloads,omitempty"`
+	// One per task, empty for a task without a key. Empty: no task has a key.
+	Keys []string `protobuf:"bytes,4,rep,name=keys,proto3" json:"keys,omitempty"`
+	// True: like SubmitBatch. False: like SubmitMany.
+	Atomic        bool `protobuf:"varint,5,opt,name=atomic,proto3" json:"atomic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubmitColumnsRequest) Reset() {
+	*x = SubmitColumnsRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubmitColumnsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubmitColumnsRequest) ProtoMessage() {}
+
+func (x *SubmitColumnsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubmitColumnsRequest.ProtoReflect.Descriptor instead.
+func (*SubmitColumnsRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *SubmitColumnsRequest) GetSpecs() []*TaskSpec {
+	if x != nil {
+		return x.Specs
+	}
+	return nil
+}
+
+func (x *SubmitColumnsRequest) GetSpecIndexes() []uint32 {
+	if x != nil {
+		return x.SpecIndexes
+	}
+	return nil
+}
+
+func (x *SubmitColumnsRequest) GetPayloads() [][]byte {
+	if x != nil {
+		return x.Payloads
+	}
+	return nil
+}
+
+func (x *SubmitColumnsRequest) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *SubmitColumnsRequest) GetAtomic() bool {
+	if x != nil {
+		return x.Atomic
+	}
+	return false
+}
+
+// What became of tasks that were submitted in columns.
+type SubmitColumnsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One per task, in the order of the request; 0 for one that was refused.
+	Ids []uint64 `protobuf:"varint,1,rep,packed,name=ids,proto3" json:"ids,omitempty"`
+	// Indexes of the tasks whose key was there already, rising.
+	Duplicates []uint32 `protobuf:"varint,2,rep,packed,name=duplicates,proto3" json:"duplicates,omitempty"`
+	// The tasks that were refused, by rising index; none in an atomic request.
+	Errors        []*SubmitError `protobuf:"bytes,3,rep,name=errors,proto3" json:"errors,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubmitColumnsResponse) Reset() {
+	*x = SubmitColumnsResponse{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubmitColumnsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubmitColumnsResponse) ProtoMessage() {}
+
+func (x *SubmitColumnsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubmitColumnsResponse.ProtoReflect.Descriptor instead.
+func (*SubmitColumnsResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *SubmitColumnsResponse) GetIds() []uint64 {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
+func (x *SubmitColumnsResponse) GetDuplicates() []uint32 {
+	if x != nil {
+		return x.Duplicates
+	}
+	return nil
+}
+
+func (x *SubmitColumnsResponse) GetErrors() []*SubmitError {
+	if x != nil {
+		return x.Errors
+	}
+	return nil
+}
+
+// One refused task.
+type SubmitError struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its index in the request.
+	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// The reason, as in a SubmitOutcome.
+	Status        *status.Status `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubmitError) Reset() {
+	*x = SubmitError{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubmitError) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubmitError) ProtoMessage() {}
+
+func (x *SubmitError) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubmitError.ProtoReflect.Descriptor instead.
+func (*SubmitError) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *SubmitError) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *SubmitError) GetStatus() *status.Status {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
+// Tasks that succeeded, with no message and with their output available.
+type ResultColumns struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The tasks.
+	Ids []uint64 `protobuf:"varint,1,rep,packed,name=ids,proto3" json:"ids,omitempty"`
+	// One per task. Empty: outputs were not asked for.
+	Outputs [][]byte `protobuf:"bytes,2,rep,name=outputs,proto3" json:"outputs,omitempty"`
+	// Media type of all outputs. Empty: not stated.
+	ContentType   string `protobuf:"bytes,3,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResultColumns) Reset() {
+	*x = ResultColumns{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResultColumns) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResultColumns) ProtoMessage() {}
+
+func (x *ResultColumns) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResultColumns.ProtoReflect.Descriptor instead.
+func (*ResultColumns) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *ResultColumns) GetIds() []uint64 {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
+func (x *ResultColumns) GetOutputs() [][]byte {
+	if x != nil {
+		return x.Outputs
+	}
+	return nil
+}
+
+func (x *ResultColumns) GetContentType() string {
+	if x != nil {
+		return x.ContentType
+	}
+	return ""
+}
+
+// A signal for a task.
+type SignalRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Which task. Required.
+	Task *TaskRef `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// Name of the signal, 1 to 256 characters. Required.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// What the handler receives; at most 64 KiB less than the message limit.
+	Payload []byte `protobuf:"bytes,3,opt,name=payload,proto3" json:"payload,omitempty"`
+	// Media type of the payload. Empty: not stated.
+	ContentType string `protobuf:"bytes,4,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	// Makes a repetition harmless: an id among the task's last 100 is a duplicate. At most 256
+	// characters. Empty: none.
+	Id            string `protobuf:"bytes,5,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignalRequest) Reset() {
+	*x = SignalRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignalRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignalRequest) ProtoMessage() {}
+
+func (x *SignalRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
+func (*SignalRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *SignalRequest) GetTask() *TaskRef {
+	if x != nil {
+		return x.Task
+	}
+	return nil
+}
+
+func (x *SignalRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SignalRequest) GetPayload() []byte {
+	if x != nil {
+		return x.Payload
+	}
+	return nil
+}
+
+func (x *SignalRequest) GetContentType() string {
+	if x != nil {
+		return x.ContentType
+	}
+	return ""
+}
+
+func (x *SignalRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+// Outcome of a signal.
+type SignalResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the task had a signal with this id already; nothing was changed then.
+	Duplicate     bool `protobuf:"varint,1,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignalResponse) Reset() {
+	*x = SignalResponse{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignalResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignalResponse) ProtoMessage() {}
+
+func (x *SignalResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignalResponse.ProtoReflect.Descriptor instead.
+func (*SignalResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *SignalResponse) GetDuplicate() bool {
+	if x != nil {
+		return x.Duplicate
+	}
+	return false
+}
+
+// A position in a task's feed to read after.
+type ReadFeedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Which task. Required.
+	Task *TaskRef `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// Which feed. Required.
+	Feed Feed `protobuf:"varint,2,opt,name=feed,proto3,enum=cronoq.v1.Feed" json:"feed,omitempty"`
+	// Attempt of the position. 0: from the start.
+	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// Number of the last entry that was read of that attempt. 0: none.
+	After uint64 `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"`
+	// Longest wait for an entry in seconds, cut to the server's limit. Absent: that limit.
+	WaitS *float64 `protobuf:"fixed64,5,opt,name=wait_s,json=waitS,proto3,oneof" json:"wait_s,omitempty"`
+	// About the most bytes of entries to return. 0: the server's choice.
+	MaxBytes      uint32 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadFeedRequest) Reset() {
+	*x = ReadFeedRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadFeedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadFeedRequest) ProtoMessage() {}
+
+func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadFeedRequest.ProtoReflect.Descriptor instead.
+func (*ReadFeedRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *ReadFeedRequest) GetTask() *TaskRef {
+	if x != nil {
+		return x.Task
+	}
+	return nil
+}
+
+func (x *ReadFeedRequest) GetFeed() Feed {
+	if x != nil {
+		return x.Feed
+	}
+	return Feed_FEED_UNSPECIFIED
+}
+
+func (x *ReadFeedRequest) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
+func (x *ReadFeedRequest) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *ReadFeedRequest) GetWaitS() float64 {
+	if x != nil && x.WaitS != nil {
+		return *x.WaitS
+	}
+	return 0
+}
+
+func (x *ReadFeedRequest) GetMaxBytes() uint32 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
+}
+
+// Consecutive entries of one attempt's feed.
+type FeedPart struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The attempt; may be later than the one asked for.
+	Attempt uint32 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// Number of the first entry, from 1.
+	First uint64 `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
+	// How many entries there are. 0: none came in time.
+	Count uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
+	// A serialized FeedEntries.
+	Entries []byte `protobuf:"bytes,4,opt,name=entries,proto3" json:"entries,omitempty"`
+	// How many entries before the first were dropped.
+	Missed uint64 `protobuf:"varint,5,opt,name=missed,proto3" json:"missed,omitempty"`
+	// How the task ended, once nothing is left to read. Unspecified: more may come.
+	Ended TaskStatus `protobuf:"varint,6,opt,name=ended,proto3,enum=cronoq.v1.TaskStatus" json:"ended,omitempty"`
+	// Whether the attempt began with a journal, so that it continues the output of the one before.
+	Continues     bool `protobuf:"varint,7,opt,name=continues,proto3" json:"continues,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FeedPart) Reset() {
+	*x = FeedPart{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FeedPart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FeedPart) ProtoMessage() {}
+
+func (x *FeedPart) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FeedPart.ProtoReflect.Descriptor instead.
+func (*FeedPart) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *FeedPart) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
+func (x *FeedPart) GetFirst() uint64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *FeedPart) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *FeedPart) GetEntries() []byte {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *FeedPart) GetMissed() uint64 {
+	if x != nil {
+		return x.Missed
+	}
+	return 0
+}
+
+func (x *FeedPart) GetEnded() TaskStatus {
+	if x != nil {
+		return x.Ended
+	}
+	return TaskStatus_TASK_STATUS_UNSPECIFIED
+}
+
+func (x *FeedPart) GetContinues() bool {
+	if x != nil {
+		return x.Continues
+	}
+	return false
+}
+
 var File_cronoq_v1_tasks_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_tasks_proto_rawDesc = "" +
@@ -1731,17 +2335,19 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12 \n" +
 	"\ttimeout_s\x18\x02 \x01(\x01H\x00R\btimeoutS\x88\x01\x01B\f\n" +
 	"\n" +
-	"_timeout_s\"\x8e\x01\n" +
+	"_timeout_s\"\xa8\x01\n" +
 	"\x0fWaitManyRequest\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12 \n" +
 	"\ttimeout_s\x18\x03 \x01(\x01H\x00R\btimeoutS\x88\x01\x01\x12%\n" +
-	"\x0ewithout_output\x18\x04 \x01(\bR\rwithoutOutputB\f\n" +
+	"\x0ewithout_output\x18\x04 \x01(\bR\rwithoutOutput\x12\x18\n" +
+	"\acolumns\x18\x05 \x01(\bR\acolumnsB\f\n" +
 	"\n" +
-	"_timeout_s\"l\n" +
+	"_timeout_s\"\xa4\x01\n" +
 	"\vTaskResults\x12/\n" +
 	"\aresults\x18\x01 \x03(\v2\x15.cronoq.v1.TaskResultR\aresults\x12,\n" +
-	"\x06errors\x18\x02 \x03(\v2\x14.cronoq.v1.WaitErrorR\x06errors\"_\n" +
+	"\x06errors\x18\x02 \x03(\v2\x14.cronoq.v1.WaitErrorR\x06errors\x126\n" +
+	"\tsucceeded\x18\x03 \x03(\v2\x18.cronoq.v1.ResultColumnsR\tsucceeded\"_\n" +
 	"\tWaitError\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12*\n" +
 	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\xb4\x01\n" +
@@ -1754,12 +2360,55 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\tbookmarks\x18\x06 \x01(\bR\tbookmarks\"V\n" +
 	"\fStatusEvents\x12.\n" +
 	"\x06events\x18\x01 \x03(\v2\x16.cronoq.v1.StatusEventR\x06events\x12\x16\n" +
-	"\x06cursor\x18\x02 \x01(\fR\x06cursor*X\n" +
+	"\x06cursor\x18\x02 \x01(\fR\x06cursor\"\xac\x01\n" +
+	"\x14SubmitColumnsRequest\x12)\n" +
+	"\x05specs\x18\x01 \x03(\v2\x13.cronoq.v1.TaskSpecR\x05specs\x12!\n" +
+	"\fspec_indexes\x18\x02 \x03(\rR\vspecIndexes\x12\x1a\n" +
+	"\bpayloads\x18\x03 \x03(\fR\bpayloads\x12\x12\n" +
+	"\x04keys\x18\x04 \x03(\tR\x04keys\x12\x16\n" +
+	"\x06atomic\x18\x05 \x01(\bR\x06atomic\"y\n" +
+	"\x15SubmitColumnsResponse\x12\x10\n" +
+	"\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x1e\n" +
+	"\n" +
+	"duplicates\x18\x02 \x03(\rR\n" +
+	"duplicates\x12.\n" +
+	"\x06errors\x18\x03 \x03(\v2\x16.cronoq.v1.SubmitErrorR\x06errors\"O\n" +
+	"\vSubmitError\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x12*\n" +
+	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"^\n" +
+	"\rResultColumns\x12\x10\n" +
+	"\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x18\n" +
+	"\aoutputs\x18\x02 \x03(\fR\aoutputs\x12!\n" +
+	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\x98\x01\n" +
+	"\rSignalRequest\x12&\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
+	"\apayload\x18\x03 \x01(\fR\apayload\x12!\n" +
+	"\fcontent_type\x18\x04 \x01(\tR\vcontentType\x12\x0e\n" +
+	"\x02id\x18\x05 \x01(\tR\x02id\".\n" +
+	"\x0eSignalResponse\x12\x1c\n" +
+	"\tduplicate\x18\x01 \x01(\bR\tduplicate\"\xd2\x01\n" +
+	"\x0fReadFeedRequest\x12&\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12#\n" +
+	"\x04feed\x18\x02 \x01(\x0e2\x0f.cronoq.v1.FeedR\x04feed\x12\x18\n" +
+	"\aattempt\x18\x03 \x01(\rR\aattempt\x12\x14\n" +
+	"\x05after\x18\x04 \x01(\x04R\x05after\x12\x1a\n" +
+	"\x06wait_s\x18\x05 \x01(\x01H\x00R\x05waitS\x88\x01\x01\x12\x1b\n" +
+	"\tmax_bytes\x18\x06 \x01(\rR\bmaxBytesB\t\n" +
+	"\a_wait_s\"\xcd\x01\n" +
+	"\bFeedPart\x12\x18\n" +
+	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x14\n" +
+	"\x05first\x18\x02 \x01(\x04R\x05first\x12\x14\n" +
+	"\x05count\x18\x03 \x01(\rR\x05count\x12\x18\n" +
+	"\aentries\x18\x04 \x01(\fR\aentries\x12\x16\n" +
+	"\x06missed\x18\x05 \x01(\x04R\x06missed\x12+\n" +
+	"\x05ended\x18\x06 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x05ended\x12\x1c\n" +
+	"\tcontinues\x18\a \x01(\bR\tcontinues*X\n" +
 	"\n" +
 	"BulkAction\x12\x1b\n" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12BULK_ACTION_CANCEL\x10\x01\x12\x15\n" +
-	"\x11BULK_ACTION_RETRY\x10\x022\x80\a\n" +
+	"\x11BULK_ACTION_RETRY\x10\x022\xd0\b\n" +
 	"\x05Tasks\x12=\n" +
 	"\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n" +
 	"\vSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n" +
@@ -1775,7 +2424,10 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x05Retry\x12\x17.cronoq.v1.RetryRequest\x1a\x18.cronoq.v1.RetryResponse\x127\n" +
 	"\x04Bulk\x12\x16.cronoq.v1.BulkRequest\x1a\x17.cronoq.v1.BulkResponse\x128\n" +
 	"\bDescribe\x12\x15.cronoq.v1.GetRequest\x1a\x15.cronoq.v1.TaskDetail\x12=\n" +
-	"\x06Delete\x12\x18.cronoq.v1.DeleteRequest\x1a\x19.cronoq.v1.DeleteResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\x06Delete\x12\x18.cronoq.v1.DeleteRequest\x1a\x19.cronoq.v1.DeleteResponse\x12R\n" +
+	"\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12=\n" +
+	"\x06Signal\x12\x18.cronoq.v1.SignalRequest\x1a\x19.cronoq.v1.SignalResponse\x12;\n" +
+	"\bReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPartB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_tasks_proto_rawDescOnce sync.Once
@@ -1790,104 +2442,127 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
-	(BulkAction)(0),             // 0: cronoq.v1.BulkAction
-	(*SubmitRequest)(nil),       // 1: cronoq.v1.SubmitRequest
-	(*SubmitResponse)(nil),      // 2: cronoq.v1.SubmitResponse
-	(*SubmitBatchRequest)(nil),  // 3: cronoq.v1.SubmitBatchRequest
-	(*SubmitBatchResponse)(nil), // 4: cronoq.v1.SubmitBatchResponse
-	(*SubmitManyRequest)(nil),   // 5: cronoq.v1.SubmitManyRequest
-	(*SubmitManyResponse)(nil),  // 6: cronoq.v1.SubmitManyResponse
-	(*SubmitOutcome)(nil),       // 7: cronoq.v1.SubmitOutcome
-	(*CancelRequest)(nil),       // 8: cronoq.v1.CancelRequest
-	(*CancelResponse)(nil),      // 9: cronoq.v1.CancelResponse
-	(*RetryRequest)(nil),        // 10: cronoq.v1.RetryRequest
-	(*RetryResponse)(nil),       // 11: cronoq.v1.RetryResponse
-	(*TaskFilter)(nil),          // 12: cronoq.v1.TaskFilter
-	(*BulkRequest)(nil),         // 13: cronoq.v1.BulkRequest
-	(*BulkResponse)(nil),        // 14: cronoq.v1.BulkResponse
-	(*DeleteRequest)(nil),       // 15: cronoq.v1.DeleteRequest
-	(*DeleteResponse)(nil),      // 16: cronoq.v1.DeleteResponse
-	(*GetRequest)(nil),          // 17: cronoq.v1.GetRequest
-	(*ListTasksRequest)(nil),    // 18: cronoq.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),   // 19: cronoq.v1.ListTasksResponse
-	(*WaitRequest)(nil),         // 20: cronoq.v1.WaitRequest
-	(*WaitManyRequest)(nil),     // 21: cronoq.v1.WaitManyRequest
-	(*TaskResults)(nil),         // 22: cronoq.v1.TaskResults
-	(*WaitError)(nil),           // 23: cronoq.v1.WaitError
-	(*WatchRequest)(nil),        // 24: cronoq.v1.WatchRequest
-	(*StatusEvents)(nil),        // 25: cronoq.v1.StatusEvents
-	nil,                         // 26: cronoq.v1.TaskFilter.TagsEntry
-	nil,                         // 27: cronoq.v1.ListTasksRequest.TagsEntry
-	(*TaskSpec)(nil),            // 28: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),          // 29: cronoq.v1.TaskResult
-	(*status.Status)(nil),       // 30: google.rpc.Status
-	(*TaskRef)(nil),             // 31: cronoq.v1.TaskRef
-	(TaskStatus)(0),             // 32: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),            // 33: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),         // 34: cronoq.v1.StatusEvent
-	(*TaskDetail)(nil),          // 35: cronoq.v1.TaskDetail
+	(BulkAction)(0),               // 0: cronoq.v1.BulkAction
+	(*SubmitRequest)(nil),         // 1: cronoq.v1.SubmitRequest
+	(*SubmitResponse)(nil),        // 2: cronoq.v1.SubmitResponse
+	(*SubmitBatchRequest)(nil),    // 3: cronoq.v1.SubmitBatchRequest
+	(*SubmitBatchResponse)(nil),   // 4: cronoq.v1.SubmitBatchResponse
+	(*SubmitManyRequest)(nil),     // 5: cronoq.v1.SubmitManyRequest
+	(*SubmitManyResponse)(nil),    // 6: cronoq.v1.SubmitManyResponse
+	(*SubmitOutcome)(nil),         // 7: cronoq.v1.SubmitOutcome
+	(*CancelRequest)(nil),         // 8: cronoq.v1.CancelRequest
+	(*CancelResponse)(nil),        // 9: cronoq.v1.CancelResponse
+	(*RetryRequest)(nil),          // 10: cronoq.v1.RetryRequest
+	(*RetryResponse)(nil),         // 11: cronoq.v1.RetryResponse
+	(*TaskFilter)(nil),            // 12: cronoq.v1.TaskFilter
+	(*BulkRequest)(nil),           // 13: cronoq.v1.BulkRequest
+	(*BulkResponse)(nil),          // 14: cronoq.v1.BulkResponse
+	(*DeleteRequest)(nil),         // 15: cronoq.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 16: cronoq.v1.DeleteResponse
+	(*GetRequest)(nil),            // 17: cronoq.v1.GetRequest
+	(*ListTasksRequest)(nil),      // 18: cronoq.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),     // 19: cronoq.v1.ListTasksResponse
+	(*WaitRequest)(nil),           // 20: cronoq.v1.WaitRequest
+	(*WaitManyRequest)(nil),       // 21: cronoq.v1.WaitManyRequest
+	(*TaskResults)(nil),           // 22: cronoq.v1.TaskResults
+	(*WaitError)(nil),             // 23: cronoq.v1.WaitError
+	(*WatchRequest)(nil),          // 24: cronoq.v1.WatchRequest
+	(*StatusEvents)(nil),          // 25: cronoq.v1.StatusEvents
+	(*SubmitColumnsRequest)(nil),  // 26: cronoq.v1.SubmitColumnsRequest
+	(*SubmitColumnsResponse)(nil), // 27: cronoq.v1.SubmitColumnsResponse
+	(*SubmitError)(nil),           // 28: cronoq.v1.SubmitError
+	(*ResultColumns)(nil),         // 29: cronoq.v1.ResultColumns
+	(*SignalRequest)(nil),         // 30: cronoq.v1.SignalRequest
+	(*SignalResponse)(nil),        // 31: cronoq.v1.SignalResponse
+	(*ReadFeedRequest)(nil),       // 32: cronoq.v1.ReadFeedRequest
+	(*FeedPart)(nil),              // 33: cronoq.v1.FeedPart
+	nil,                           // 34: cronoq.v1.TaskFilter.TagsEntry
+	nil,                           // 35: cronoq.v1.ListTasksRequest.TagsEntry
+	(*TaskSpec)(nil),              // 36: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),            // 37: cronoq.v1.TaskResult
+	(*status.Status)(nil),         // 38: google.rpc.Status
+	(*TaskRef)(nil),               // 39: cronoq.v1.TaskRef
+	(TaskStatus)(0),               // 40: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),              // 41: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),           // 42: cronoq.v1.StatusEvent
+	(Feed)(0),                     // 43: cronoq.v1.Feed
+	(*TaskDetail)(nil),            // 44: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	28, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	29, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	28, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	36, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	37, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	36, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	2,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	28, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	36, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	7,  // 5: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
 	2,  // 6: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	30, // 7: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	31, // 8: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	31, // 9: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	32, // 10: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	26, // 11: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	38, // 7: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	39, // 8: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	39, // 9: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	40, // 10: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	34, // 11: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
 	12, // 12: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
 	0,  // 13: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
-	31, // 14: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	31, // 15: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	32, // 16: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	27, // 17: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	33, // 18: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	31, // 19: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	29, // 20: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	39, // 14: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	39, // 15: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	40, // 16: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	35, // 17: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	41, // 18: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	39, // 19: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	37, // 20: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
 	23, // 21: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
-	31, // 22: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	30, // 23: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	34, // 24: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	1,  // 25: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	3,  // 26: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	8,  // 27: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	17, // 28: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	18, // 29: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	20, // 30: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	24, // 31: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	5,  // 32: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	21, // 33: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	24, // 34: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	10, // 35: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	13, // 36: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	17, // 37: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	15, // 38: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	2,  // 39: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	4,  // 40: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	9,  // 41: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	33, // 42: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	19, // 43: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	29, // 44: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	34, // 45: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	6,  // 46: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	22, // 47: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	25, // 48: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	11, // 49: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	14, // 50: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	35, // 51: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	16, // 52: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	39, // [39:53] is the sub-list for method output_type
-	25, // [25:39] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	29, // 22: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
+	39, // 23: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	38, // 24: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	42, // 25: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	36, // 26: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	28, // 27: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
+	38, // 28: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	39, // 29: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	39, // 30: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	43, // 31: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	40, // 32: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	1,  // 33: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	3,  // 34: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	8,  // 35: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	17, // 36: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	18, // 37: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	20, // 38: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	24, // 39: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	5,  // 40: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	21, // 41: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	24, // 42: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	10, // 43: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	13, // 44: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	17, // 45: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	15, // 46: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	26, // 47: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	30, // 48: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	32, // 49: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	2,  // 50: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	4,  // 51: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	9,  // 52: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	41, // 53: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	19, // 54: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	37, // 55: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	42, // 56: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	6,  // 57: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	22, // 58: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	25, // 59: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	11, // 60: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	14, // 61: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	44, // 62: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	16, // 63: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	27, // 64: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	31, // 65: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	33, // 66: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	50, // [50:67] is the sub-list for method output_type
+	33, // [33:50] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }
@@ -1903,13 +2578,14 @@ func file_cronoq_v1_tasks_proto_init() {
 	}
 	file_cronoq_v1_tasks_proto_msgTypes[19].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[20].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[31].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   27,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -26,20 +26,23 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Tasks_Submit_FullMethodName       = "/cronoq.v1.Tasks/Submit"
-	Tasks_SubmitBatch_FullMethodName  = "/cronoq.v1.Tasks/SubmitBatch"
-	Tasks_Cancel_FullMethodName       = "/cronoq.v1.Tasks/Cancel"
-	Tasks_Get_FullMethodName          = "/cronoq.v1.Tasks/Get"
-	Tasks_ListTasks_FullMethodName    = "/cronoq.v1.Tasks/ListTasks"
-	Tasks_Wait_FullMethodName         = "/cronoq.v1.Tasks/Wait"
-	Tasks_Watch_FullMethodName        = "/cronoq.v1.Tasks/Watch"
-	Tasks_SubmitMany_FullMethodName   = "/cronoq.v1.Tasks/SubmitMany"
-	Tasks_WaitMany_FullMethodName     = "/cronoq.v1.Tasks/WaitMany"
-	Tasks_WatchBatches_FullMethodName = "/cronoq.v1.Tasks/WatchBatches"
-	Tasks_Retry_FullMethodName        = "/cronoq.v1.Tasks/Retry"
-	Tasks_Bulk_FullMethodName         = "/cronoq.v1.Tasks/Bulk"
-	Tasks_Describe_FullMethodName     = "/cronoq.v1.Tasks/Describe"
-	Tasks_Delete_FullMethodName       = "/cronoq.v1.Tasks/Delete"
+	Tasks_Submit_FullMethodName        = "/cronoq.v1.Tasks/Submit"
+	Tasks_SubmitBatch_FullMethodName   = "/cronoq.v1.Tasks/SubmitBatch"
+	Tasks_Cancel_FullMethodName        = "/cronoq.v1.Tasks/Cancel"
+	Tasks_Get_FullMethodName           = "/cronoq.v1.Tasks/Get"
+	Tasks_ListTasks_FullMethodName     = "/cronoq.v1.Tasks/ListTasks"
+	Tasks_Wait_FullMethodName          = "/cronoq.v1.Tasks/Wait"
+	Tasks_Watch_FullMethodName         = "/cronoq.v1.Tasks/Watch"
+	Tasks_SubmitMany_FullMethodName    = "/cronoq.v1.Tasks/SubmitMany"
+	Tasks_WaitMany_FullMethodName      = "/cronoq.v1.Tasks/WaitMany"
+	Tasks_WatchBatches_FullMethodName  = "/cronoq.v1.Tasks/WatchBatches"
+	Tasks_Retry_FullMethodName         = "/cronoq.v1.Tasks/Retry"
+	Tasks_Bulk_FullMethodName          = "/cronoq.v1.Tasks/Bulk"
+	Tasks_Describe_FullMethodName      = "/cronoq.v1.Tasks/Describe"
+	Tasks_Delete_FullMethodName        = "/cronoq.v1.Tasks/Delete"
+	Tasks_SubmitColumns_FullMethodName = "/cronoq.v1.Tasks/SubmitColumns"
+	Tasks_Signal_FullMethodName        = "/cronoq.v1.Tasks/Signal"
+	Tasks_ReadFeed_FullMethodName      = "/cronoq.v1.Tasks/ReadFeed"
 )
 
 // TasksClient is the client API for Tasks service.
@@ -80,6 +83,13 @@ type TasksClient interface {
 	Describe(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*TaskDetail, error)
 	// Forgets a finished task and its output.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
+	// SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
+	// servers answer UNIMPLEMENTED and execute nothing.
+	SubmitColumns(ctx context.Context, in *SubmitColumnsRequest, opts ...grpc.CallOption) (*SubmitColumnsResponse, error)
+	// Sends a signal to a task. Returns once it is durable.
+	Signal(ctx context.Context, in *SignalRequest, opts ...grpc.CallOption) (*SignalResponse, error)
+	// Reads a task's log or live output after a position, and waits if there is nothing yet.
+	ReadFeed(ctx context.Context, in *ReadFeedRequest, opts ...grpc.CallOption) (*FeedPart, error)
 }
 
 type tasksClient struct {
@@ -257,6 +267,36 @@ func (c *tasksClient) Delete(ctx context.Context, in *DeleteRequest, opts ...grp
 	return out, nil
 }
 
+func (c *tasksClient) SubmitColumns(ctx context.Context, in *SubmitColumnsRequest, opts ...grpc.CallOption) (*SubmitColumnsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SubmitColumnsResponse)
+	err := c.cc.Invoke(ctx, Tasks_SubmitColumns_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *tasksClient) Signal(ctx context.Context, in *SignalRequest, opts ...grpc.CallOption) (*SignalResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SignalResponse)
+	err := c.cc.Invoke(ctx, Tasks_Signal_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *tasksClient) ReadFeed(ctx context.Context, in *ReadFeedRequest, opts ...grpc.CallOption) (*FeedPart, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FeedPart)
+	err := c.cc.Invoke(ctx, Tasks_ReadFeed_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TasksServer is the server API for Tasks service.
 // All implementations must embed UnimplementedTasksServer
 // for forward compatibility.
@@ -295,6 +335,13 @@ type TasksServer interface {
 	Describe(context.Context, *GetRequest) (*TaskDetail, error)
 	// Forgets a finished task and its output.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
+	// SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
+	// servers answer UNIMPLEMENTED and execute nothing.
+	SubmitColumns(context.Context, *SubmitColumnsRequest) (*SubmitColumnsResponse, error)
+	// Sends a signal to a task. Returns once it is durable.
+	Signal(context.Context, *SignalRequest) (*SignalResponse, error)
+	// Reads a task's log or live output after a position, and waits if there is nothing yet.
+	ReadFeed(context.Context, *ReadFeedRequest) (*FeedPart, error)
 	mustEmbedUnimplementedTasksServer()
 }
 
@@ -346,6 +393,15 @@ func (UnimplementedTasksServer) Describe(context.Context, *GetRequest) (*TaskDet
 }
 func (UnimplementedTasksServer) Delete(context.Context, *DeleteRequest) (*DeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
+}
+func (UnimplementedTasksServer) SubmitColumns(context.Context, *SubmitColumnsRequest) (*SubmitColumnsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SubmitColumns not implemented")
+}
+func (UnimplementedTasksServer) Signal(context.Context, *SignalRequest) (*SignalResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Signal not implemented")
+}
+func (UnimplementedTasksServer) ReadFeed(context.Context, *ReadFeedRequest) (*FeedPart, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadFeed not implemented")
 }
 func (UnimplementedTasksServer) mustEmbedUnimplementedTasksServer() {}
 func (UnimplementedTasksServer) testEmbeddedByValue()               {}
@@ -599,6 +655,60 @@ func _Tasks_Delete_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_SubmitColumns_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SubmitColumnsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).SubmitColumns(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_SubmitColumns_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).SubmitColumns(ctx, req.(*SubmitColumnsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Tasks_Signal_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SignalRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).Signal(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_Signal_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).Signal(ctx, req.(*SignalRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Tasks_ReadFeed_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReadFeedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).ReadFeed(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_ReadFeed_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).ReadFeed(ctx, req.(*ReadFeedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Tasks_ServiceDesc is the grpc.ServiceDesc for Tasks service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -649,6 +759,18 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Delete",
 			Handler:    _Tasks_Delete_Handler,
+		},
+		{
+			MethodName: "SubmitColumns",
+			Handler:    _Tasks_SubmitColumns_Handler,
+		},
+		{
+			MethodName: "Signal",
+			Handler:    _Tasks_Signal_Handler,
+		},
+		{
+			MethodName: "ReadFeed",
+			Handler:    _Tasks_ReadFeed_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

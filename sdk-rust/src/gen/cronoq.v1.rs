@@ -157,7 +157,7 @@ pub struct Progress {
 /// A task as it stands, without payload and output.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TaskInfo {
-    /// Id.
+    /// Id. 0: asked for by key, and its row still waits in an outbox.
     #[prost(uint64, tag="1")]
     pub id: u64,
     /// Where it is in its life.
@@ -219,6 +219,12 @@ pub struct TaskInfo {
     /// Name of the schedule that made it. Empty: it was submitted.
     #[prost(string, tag="20")]
     pub schedule: ::prost::alloc::string::String,
+    /// The task that started this one as a subtask. 0: none.
+    #[prost(uint64, tag="21")]
+    pub starter: u64,
+    /// Rows in its journal. 0: it has none.
+    #[prost(uint32, tag="22")]
+    pub journal: u32,
 }
 /// How a task ended, or how it stands if it has not.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -329,10 +335,90 @@ pub struct TaskDetail {
     /// Ids of tasks that depend on it; at most the first 100.
     #[prost(uint64, repeated, tag="5")]
     pub children: ::prost::alloc::vec::Vec<u64>,
+    /// Its journal, oldest first, unread signals included. If all would not fit into a message,
+    /// contents are left out, then the oldest entries.
+    #[prost(message, repeated, tag="6")]
+    pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
+    /// How many of the oldest entries were left out.
+    #[prost(uint32, tag="7")]
+    pub entries_omitted: u32,
 }
 /// Nothing: for calls that take or return nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Empty {
+}
+/// One entry of a journal, in its latest state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JournalEntry {
+    /// Name of the step, wait or signal.
+    #[prost(string, tag="1")]
+    pub name: ::prost::alloc::string::String,
+    /// What it records.
+    #[prost(enumeration="EntryKind", tag="2")]
+    pub kind: i32,
+    /// How it stands.
+    #[prost(enumeration="EntryState", tag="3")]
+    pub state: i32,
+    /// The step's result, the signal's payload or the subtask's output.
+    #[prost(bytes="bytes", tag="4")]
+    pub content: ::prost::bytes::Bytes,
+    /// Media type of the content. Empty: not stated.
+    #[prost(string, tag="5")]
+    pub content_type: ::prost::alloc::string::String,
+    /// When it reached this state, in Unix nanoseconds.
+    #[prost(int64, tag="6")]
+    pub at_unix_ns: i64,
+    /// The attempt that wrote it.
+    #[prost(uint32, tag="7")]
+    pub attempt: u32,
+    /// When the wait ends at the latest, in Unix nanoseconds. Absent: no limit.
+    #[prost(int64, optional, tag="8")]
+    pub limit_unix_ns: ::core::option::Option<i64>,
+    /// The subtask. 0: none.
+    #[prost(uint64, tag="9")]
+    pub task_id: u64,
+    /// How the subtask ended. Unspecified: it has not, or there is none.
+    #[prost(enumeration="TaskStatus", tag="10")]
+    pub status: i32,
+    /// Why it failed, for people. Empty: nothing to say.
+    #[prost(string, tag="11")]
+    pub message: ::prost::alloc::string::String,
+    /// The signal that a receive waits for. Empty: it is no receive.
+    #[prost(string, tag="12")]
+    pub signal: ::prost::alloc::string::String,
+    /// Whether the content was left out for its size; only in a TaskDetail.
+    #[prost(bool, tag="13")]
+    pub content_omitted: bool,
+}
+/// Some entries of a journal.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Journal {
+    /// The entries, oldest first.
+    #[prost(message, repeated, tag="1")]
+    pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
+}
+/// One log line or chunk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FeedEntry {
+    /// When it was written, by the worker's clock, in Unix nanoseconds.
+    #[prost(int64, tag="1")]
+    pub at_unix_ns: i64,
+    /// Severity of a log line.
+    #[prost(enumeration="LogLevel", tag="2")]
+    pub level: i32,
+    /// A line in UTF-8 of at most 16 KiB, or a chunk of at most 64 KiB.
+    #[prost(bytes="bytes", tag="3")]
+    pub content: ::prost::bytes::Bytes,
+    /// Media type of a chunk. Empty: not stated.
+    #[prost(string, tag="4")]
+    pub content_type: ::prost::alloc::string::String,
+}
+/// Consecutive entries of a feed. Serialized, two of these can be joined as bytes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FeedEntries {
+    /// The entries, in order.
+    #[prost(message, repeated, tag="1")]
+    pub entries: ::prost::alloc::vec::Vec<FeedEntry>,
 }
 /// The class of a task: the coarse part of its rank among tasks that are ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -519,6 +605,166 @@ impl MissPolicy {
             "MISS_POLICY_RUN_LATE" => Some(Self::RunLate),
             "MISS_POLICY_SKIP" => Some(Self::Skip),
             "MISS_POLICY_FAIL" => Some(Self::Fail),
+            _ => None,
+        }
+    }
+}
+/// What a journal entry records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum EntryKind {
+    /// Never sent.
+    Unspecified = 0,
+    /// The result of a step.
+    Step = 1,
+    /// A wait for time.
+    Sleep = 2,
+    /// A wait for a signal.
+    Receive = 3,
+    /// A wait for another task.
+    Subtask = 4,
+    /// A signal that no wait has taken yet.
+    Signal = 5,
+}
+impl EntryKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ENTRY_KIND_UNSPECIFIED",
+            Self::Step => "ENTRY_KIND_STEP",
+            Self::Sleep => "ENTRY_KIND_SLEEP",
+            Self::Receive => "ENTRY_KIND_RECEIVE",
+            Self::Subtask => "ENTRY_KIND_SUBTASK",
+            Self::Signal => "ENTRY_KIND_SIGNAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ENTRY_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "ENTRY_KIND_STEP" => Some(Self::Step),
+            "ENTRY_KIND_SLEEP" => Some(Self::Sleep),
+            "ENTRY_KIND_RECEIVE" => Some(Self::Receive),
+            "ENTRY_KIND_SUBTASK" => Some(Self::Subtask),
+            "ENTRY_KIND_SIGNAL" => Some(Self::Signal),
+            _ => None,
+        }
+    }
+}
+/// How a journal entry stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum EntryState {
+    /// Never sent.
+    Unspecified = 0,
+    /// A wait that is not over, or an unread signal.
+    Open = 1,
+    /// It has its result; a sleep is over.
+    Done = 2,
+    /// The wait reached its limit first.
+    TimedOut = 3,
+    /// The step failed for good, or the subtask did not succeed.
+    Failed = 4,
+}
+impl EntryState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ENTRY_STATE_UNSPECIFIED",
+            Self::Open => "ENTRY_STATE_OPEN",
+            Self::Done => "ENTRY_STATE_DONE",
+            Self::TimedOut => "ENTRY_STATE_TIMED_OUT",
+            Self::Failed => "ENTRY_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ENTRY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ENTRY_STATE_OPEN" => Some(Self::Open),
+            "ENTRY_STATE_DONE" => Some(Self::Done),
+            "ENTRY_STATE_TIMED_OUT" => Some(Self::TimedOut),
+            "ENTRY_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+/// The two feeds that an attempt writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Feed {
+    /// Invalid.
+    Unspecified = 0,
+    /// Log lines.
+    Log = 1,
+    /// Chunks of live output.
+    Live = 2,
+}
+impl Feed {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FEED_UNSPECIFIED",
+            Self::Log => "FEED_LOG",
+            Self::Live => "FEED_LIVE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FEED_UNSPECIFIED" => Some(Self::Unspecified),
+            "FEED_LOG" => Some(Self::Log),
+            "FEED_LIVE" => Some(Self::Live),
+            _ => None,
+        }
+    }
+}
+/// Severity of a log line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LogLevel {
+    /// A chunk of live output; in a log, taken as info.
+    Unspecified = 0,
+    /// Debug.
+    Debug = 1,
+    /// Info.
+    Info = 2,
+    /// Warning.
+    Warning = 3,
+    /// Error.
+    Error = 4,
+}
+impl LogLevel {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LOG_LEVEL_UNSPECIFIED",
+            Self::Debug => "LOG_LEVEL_DEBUG",
+            Self::Info => "LOG_LEVEL_INFO",
+            Self::Warning => "LOG_LEVEL_WARNING",
+            Self::Error => "LOG_LEVEL_ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LOG_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
+            "LOG_LEVEL_DEBUG" => Some(Self::Debug),
+            "LOG_LEVEL_INFO" => Some(Self::Info),
+            "LOG_LEVEL_WARNING" => Some(Self::Warning),
+            "LOG_LEVEL_ERROR" => Some(Self::Error),
             _ => None,
         }
     }
@@ -1019,6 +1265,71 @@ pub struct ListRecurringResponse {
     #[prost(string, repeated, tag="2")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// A row of an outbox that did not become a task.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefusedRow {
+    /// The key that `cronoq_outbox.submit` returned.
+    #[prost(string, tag="1")]
+    pub key: ::prost::alloc::string::String,
+    /// The pool that it names. Empty: the default one.
+    #[prost(string, tag="2")]
+    pub pool: ::prost::alloc::string::String,
+    /// The error reason in snake case, such as "pool_unknown".
+    #[prost(string, tag="3")]
+    pub reason: ::prost::alloc::string::String,
+    /// The error's message.
+    #[prost(string, tag="4")]
+    pub message: ::prost::alloc::string::String,
+}
+/// One outbox, over the pools of all shards.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OutboxInfo {
+    /// Its name in the configuration.
+    #[prost(string, tag="1")]
+    pub name: ::prost::alloc::string::String,
+    /// Why its rows cannot be relayed; the other fields are then unset. Empty: it is up.
+    #[prost(string, tag="2")]
+    pub error: ::prost::alloc::string::String,
+    /// Rows that wait for admission.
+    #[prost(uint64, tag="3")]
+    pub waiting: u64,
+    /// Age of the oldest of them in seconds. 0: none waits.
+    #[prost(double, tag="4")]
+    pub oldest_s: f64,
+    /// Rows that were refused.
+    #[prost(uint64, tag="5")]
+    pub refused: u64,
+    /// The newest of them, newest first; at most 20.
+    #[prost(message, repeated, tag="6")]
+    pub refused_rows: ::prost::alloc::vec::Vec<RefusedRow>,
+}
+/// The outboxes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListOutboxesResponse {
+    /// In the order of the configuration.
+    #[prost(message, repeated, tag="1")]
+    pub outboxes: ::prost::alloc::vec::Vec<OutboxInfo>,
+}
+/// Names refused rows of an outbox, by either `keys` or `all`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefusedRowsRequest {
+    /// Name of the outbox.
+    #[prost(string, tag="1")]
+    pub name: ::prost::alloc::string::String,
+    /// The rows with these keys.
+    #[prost(string, repeated, tag="2")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Every refused row.
+    #[prost(bool, tag="3")]
+    pub all: bool,
+}
+/// What was done to refused rows.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefusedRowsResponse {
+    /// Rows put back or deleted.
+    #[prost(uint64, tag="1")]
+    pub changed: u64,
+}
 /// What happens while occurrences of a schedule overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1267,6 +1578,10 @@ pub enum ErrorReason {
     IdsExhausted = 44,
     /// INTERNAL, 500: a defect of the server; the message has nothing the caller could act on.
     Internal = 45,
+    /// FAILED_PRECONDITION, 409: a signal for a task that has ended.
+    TaskEnded = 46,
+    /// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
+    MailboxFull = 47,
 }
 impl ErrorReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1321,6 +1636,8 @@ impl ErrorReason {
             Self::Unsupported => "ERROR_REASON_UNSUPPORTED",
             Self::IdsExhausted => "ERROR_REASON_IDS_EXHAUSTED",
             Self::Internal => "ERROR_REASON_INTERNAL",
+            Self::TaskEnded => "ERROR_REASON_TASK_ENDED",
+            Self::MailboxFull => "ERROR_REASON_MAILBOX_FULL",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1372,6 +1689,8 @@ impl ErrorReason {
             "ERROR_REASON_UNSUPPORTED" => Some(Self::Unsupported),
             "ERROR_REASON_IDS_EXHAUSTED" => Some(Self::IdsExhausted),
             "ERROR_REASON_INTERNAL" => Some(Self::Internal),
+            "ERROR_REASON_TASK_ENDED" => Some(Self::TaskEnded),
+            "ERROR_REASON_MAILBOX_FULL" => Some(Self::MailboxFull),
             _ => None,
         }
     }
@@ -1382,7 +1701,8 @@ pub struct SubmitRequest {
     /// What is asked for. Required.
     #[prost(message, optional, tag="1")]
     pub task: ::core::option::Option<TaskSpec>,
-    /// Whether to answer only when the task has ended.
+    /// Whether to answer only when the task has ended. If it does not end in time, the call fails
+    /// with WAIT_TIMEOUT, whose metadata has `task_id` and `duplicate`.
     #[prost(bool, tag="2")]
     pub wait: bool,
     /// Longest wait in seconds, 0 to one year; counts only with `wait`. Absent: as long as the
@@ -1399,7 +1719,7 @@ pub struct SubmitResponse {
     /// Whether a task with this key was there already; nothing was changed then.
     #[prost(bool, tag="2")]
     pub duplicate: bool,
-    /// How it ended. Absent: the call did not wait, or it has not ended.
+    /// How it ended. Absent: the call did not wait.
     #[prost(message, optional, tag="3")]
     pub result: ::core::option::Option<TaskResult>,
 }
@@ -1636,6 +1956,9 @@ pub struct WaitManyRequest {
     /// Whether to leave the outputs out of the results.
     #[prost(bool, tag="4")]
     pub without_output: bool,
+    /// Whether the caller reads `TaskResults.succeeded`.
+    #[prost(bool, tag="5")]
+    pub columns: bool,
 }
 /// Some of the results of a WaitMany.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1646,6 +1969,9 @@ pub struct TaskResults {
     /// Tasks that will not be reported any more.
     #[prost(message, repeated, tag="2")]
     pub errors: ::prost::alloc::vec::Vec<WaitError>,
+    /// Further tasks that ended; only if the request set `columns`.
+    #[prost(message, repeated, tag="3")]
+    pub succeeded: ::prost::alloc::vec::Vec<ResultColumns>,
 }
 /// Why one task of a WaitMany has no result.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1693,6 +2019,135 @@ pub struct StatusEvents {
     #[prost(bytes="bytes", tag="2")]
     pub cursor: ::prost::bytes::Bytes,
 }
+/// Tasks in columns: task i is `specs\[spec_indexes[i]\]` with `payloads\[i\]` and `keys\[i\]`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitColumnsRequest {
+    /// What tasks share; without payload and key. At most one per task.
+    #[prost(message, repeated, tag="1")]
+    pub specs: ::prost::alloc::vec::Vec<TaskSpec>,
+    /// One per task. Empty: all tasks have the first spec.
+    #[prost(uint32, repeated, tag="2")]
+    pub spec_indexes: ::prost::alloc::vec::Vec<u32>,
+    /// One per task, at least 1, at most 1000 (the server's limit may differ).
+    #[prost(bytes="bytes", repeated, tag="3")]
+    pub payloads: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// One per task, empty for a task without a key. Empty: no task has a key.
+    #[prost(string, repeated, tag="4")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// True: like SubmitBatch. False: like SubmitMany.
+    #[prost(bool, tag="5")]
+    pub atomic: bool,
+}
+/// What became of tasks that were submitted in columns.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitColumnsResponse {
+    /// One per task, in the order of the request; 0 for one that was refused.
+    #[prost(uint64, repeated, tag="1")]
+    pub ids: ::prost::alloc::vec::Vec<u64>,
+    /// Indexes of the tasks whose key was there already, rising.
+    #[prost(uint32, repeated, tag="2")]
+    pub duplicates: ::prost::alloc::vec::Vec<u32>,
+    /// The tasks that were refused, by rising index; none in an atomic request.
+    #[prost(message, repeated, tag="3")]
+    pub errors: ::prost::alloc::vec::Vec<SubmitError>,
+}
+/// One refused task.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitError {
+    /// Its index in the request.
+    #[prost(uint32, tag="1")]
+    pub index: u32,
+    /// The reason, as in a SubmitOutcome.
+    #[prost(message, optional, tag="2")]
+    pub status: ::core::option::Option<::tonic_types::pb::Status>,
+}
+/// Tasks that succeeded, with no message and with their output available.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResultColumns {
+    /// The tasks.
+    #[prost(uint64, repeated, tag="1")]
+    pub ids: ::prost::alloc::vec::Vec<u64>,
+    /// One per task. Empty: outputs were not asked for.
+    #[prost(bytes="bytes", repeated, tag="2")]
+    pub outputs: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Media type of all outputs. Empty: not stated.
+    #[prost(string, tag="3")]
+    pub content_type: ::prost::alloc::string::String,
+}
+/// A signal for a task.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalRequest {
+    /// Which task. Required.
+    #[prost(message, optional, tag="1")]
+    pub task: ::core::option::Option<TaskRef>,
+    /// Name of the signal, 1 to 256 characters. Required.
+    #[prost(string, tag="2")]
+    pub name: ::prost::alloc::string::String,
+    /// What the handler receives; at most 64 KiB less than the message limit.
+    #[prost(bytes="bytes", tag="3")]
+    pub payload: ::prost::bytes::Bytes,
+    /// Media type of the payload. Empty: not stated.
+    #[prost(string, tag="4")]
+    pub content_type: ::prost::alloc::string::String,
+    /// Makes a repetition harmless: an id among the task's last 100 is a duplicate. At most 256
+    /// characters. Empty: none.
+    #[prost(string, tag="5")]
+    pub id: ::prost::alloc::string::String,
+}
+/// Outcome of a signal.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalResponse {
+    /// Whether the task had a signal with this id already; nothing was changed then.
+    #[prost(bool, tag="1")]
+    pub duplicate: bool,
+}
+/// A position in a task's feed to read after.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadFeedRequest {
+    /// Which task. Required.
+    #[prost(message, optional, tag="1")]
+    pub task: ::core::option::Option<TaskRef>,
+    /// Which feed. Required.
+    #[prost(enumeration="Feed", tag="2")]
+    pub feed: i32,
+    /// Attempt of the position. 0: from the start.
+    #[prost(uint32, tag="3")]
+    pub attempt: u32,
+    /// Number of the last entry that was read of that attempt. 0: none.
+    #[prost(uint64, tag="4")]
+    pub after: u64,
+    /// Longest wait for an entry in seconds, cut to the server's limit. Absent: that limit.
+    #[prost(double, optional, tag="5")]
+    pub wait_s: ::core::option::Option<f64>,
+    /// About the most bytes of entries to return. 0: the server's choice.
+    #[prost(uint32, tag="6")]
+    pub max_bytes: u32,
+}
+/// Consecutive entries of one attempt's feed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FeedPart {
+    /// The attempt; may be later than the one asked for.
+    #[prost(uint32, tag="1")]
+    pub attempt: u32,
+    /// Number of the first entry, from 1.
+    #[prost(uint64, tag="2")]
+    pub first: u64,
+    /// How many entries there are. 0: none came in time.
+    #[prost(uint32, tag="3")]
+    pub count: u32,
+    /// A serialized FeedEntries.
+    #[prost(bytes="bytes", tag="4")]
+    pub entries: ::prost::bytes::Bytes,
+    /// How many entries before the first were dropped.
+    #[prost(uint64, tag="5")]
+    pub missed: u64,
+    /// How the task ended, once nothing is left to read. Unspecified: more may come.
+    #[prost(enumeration="TaskStatus", tag="6")]
+    pub ended: i32,
+    /// Whether the attempt began with a journal, so that it continues the output of the one before.
+    #[prost(bool, tag="7")]
+    pub continues: bool,
+}
 /// What a bulk call does to each task that it finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1737,7 +2192,7 @@ pub struct AdvanceRequest {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerMessage {
     /// Exactly one is set; a message with none that the server knows is skipped.
-    #[prost(oneof="worker_message::Message", tags="1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof="worker_message::Message", tags="1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub message: ::core::option::Option<worker_message::Message>,
 }
 /// Nested message and enum types in `WorkerMessage`.
@@ -1772,6 +2227,9 @@ pub mod worker_message {
         /// Signs of life for all leases at once (version 4).
         #[prost(message, tag="9")]
         Heartbeats(super::Heartbeats),
+        /// Log lines and live output; only if Registered set `feeds`.
+        #[prost(message, tag="10")]
+        Feeds(super::Feeds),
     }
 }
 /// Opens a session.
@@ -1801,6 +2259,9 @@ pub struct Register {
     /// The kinds it has handlers for; it gets no others. Empty: any kind.
     #[prost(string, repeated, tag="8")]
     pub kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the worker reads LeaseColumns.
+    #[prost(bool, tag="9")]
+    pub columns: bool,
 }
 /// The broken session that a worker wants to go on with.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1886,11 +2347,11 @@ pub struct Reports {
     #[prost(uint64, tag="2")]
     pub number: u64,
 }
-/// How one attempt ended.
+/// How an attempt ended, or a step that it recorded.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Report {
     /// Exactly one is set.
-    #[prost(oneof="report::Report", tags="1, 2, 3, 4")]
+    #[prost(oneof="report::Report", tags="1, 2, 3, 4, 5, 6, 7")]
     pub report: ::core::option::Option<report::Report>,
 }
 /// Nested message and enum types in `Report`.
@@ -1910,6 +2371,15 @@ pub mod report {
         /// It was called off.
         #[prost(message, tag="4")]
         Cancelled(super::Cancelled),
+        /// It finished a step and goes on (version 5).
+        #[prost(message, tag="5")]
+        Record(super::StepRecord),
+        /// It ended to wait (version 5).
+        #[prost(message, tag="6")]
+        Suspend(super::Suspend),
+        /// Several attempts succeeded; only if Registered set `columns`.
+        #[prost(message, tag="7")]
+        Completes(super::CompleteColumns),
     }
 }
 /// Signs of life for everything that a worker runs.
@@ -1944,7 +2414,7 @@ pub struct LeaseProgress {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
     /// Exactly one is set; a message with none that the worker knows is skipped.
-    #[prost(oneof="server_message::Message", tags="1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof="server_message::Message", tags="1, 2, 3, 4, 5, 6, 7, 8")]
     pub message: ::core::option::Option<server_message::Message>,
 }
 /// Nested message and enum types in `ServerMessage`.
@@ -1973,6 +2443,9 @@ pub mod server_message {
         /// What the server has made durable and read (version 4).
         #[prost(message, tag="7")]
         Receipt(super::Receipt),
+        /// Attempts to run; only if Register set `columns`. LeaseBatch may come as well.
+        #[prost(message, tag="8")]
+        LeaseColumns(super::LeaseColumns),
     }
 }
 /// The session is open.
@@ -2005,6 +2478,12 @@ pub struct Registered {
     /// to be sent again. 0: none.
     #[prost(uint64, tag="8")]
     pub reports_seen: u64,
+    /// Whether the server takes Feeds.
+    #[prost(bool, tag="9")]
+    pub feeds: bool,
+    /// Whether the server reads CompleteColumns.
+    #[prost(bool, tag="10")]
+    pub columns: bool,
 }
 /// One attempt to run.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2058,6 +2537,9 @@ pub struct Lease {
     /// Ids of the tasks it depends on, whose outputs GetOutput yields. Empty: none.
     #[prost(uint64, repeated, tag="16")]
     pub parents: ::prost::alloc::vec::Vec<u64>,
+    /// Rows in the task's journal (version 5). Above 0: fetch it before the handler starts.
+    #[prost(uint32, tag="17")]
+    pub journal: u32,
 }
 /// Attempts to run.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2092,6 +2574,12 @@ pub struct Receipt {
     /// Number of the last Heartbeats that was read. 0: none yet.
     #[prost(uint64, tag="2")]
     pub heartbeats: u64,
+    /// Every Feeds up to this number is kept; the worker may forget it. 0: no news.
+    #[prost(uint64, tag="3")]
+    pub feeds: u64,
+    /// Number of the last Feeds that was read; the worker may send the next. 0: no news.
+    #[prost(uint64, tag="4")]
+    pub feeds_read: u64,
 }
 /// No more leases come over this stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2126,6 +2614,144 @@ pub struct Output {
     /// How the task ended.
     #[prost(enumeration="TaskStatus", tag="3")]
     pub status: i32,
+}
+/// Attempts in columns, in the order of their leases: attempt i is `shared\[shared_indexes[i]\]` with
+/// the i-th lease, task id, payload and key.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LeaseColumns {
+    /// What attempts share; without lease, task id, payload and key.
+    #[prost(message, repeated, tag="1")]
+    pub shared: ::prost::alloc::vec::Vec<Lease>,
+    /// One per attempt. Empty: all attempts have the first.
+    #[prost(uint32, repeated, tag="2")]
+    pub shared_indexes: ::prost::alloc::vec::Vec<u32>,
+    /// One per attempt.
+    #[prost(uint64, repeated, tag="3")]
+    pub leases: ::prost::alloc::vec::Vec<u64>,
+    /// One per attempt.
+    #[prost(uint64, repeated, tag="4")]
+    pub task_ids: ::prost::alloc::vec::Vec<u64>,
+    /// One per attempt.
+    #[prost(bytes="bytes", repeated, tag="5")]
+    pub payloads: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// One per attempt, empty for a task without a key. Empty: no task has a key.
+    #[prost(string, repeated, tag="6")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The same as one Complete for each lease, in this order.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompleteColumns {
+    /// The leases that end.
+    #[prost(uint64, repeated, tag="1")]
+    pub leases: ::prost::alloc::vec::Vec<u64>,
+    /// One per lease.
+    #[prost(bytes="bytes", repeated, tag="2")]
+    pub outputs: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Media type of all outputs. Empty: not stated.
+    #[prost(string, tag="3")]
+    pub content_type: ::prost::alloc::string::String,
+}
+/// The outcome of a step. It is durable with the receipt of its Reports.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepRecord {
+    /// The lease, which goes on.
+    #[prost(uint64, tag="1")]
+    pub lease: u64,
+    /// Name of the step, 1 to 256 characters without control characters.
+    #[prost(string, tag="2")]
+    pub name: ::prost::alloc::string::String,
+    /// What it returned; at most 64 KiB less than the message limit.
+    #[prost(bytes="bytes", tag="3")]
+    pub output: ::prost::bytes::Bytes,
+    /// Media type of the output. Empty: not stated.
+    #[prost(string, tag="4")]
+    pub content_type: ::prost::alloc::string::String,
+    /// Why it failed for good. Absent: it succeeded.
+    #[prost(string, optional, tag="5")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// An attempt ends to wait; it uses none of the task's attempts. An invalid one fails the task.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Suspend {
+    /// The lease that ends.
+    #[prost(uint64, tag="1")]
+    pub lease: u64,
+    /// The task goes on when all of these are over. Empty: at once.
+    #[prost(message, repeated, tag="2")]
+    pub waits: ::prost::alloc::vec::Vec<JournalWait>,
+}
+/// One thing that a suspended task waits for.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JournalWait {
+    /// Name of its journal entry, 1 to 256 characters without control characters.
+    #[prost(string, tag="1")]
+    pub name: ::prost::alloc::string::String,
+    /// Longest wait in seconds, at most a year; 0 or less is over at once. Excludes limit_unix_ns.
+    /// Absent: no limit.
+    #[prost(double, optional, tag="5")]
+    pub limit_s: ::core::option::Option<f64>,
+    /// The same as an instant in Unix nanoseconds. Excludes limit_s. Absent: no limit.
+    #[prost(int64, optional, tag="6")]
+    pub limit_unix_ns: ::core::option::Option<i64>,
+    /// None set: a sleep, which needs a limit.
+    #[prost(oneof="journal_wait::What", tags="2, 3")]
+    pub what: ::core::option::Option<journal_wait::What>,
+}
+/// Nested message and enum types in `JournalWait`.
+pub mod journal_wait {
+    /// None set: a sleep, which needs a limit.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum What {
+        /// A signal of this name.
+        #[prost(string, tag="2")]
+        Signal(::prost::alloc::string::String),
+        /// The end of a new task, without key and dependencies. Pool, priority, tenant and trace context
+        /// that it does not set are its starter's.
+        #[prost(message, tag="3")]
+        Subtask(super::TaskSpec),
+    }
+}
+/// The journal of a leased task.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetJournalRequest {
+    /// A lease that the caller holds.
+    #[prost(uint64, tag="1")]
+    pub lease: u64,
+}
+/// What a worker's attempts have written, at most 256 KiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Feeds {
+    /// Rises by one with each such message, from 1.
+    #[prost(uint64, tag="1")]
+    pub number: u64,
+    /// The entries, by attempt and feed.
+    #[prost(message, repeated, tag="2")]
+    pub blocks: ::prost::alloc::vec::Vec<FeedBlock>,
+}
+/// Consecutive entries of one feed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FeedBlock {
+    /// The task.
+    #[prost(uint64, tag="1")]
+    pub task_id: u64,
+    /// The attempt that wrote them.
+    #[prost(uint32, tag="2")]
+    pub attempt: u32,
+    /// Which feed.
+    #[prost(enumeration="Feed", tag="3")]
+    pub feed: i32,
+    /// Number of the first entry, from 1.
+    #[prost(uint64, tag="4")]
+    pub first: u64,
+    /// How many entries there are.
+    #[prost(uint32, tag="5")]
+    pub count: u32,
+    /// A serialized FeedEntries.
+    #[prost(bytes="bytes", tag="6")]
+    pub entries: ::prost::bytes::Bytes,
+    /// Whether the attempt began with a journal.
+    #[prost(bool, tag="7")]
+    pub continues: bool,
 }
 include!("cronoq.v1.tonic.rs");
 // @@protoc_insertion_point(module)

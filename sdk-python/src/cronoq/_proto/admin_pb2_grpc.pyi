@@ -51,6 +51,12 @@ class AdminStub:
     """Lists the resources."""
     SetResource: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetResourceRequest, _admin_pb2.Resource]
     """Resizes a resource; holds until its configured size changes."""
+    ListOutboxes: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _admin_pb2.ListOutboxesResponse]
+    """Lists the configured outboxes with their waiting and refused rows."""
+    RetryOutbox: _aio.UnaryUnaryMultiCallable[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse]
+    """Puts refused rows of an outbox back among the waiting ones."""
+    DropOutbox: _aio.UnaryUnaryMultiCallable[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse]
+    """Deletes refused rows of an outbox."""
 
 class AdminServicer:
     """Looking at pools, workers, schedules and resources, and changing them."""
@@ -159,5 +165,26 @@ class AdminServicer:
         context: _aio.ServicerContext[_admin_pb2.SetResourceRequest, _admin_pb2.Resource],
     ) -> _abc.Awaitable[_admin_pb2.Resource]:
         """Resizes a resource; holds until its configured size changes."""
+
+    def ListOutboxes(
+        self,
+        request: _task_pb2.Empty,
+        context: _aio.ServicerContext[_task_pb2.Empty, _admin_pb2.ListOutboxesResponse],
+    ) -> _abc.Awaitable[_admin_pb2.ListOutboxesResponse]:
+        """Lists the configured outboxes with their waiting and refused rows."""
+
+    def RetryOutbox(
+        self,
+        request: _admin_pb2.RefusedRowsRequest,
+        context: _aio.ServicerContext[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse],
+    ) -> _abc.Awaitable[_admin_pb2.RefusedRowsResponse]:
+        """Puts refused rows of an outbox back among the waiting ones."""
+
+    def DropOutbox(
+        self,
+        request: _admin_pb2.RefusedRowsRequest,
+        context: _aio.ServicerContext[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse],
+    ) -> _abc.Awaitable[_admin_pb2.RefusedRowsResponse]:
+        """Deletes refused rows of an outbox."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _aio.Server) -> None: ...

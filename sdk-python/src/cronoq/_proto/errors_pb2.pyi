@@ -16,6 +16,8 @@ Metadata keys of calls and streams (ASCII, gRPC lower case):
   request   authorization               "Bearer " and a token.
   request   cronoq-forwarded            set by a server that passes a call on to another shard;
                                         the receiver answers for itself and never forwards again.
+  request   cronoq-forwarded-to         the shard that a forwarded call is meant for; a server of
+                                        another shard refuses it.
   response  cronoq-protocol             decimal number: the newest worker protocol version that
                                         the answering server speaks.
   response  cronoq-shard                name of the shard that owns what was asked for, on a
@@ -141,6 +143,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """INTERNAL, 500: no more task ids can be given out under this leadership."""
     ERROR_REASON_INTERNAL: _ErrorReason.ValueType  # 45
     """INTERNAL, 500: a defect of the server; the message has nothing the caller could act on."""
+    ERROR_REASON_TASK_ENDED: _ErrorReason.ValueType  # 46
+    """FAILED_PRECONDITION, 409: a signal for a task that has ended."""
+    ERROR_REASON_MAILBOX_FULL: _ErrorReason.ValueType  # 47
+    """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """The machine-readable reason of a refusal. The comment of each value names the gRPC status and
@@ -243,4 +249,8 @@ ERROR_REASON_IDS_EXHAUSTED: ErrorReason.ValueType  # 44
 """INTERNAL, 500: no more task ids can be given out under this leadership."""
 ERROR_REASON_INTERNAL: ErrorReason.ValueType  # 45
 """INTERNAL, 500: a defect of the server; the message has nothing the caller could act on."""
+ERROR_REASON_TASK_ENDED: ErrorReason.ValueType  # 46
+"""FAILED_PRECONDITION, 409: a signal for a task that has ended."""
+ERROR_REASON_MAILBOX_FULL: ErrorReason.ValueType  # 47
+"""RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

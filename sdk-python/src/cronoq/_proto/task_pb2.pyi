@@ -182,6 +182,130 @@ MISS_POLICY_FAIL: MissPolicy.ValueType  # 3
 """It ends as failed."""
 Global___MissPolicy: _TypeAlias = MissPolicy  # noqa: Y015
 
+class _EntryKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ENTRY_KIND_UNSPECIFIED: _EntryKind.ValueType  # 0
+    """Never sent."""
+    ENTRY_KIND_STEP: _EntryKind.ValueType  # 1
+    """The result of a step."""
+    ENTRY_KIND_SLEEP: _EntryKind.ValueType  # 2
+    """A wait for time."""
+    ENTRY_KIND_RECEIVE: _EntryKind.ValueType  # 3
+    """A wait for a signal."""
+    ENTRY_KIND_SUBTASK: _EntryKind.ValueType  # 4
+    """A wait for another task."""
+    ENTRY_KIND_SIGNAL: _EntryKind.ValueType  # 5
+    """A signal that no wait has taken yet."""
+
+class EntryKind(_EntryKind, metaclass=_EntryKindEnumTypeWrapper):
+    """What a journal entry records."""
+
+ENTRY_KIND_UNSPECIFIED: EntryKind.ValueType  # 0
+"""Never sent."""
+ENTRY_KIND_STEP: EntryKind.ValueType  # 1
+"""The result of a step."""
+ENTRY_KIND_SLEEP: EntryKind.ValueType  # 2
+"""A wait for time."""
+ENTRY_KIND_RECEIVE: EntryKind.ValueType  # 3
+"""A wait for a signal."""
+ENTRY_KIND_SUBTASK: EntryKind.ValueType  # 4
+"""A wait for another task."""
+ENTRY_KIND_SIGNAL: EntryKind.ValueType  # 5
+"""A signal that no wait has taken yet."""
+Global___EntryKind: _TypeAlias = EntryKind  # noqa: Y015
+
+class _EntryState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EntryStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ENTRY_STATE_UNSPECIFIED: _EntryState.ValueType  # 0
+    """Never sent."""
+    ENTRY_STATE_OPEN: _EntryState.ValueType  # 1
+    """A wait that is not over, or an unread signal."""
+    ENTRY_STATE_DONE: _EntryState.ValueType  # 2
+    """It has its result; a sleep is over."""
+    ENTRY_STATE_TIMED_OUT: _EntryState.ValueType  # 3
+    """The wait reached its limit first."""
+    ENTRY_STATE_FAILED: _EntryState.ValueType  # 4
+    """The step failed for good, or the subtask did not succeed."""
+
+class EntryState(_EntryState, metaclass=_EntryStateEnumTypeWrapper):
+    """How a journal entry stands."""
+
+ENTRY_STATE_UNSPECIFIED: EntryState.ValueType  # 0
+"""Never sent."""
+ENTRY_STATE_OPEN: EntryState.ValueType  # 1
+"""A wait that is not over, or an unread signal."""
+ENTRY_STATE_DONE: EntryState.ValueType  # 2
+"""It has its result; a sleep is over."""
+ENTRY_STATE_TIMED_OUT: EntryState.ValueType  # 3
+"""The wait reached its limit first."""
+ENTRY_STATE_FAILED: EntryState.ValueType  # 4
+"""The step failed for good, or the subtask did not succeed."""
+Global___EntryState: _TypeAlias = EntryState  # noqa: Y015
+
+class _Feed:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FeedEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Feed.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FEED_UNSPECIFIED: _Feed.ValueType  # 0
+    """Invalid."""
+    FEED_LOG: _Feed.ValueType  # 1
+    """Log lines."""
+    FEED_LIVE: _Feed.ValueType  # 2
+    """Chunks of live output."""
+
+class Feed(_Feed, metaclass=_FeedEnumTypeWrapper):
+    """The two feeds that an attempt writes."""
+
+FEED_UNSPECIFIED: Feed.ValueType  # 0
+"""Invalid."""
+FEED_LOG: Feed.ValueType  # 1
+"""Log lines."""
+FEED_LIVE: Feed.ValueType  # 2
+"""Chunks of live output."""
+Global___Feed: _TypeAlias = Feed  # noqa: Y015
+
+class _LogLevel:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LogLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LogLevel.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LOG_LEVEL_UNSPECIFIED: _LogLevel.ValueType  # 0
+    """A chunk of live output; in a log, taken as info."""
+    LOG_LEVEL_DEBUG: _LogLevel.ValueType  # 1
+    """Debug."""
+    LOG_LEVEL_INFO: _LogLevel.ValueType  # 2
+    """Info."""
+    LOG_LEVEL_WARNING: _LogLevel.ValueType  # 3
+    """Warning."""
+    LOG_LEVEL_ERROR: _LogLevel.ValueType  # 4
+    """Error."""
+
+class LogLevel(_LogLevel, metaclass=_LogLevelEnumTypeWrapper):
+    """Severity of a log line."""
+
+LOG_LEVEL_UNSPECIFIED: LogLevel.ValueType  # 0
+"""A chunk of live output; in a log, taken as info."""
+LOG_LEVEL_DEBUG: LogLevel.ValueType  # 1
+"""Debug."""
+LOG_LEVEL_INFO: LogLevel.ValueType  # 2
+"""Info."""
+LOG_LEVEL_WARNING: LogLevel.ValueType  # 3
+"""Warning."""
+LOG_LEVEL_ERROR: LogLevel.ValueType  # 4
+"""Error."""
+Global___LogLevel: _TypeAlias = LogLevel  # noqa: Y015
+
 @_typing.final
 class TaskRef(_message.Message):
     """Names one task, by id or by key. With neither set the call is refused."""
@@ -647,8 +771,10 @@ class TaskInfo(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    STARTER_FIELD_NUMBER: _builtins.int
+    JOURNAL_FIELD_NUMBER: _builtins.int
     id: _builtins.int
-    """Id."""
+    """Id. 0: asked for by key, and its row still waits in an outbox."""
     status: Global___TaskStatus.ValueType
     """Where it is in its life."""
     pool: _builtins.str
@@ -681,6 +807,10 @@ class TaskInfo(_message.Message):
     """
     schedule: _builtins.str
     """Name of the schedule that made it. Empty: it was submitted."""
+    starter: _builtins.int
+    """The task that started this one as a subtask. 0: none."""
+    journal: _builtins.int
+    """Rows in its journal. 0: it has none."""
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its tags. Empty: none."""
@@ -722,10 +852,12 @@ class TaskInfo(_message.Message):
         progress: Global___Progress | None = ...,
         waiting_for: _abc.Iterable[_builtins.str] | None = ...,
         schedule: _builtins.str = ...,
+        starter: _builtins.int = ...,
+        journal: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "next_run_unix_ns", b"next_run_unix_ns", "progress", b"progress", "started_unix_ns", b"started_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "started_unix_ns", b"started_unix_ns", "status", b"status", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__created_unix_ns: _TypeAlias = _typing.Literal["created_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__created_unix_ns: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns"]  # noqa: Y015
@@ -939,6 +1071,10 @@ class TaskDetail(_message.Message):
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
     CHILDREN_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    ENTRIES_OMITTED_FIELD_NUMBER: _builtins.int
+    entries_omitted: _builtins.int
+    """How many of the oldest entries were left out."""
     @_builtins.property
     def info(self) -> Global___TaskInfo:
         """How it stands."""
@@ -959,6 +1095,12 @@ class TaskDetail(_message.Message):
     def children(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ids of tasks that depend on it; at most the first 100."""
 
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalEntry]:
+        """Its journal, oldest first, unread signals included. If all would not fit into a message,
+        contents are left out, then the oldest entries.
+        """
+
     def __init__(
         self,
         *,
@@ -967,10 +1109,12 @@ class TaskDetail(_message.Message):
         attempts: _abc.Iterable[Global___Attempt] | None = ...,
         parents: _abc.Iterable[Global___Parent] | None = ...,
         children: _abc.Iterable[_builtins.int] | None = ...,
+        entries: _abc.Iterable[Global___JournalEntry] | None = ...,
+        entries_omitted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "children", b"children", "info", b"info", "parents", b"parents", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "children", b"children", "entries", b"entries", "entries_omitted", b"entries_omitted", "info", b"info", "parents", b"parents", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -992,3 +1136,157 @@ class Empty(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Empty: _TypeAlias = Empty  # noqa: Y015
+
+@_typing.final
+class JournalEntry(_message.Message):
+    """One entry of a journal, in its latest state."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    AT_UNIX_NS_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    LIMIT_UNIX_NS_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SIGNAL_FIELD_NUMBER: _builtins.int
+    CONTENT_OMITTED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Name of the step, wait or signal."""
+    kind: Global___EntryKind.ValueType
+    """What it records."""
+    state: Global___EntryState.ValueType
+    """How it stands."""
+    content: _builtins.bytes
+    """The step's result, the signal's payload or the subtask's output."""
+    content_type: _builtins.str
+    """Media type of the content. Empty: not stated."""
+    at_unix_ns: _builtins.int
+    """When it reached this state, in Unix nanoseconds."""
+    attempt: _builtins.int
+    """The attempt that wrote it."""
+    limit_unix_ns: _builtins.int
+    """When the wait ends at the latest, in Unix nanoseconds. Absent: no limit."""
+    task_id: _builtins.int
+    """The subtask. 0: none."""
+    status: Global___TaskStatus.ValueType
+    """How the subtask ended. Unspecified: it has not, or there is none."""
+    message: _builtins.str
+    """Why it failed, for people. Empty: nothing to say."""
+    signal: _builtins.str
+    """The signal that a receive waits for. Empty: it is no receive."""
+    content_omitted: _builtins.bool
+    """Whether the content was left out for its size; only in a TaskDetail."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        kind: Global___EntryKind.ValueType = ...,
+        state: Global___EntryState.ValueType = ...,
+        content: _builtins.bytes = ...,
+        content_type: _builtins.str = ...,
+        at_unix_ns: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        limit_unix_ns: _builtins.int | None = ...,
+        task_id: _builtins.int = ...,
+        status: Global___TaskStatus.ValueType = ...,
+        message: _builtins.str = ...,
+        signal: _builtins.str = ...,
+        content_omitted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_limit_unix_ns", b"_limit_unix_ns", "limit_unix_ns", b"limit_unix_ns"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit_unix_ns", b"_limit_unix_ns", "at_unix_ns", b"at_unix_ns", "attempt", b"attempt", "content", b"content", "content_omitted", b"content_omitted", "content_type", b"content_type", "kind", b"kind", "limit_unix_ns", b"limit_unix_ns", "message", b"message", "name", b"name", "signal", b"signal", "state", b"state", "status", b"status", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__limit_unix_ns: _TypeAlias = _typing.Literal["limit_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__limit_unix_ns: _TypeAlias = _typing.Literal["_limit_unix_ns", b"_limit_unix_ns"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__limit_unix_ns) -> _WhichOneofReturnType__limit_unix_ns | None: ...
+
+Global___JournalEntry: _TypeAlias = JournalEntry  # noqa: Y015
+
+@_typing.final
+class Journal(_message.Message):
+    """Some entries of a journal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalEntry]:
+        """The entries, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        entries: _abc.Iterable[Global___JournalEntry] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Journal: _TypeAlias = Journal  # noqa: Y015
+
+@_typing.final
+class FeedEntry(_message.Message):
+    """One log line or chunk."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AT_UNIX_NS_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    at_unix_ns: _builtins.int
+    """When it was written, by the worker's clock, in Unix nanoseconds."""
+    level: Global___LogLevel.ValueType
+    """Severity of a log line."""
+    content: _builtins.bytes
+    """A line in UTF-8 of at most 16 KiB, or a chunk of at most 64 KiB."""
+    content_type: _builtins.str
+    """Media type of a chunk. Empty: not stated."""
+    def __init__(
+        self,
+        *,
+        at_unix_ns: _builtins.int = ...,
+        level: Global___LogLevel.ValueType = ...,
+        content: _builtins.bytes = ...,
+        content_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ns", b"at_unix_ns", "content", b"content", "content_type", b"content_type", "level", b"level"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeedEntry: _TypeAlias = FeedEntry  # noqa: Y015
+
+@_typing.final
+class FeedEntries(_message.Message):
+    """Consecutive entries of a feed. Serialized, two of these can be joined as bytes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedEntry]:
+        """The entries, in order."""
+
+    def __init__(
+        self,
+        *,
+        entries: _abc.Iterable[Global___FeedEntry] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeedEntries: _TypeAlias = FeedEntries  # noqa: Y015

@@ -57,6 +57,14 @@ class TasksStub:
     """Shows everything that is known of one task, its payload and its attempts included."""
     Delete: _aio.UnaryUnaryMultiCallable[_tasks_pb2.DeleteRequest, _tasks_pb2.DeleteResponse]
     """Forgets a finished task and its output."""
+    SubmitColumns: _aio.UnaryUnaryMultiCallable[_tasks_pb2.SubmitColumnsRequest, _tasks_pb2.SubmitColumnsResponse]
+    """SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
+    servers answer UNIMPLEMENTED and execute nothing.
+    """
+    Signal: _aio.UnaryUnaryMultiCallable[_tasks_pb2.SignalRequest, _tasks_pb2.SignalResponse]
+    """Sends a signal to a task. Returns once it is durable."""
+    ReadFeed: _aio.UnaryUnaryMultiCallable[_tasks_pb2.ReadFeedRequest, _tasks_pb2.FeedPart]
+    """Reads a task's log or live output after a position, and waits if there is nothing yet."""
 
 class TasksServicer:
     """Submitting tasks, asking about them, waiting for them and ending them. Every answer shows only
@@ -166,5 +174,28 @@ class TasksServicer:
         context: _aio.ServicerContext[_tasks_pb2.DeleteRequest, _tasks_pb2.DeleteResponse],
     ) -> _abc.Awaitable[_tasks_pb2.DeleteResponse]:
         """Forgets a finished task and its output."""
+
+    def SubmitColumns(
+        self,
+        request: _tasks_pb2.SubmitColumnsRequest,
+        context: _aio.ServicerContext[_tasks_pb2.SubmitColumnsRequest, _tasks_pb2.SubmitColumnsResponse],
+    ) -> _abc.Awaitable[_tasks_pb2.SubmitColumnsResponse]:
+        """SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
+        servers answer UNIMPLEMENTED and execute nothing.
+        """
+
+    def Signal(
+        self,
+        request: _tasks_pb2.SignalRequest,
+        context: _aio.ServicerContext[_tasks_pb2.SignalRequest, _tasks_pb2.SignalResponse],
+    ) -> _abc.Awaitable[_tasks_pb2.SignalResponse]:
+        """Sends a signal to a task. Returns once it is durable."""
+
+    def ReadFeed(
+        self,
+        request: _tasks_pb2.ReadFeedRequest,
+        context: _aio.ServicerContext[_tasks_pb2.ReadFeedRequest, _tasks_pb2.FeedPart],
+    ) -> _abc.Awaitable[_tasks_pb2.FeedPart]:
+        """Reads a task's log or live output after a position, and waits if there is nothing yet."""
 
 def add_TasksServicer_to_server(servicer: TasksServicer, server: _aio.Server) -> None: ...

@@ -6,7 +6,8 @@ Service Workers: how work gets out and results come back.
 
 The worker opens the stream, sends Register and waits for Registered. From then on leases come
 as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
-version 3 or older sees single messages only.
+version 3 or older sees single messages only. Version 5 adds journals. Columns and feeds are
+negotiated by flags, from version 4 on.
 """
 
 from collections import abc as _abc
@@ -40,6 +41,7 @@ class WorkerMessage(_message.Message):
     CANCELLED_FIELD_NUMBER: _builtins.int
     REPORTS_FIELD_NUMBER: _builtins.int
     HEARTBEATS_FIELD_NUMBER: _builtins.int
+    FEEDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def register(self) -> Global___Register:
         """Opens the session; first on the stream and only once."""
@@ -76,6 +78,10 @@ class WorkerMessage(_message.Message):
     def heartbeats(self) -> Global___Heartbeats:
         """Signs of life for all leases at once (version 4)."""
 
+    @_builtins.property
+    def feeds(self) -> Global___Feeds:
+        """Log lines and live output; only if Registered set `feeds`."""
+
     def __init__(
         self,
         *,
@@ -88,12 +94,13 @@ class WorkerMessage(_message.Message):
         cancelled: Global___Cancelled | None = ...,
         reports: Global___Reports | None = ...,
         heartbeats: Global___Heartbeats | None = ...,
+        feeds: Global___Feeds | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "heartbeat", b"heartbeat", "heartbeats", b"heartbeats", "message", b"message", "nack", b"nack", "register", b"register", "reports", b"reports", "set_slots", b"set_slots"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "feeds", b"feeds", "heartbeat", b"heartbeat", "heartbeats", b"heartbeats", "message", b"message", "nack", b"nack", "register", b"register", "reports", b"reports", "set_slots", b"set_slots"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "heartbeat", b"heartbeat", "heartbeats", b"heartbeats", "message", b"message", "nack", b"nack", "register", b"register", "reports", b"reports", "set_slots", b"set_slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "feeds", b"feeds", "heartbeat", b"heartbeat", "heartbeats", b"heartbeats", "message", b"message", "nack", b"nack", "register", b"register", "reports", b"reports", "set_slots", b"set_slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["register", "heartbeat", "complete", "fail", "set_slots", "nack", "cancelled", "reports", "heartbeats"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["register", "heartbeat", "complete", "fail", "set_slots", "nack", "cancelled", "reports", "heartbeats", "feeds"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -133,6 +140,7 @@ class Register(_message.Message):
     RESUME_FIELD_NUMBER: _builtins.int
     SDK_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Pool to work for. Empty: "default", or the only pool there is."""
     slots: _builtins.int
@@ -143,6 +151,8 @@ class Register(_message.Message):
     """Newest protocol version the worker speaks. The session uses the lower of both sides'."""
     sdk: _builtins.str
     """Name and version of the SDK, for people. Empty: unknown."""
+    columns: _builtins.bool
+    """Whether the worker reads LeaseColumns."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """What the worker offers to tasks that ask for labels. Empty: none."""
@@ -166,10 +176,11 @@ class Register(_message.Message):
         resume: Global___Resume | None = ...,
         sdk: _builtins.str = ...,
         kinds: _abc.Iterable[_builtins.str] | None = ...,
+        columns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resume", b"resume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "labels", b"labels", "pool", b"pool", "protocol_version", b"protocol_version", "resume", b"resume", "sdk", b"sdk", "slots", b"slots", "worker_name", b"worker_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "kinds", b"kinds", "labels", b"labels", "pool", b"pool", "protocol_version", b"protocol_version", "resume", b"resume", "sdk", b"sdk", "slots", b"slots", "worker_name", b"worker_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -397,7 +408,7 @@ Global___Reports: _TypeAlias = Reports  # noqa: Y015
 
 @_typing.final
 class Report(_message.Message):
-    """How one attempt ended."""
+    """How an attempt ended, or a step that it recorded."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -405,6 +416,9 @@ class Report(_message.Message):
     FAIL_FIELD_NUMBER: _builtins.int
     NACK_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    SUSPEND_FIELD_NUMBER: _builtins.int
+    COMPLETES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def complete(self) -> Global___Complete:
         """It succeeded."""
@@ -421,6 +435,18 @@ class Report(_message.Message):
     def cancelled(self) -> Global___Cancelled:
         """It was called off."""
 
+    @_builtins.property
+    def record(self) -> Global___StepRecord:
+        """It finished a step and goes on (version 5)."""
+
+    @_builtins.property
+    def suspend(self) -> Global___Suspend:
+        """It ended to wait (version 5)."""
+
+    @_builtins.property
+    def completes(self) -> Global___CompleteColumns:
+        """Several attempts succeeded; only if Registered set `columns`."""
+
     def __init__(
         self,
         *,
@@ -428,12 +454,15 @@ class Report(_message.Message):
         fail: Global___Fail | None = ...,
         nack: Global___Nack | None = ...,
         cancelled: Global___Cancelled | None = ...,
+        record: Global___StepRecord | None = ...,
+        suspend: Global___Suspend | None = ...,
+        completes: Global___CompleteColumns | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "nack", b"nack", "report", b"report"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "completes", b"completes", "fail", b"fail", "nack", b"nack", "record", b"record", "report", b"report", "suspend", b"suspend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "nack", b"nack", "report", b"report"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "completes", b"completes", "fail", b"fail", "nack", b"nack", "record", b"record", "report", b"report", "suspend", b"suspend"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_report: _TypeAlias = _typing.Literal["complete", "fail", "nack", "cancelled"]  # noqa: Y015
+    _WhichOneofReturnType_report: _TypeAlias = _typing.Literal["complete", "fail", "nack", "cancelled", "record", "suspend", "completes"]  # noqa: Y015
     _WhichOneofArgType_report: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_report) -> _WhichOneofReturnType_report | None: ...
 
@@ -522,6 +551,7 @@ class ServerMessage(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     ABORTS_FIELD_NUMBER: _builtins.int
     RECEIPT_FIELD_NUMBER: _builtins.int
+    LEASE_COLUMNS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def registered(self) -> Global___Registered:
         """The session is open; first on the stream and only once."""
@@ -550,6 +580,10 @@ class ServerMessage(_message.Message):
     def receipt(self) -> Global___Receipt:
         """What the server has made durable and read (version 4)."""
 
+    @_builtins.property
+    def lease_columns(self) -> Global___LeaseColumns:
+        """Attempts to run; only if Register set `columns`. LeaseBatch may come as well."""
+
     def __init__(
         self,
         *,
@@ -560,12 +594,13 @@ class ServerMessage(_message.Message):
         leases: Global___LeaseBatch | None = ...,
         aborts: Global___AbortBatch | None = ...,
         receipt: Global___Receipt | None = ...,
+        lease_columns: Global___LeaseColumns | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "aborts", b"aborts", "lease", b"lease", "leases", b"leases", "message", b"message", "receipt", b"receipt", "registered", b"registered", "shutdown", b"shutdown"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "aborts", b"aborts", "lease", b"lease", "lease_columns", b"lease_columns", "leases", b"leases", "message", b"message", "receipt", b"receipt", "registered", b"registered", "shutdown", b"shutdown"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "aborts", b"aborts", "lease", b"lease", "leases", b"leases", "message", b"message", "receipt", b"receipt", "registered", b"registered", "shutdown", b"shutdown"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "aborts", b"aborts", "lease", b"lease", "lease_columns", b"lease_columns", "leases", b"leases", "message", b"message", "receipt", b"receipt", "registered", b"registered", "shutdown", b"shutdown"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["registered", "lease", "abort", "shutdown", "leases", "aborts", "receipt"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["registered", "lease", "abort", "shutdown", "leases", "aborts", "receipt", "lease_columns"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -585,6 +620,8 @@ class Registered(_message.Message):
     SESSION_TOKEN_FIELD_NUMBER: _builtins.int
     ADOPTED_FIELD_NUMBER: _builtins.int
     REPORTS_SEEN_FIELD_NUMBER: _builtins.int
+    FEEDS_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.int
     """Number of the session, in listings of workers."""
     lease_ttl_s: _builtins.float
@@ -603,6 +640,10 @@ class Registered(_message.Message):
     """Number of the last Reports that the server has read of a resumed session: those after it are
     to be sent again. 0: none.
     """
+    feeds: _builtins.bool
+    """Whether the server takes Feeds."""
+    columns: _builtins.bool
+    """Whether the server reads CompleteColumns."""
     @_builtins.property
     def adopted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Leases of a resumed session that this one goes on with; the worker stops all others. Empty:
@@ -620,10 +661,12 @@ class Registered(_message.Message):
         session_token: _builtins.bytes = ...,
         adopted: _abc.Iterable[_builtins.int] | None = ...,
         reports_seen: _builtins.int = ...,
+        feeds: _builtins.bool = ...,
+        columns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "lease_ttl_s", b"lease_ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "adopted", b"adopted", "lease_ttl_s", b"lease_ttl_s", "max_message_bytes", b"max_message_bytes", "protocol_version", b"protocol_version", "reports_seen", b"reports_seen", "session_token", b"session_token", "slots", b"slots", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "adopted", b"adopted", "columns", b"columns", "feeds", b"feeds", "lease_ttl_s", b"lease_ttl_s", "max_message_bytes", b"max_message_bytes", "protocol_version", b"protocol_version", "reports_seen", b"reports_seen", "session_token", b"session_token", "slots", b"slots", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease_ttl_s: _TypeAlias = _typing.Literal["lease_ttl_s"]  # noqa: Y015
     _WhichOneofArgType__lease_ttl_s: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s"]  # noqa: Y015
@@ -693,6 +736,7 @@ class Lease(_message.Message):
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     LAST_PROGRESS_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
+    JOURNAL_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """Id of this lease; rises in the order of sending."""
     task_id: _builtins.int
@@ -719,6 +763,8 @@ class Lease(_message.Message):
     """Seconds without a heartbeat after which this lease is lost; above 0. Absent: as Registered
     says.
     """
+    journal: _builtins.int
+    """Rows in the task's journal (version 5). Above 0: fetch it before the handler starts."""
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The task's tags. Empty: none."""
@@ -754,10 +800,11 @@ class Lease(_message.Message):
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         last_progress: _task_pb2.Progress | None = ...,
         parents: _abc.Iterable[_builtins.int] | None = ...,
+        journal: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "deadline_unix_ns", b"deadline_unix_ns", "last_progress", b"last_progress", "lease_ttl_s", b"lease_ttl_s", "timeout_s", b"timeout_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "attempt", b"attempt", "content_type", b"content_type", "deadline_unix_ns", b"deadline_unix_ns", "key", b"key", "kind", b"kind", "last_progress", b"last_progress", "lease", b"lease", "lease_ttl_s", b"lease_ttl_s", "parents", b"parents", "payload", b"payload", "pool", b"pool", "priority", b"priority", "tags", b"tags", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "attempt", b"attempt", "content_type", b"content_type", "deadline_unix_ns", b"deadline_unix_ns", "journal", b"journal", "key", b"key", "kind", b"kind", "last_progress", b"last_progress", "lease", b"lease", "lease_ttl_s", b"lease_ttl_s", "parents", b"parents", "payload", b"payload", "pool", b"pool", "priority", b"priority", "tags", b"tags", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__deadline_unix_ns: _TypeAlias = _typing.Literal["deadline_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__deadline_unix_ns: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns"]  # noqa: Y015
@@ -856,19 +903,27 @@ class Receipt(_message.Message):
 
     REPORTS_FIELD_NUMBER: _builtins.int
     HEARTBEATS_FIELD_NUMBER: _builtins.int
+    FEEDS_FIELD_NUMBER: _builtins.int
+    FEEDS_READ_FIELD_NUMBER: _builtins.int
     reports: _builtins.int
     """Every Reports up to this number is durable; the worker may forget it. 0: none yet."""
     heartbeats: _builtins.int
     """Number of the last Heartbeats that was read. 0: none yet."""
+    feeds: _builtins.int
+    """Every Feeds up to this number is kept; the worker may forget it. 0: no news."""
+    feeds_read: _builtins.int
+    """Number of the last Feeds that was read; the worker may send the next. 0: no news."""
     def __init__(
         self,
         *,
         reports: _builtins.int = ...,
         heartbeats: _builtins.int = ...,
+        feeds: _builtins.int = ...,
+        feeds_read: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeats", b"heartbeats", "reports", b"reports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feeds", b"feeds", "feeds_read", b"feeds_read", "heartbeats", b"heartbeats", "reports", b"reports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -959,3 +1014,312 @@ class Output(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__output) -> _WhichOneofReturnType__output | None: ...
 
 Global___Output: _TypeAlias = Output  # noqa: Y015
+
+@_typing.final
+class LeaseColumns(_message.Message):
+    """Attempts in columns, in the order of their leases: attempt i is `shared[shared_indexes[i]]` with
+    the i-th lease, task id, payload and key.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARED_FIELD_NUMBER: _builtins.int
+    SHARED_INDEXES_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
+    TASK_IDS_FIELD_NUMBER: _builtins.int
+    PAYLOADS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def shared(self) -> _containers.RepeatedCompositeFieldContainer[Global___Lease]:
+        """What attempts share; without lease, task id, payload and key."""
+
+    @_builtins.property
+    def shared_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One per attempt. Empty: all attempts have the first."""
+
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One per attempt."""
+
+    @_builtins.property
+    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One per attempt."""
+
+    @_builtins.property
+    def payloads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """One per attempt."""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """One per attempt, empty for a task without a key. Empty: no task has a key."""
+
+    def __init__(
+        self,
+        *,
+        shared: _abc.Iterable[Global___Lease] | None = ...,
+        shared_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        leases: _abc.Iterable[_builtins.int] | None = ...,
+        task_ids: _abc.Iterable[_builtins.int] | None = ...,
+        payloads: _abc.Iterable[_builtins.bytes] | None = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "leases", b"leases", "payloads", b"payloads", "shared", b"shared", "shared_indexes", b"shared_indexes", "task_ids", b"task_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseColumns: _TypeAlias = LeaseColumns  # noqa: Y015
+
+@_typing.final
+class CompleteColumns(_message.Message):
+    """The same as one Complete for each lease, in this order."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASES_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    content_type: _builtins.str
+    """Media type of all outputs. Empty: not stated."""
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The leases that end."""
+
+    @_builtins.property
+    def outputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """One per lease."""
+
+    def __init__(
+        self,
+        *,
+        leases: _abc.Iterable[_builtins.int] | None = ...,
+        outputs: _abc.Iterable[_builtins.bytes] | None = ...,
+        content_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_type", b"content_type", "leases", b"leases", "outputs", b"outputs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompleteColumns: _TypeAlias = CompleteColumns  # noqa: Y015
+
+@_typing.final
+class StepRecord(_message.Message):
+    """The outcome of a step. It is durable with the receipt of its Reports."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
+    CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    lease: _builtins.int
+    """The lease, which goes on."""
+    name: _builtins.str
+    """Name of the step, 1 to 256 characters without control characters."""
+    output: _builtins.bytes
+    """What it returned; at most 64 KiB less than the message limit."""
+    content_type: _builtins.str
+    """Media type of the output. Empty: not stated."""
+    failure: _builtins.str
+    """Why it failed for good. Absent: it succeeded."""
+    def __init__(
+        self,
+        *,
+        lease: _builtins.int = ...,
+        name: _builtins.str = ...,
+        output: _builtins.bytes = ...,
+        content_type: _builtins.str = ...,
+        failure: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure", b"_failure", "failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure", b"_failure", "content_type", b"content_type", "failure", b"failure", "lease", b"lease", "name", b"name", "output", b"output"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__failure: _TypeAlias = _typing.Literal["failure"]  # noqa: Y015
+    _WhichOneofArgType__failure: _TypeAlias = _typing.Literal["_failure", b"_failure"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__failure) -> _WhichOneofReturnType__failure | None: ...
+
+Global___StepRecord: _TypeAlias = StepRecord  # noqa: Y015
+
+@_typing.final
+class Suspend(_message.Message):
+    """An attempt ends to wait; it uses none of the task's attempts. An invalid one fails the task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_FIELD_NUMBER: _builtins.int
+    WAITS_FIELD_NUMBER: _builtins.int
+    lease: _builtins.int
+    """The lease that ends."""
+    @_builtins.property
+    def waits(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalWait]:
+        """The task goes on when all of these are over. Empty: at once."""
+
+    def __init__(
+        self,
+        *,
+        lease: _builtins.int = ...,
+        waits: _abc.Iterable[Global___JournalWait] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "waits", b"waits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Suspend: _TypeAlias = Suspend  # noqa: Y015
+
+@_typing.final
+class JournalWait(_message.Message):
+    """One thing that a suspended task waits for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SIGNAL_FIELD_NUMBER: _builtins.int
+    SUBTASK_FIELD_NUMBER: _builtins.int
+    LIMIT_S_FIELD_NUMBER: _builtins.int
+    LIMIT_UNIX_NS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Name of its journal entry, 1 to 256 characters without control characters."""
+    signal: _builtins.str
+    """A signal of this name."""
+    limit_s: _builtins.float
+    """Longest wait in seconds, at most a year; 0 or less is over at once. Excludes limit_unix_ns.
+    Absent: no limit.
+    """
+    limit_unix_ns: _builtins.int
+    """The same as an instant in Unix nanoseconds. Excludes limit_s. Absent: no limit."""
+    @_builtins.property
+    def subtask(self) -> _task_pb2.TaskSpec:
+        """The end of a new task, without key and dependencies. Pool, priority, tenant and trace context
+        that it does not set are its starter's.
+        """
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        signal: _builtins.str = ...,
+        subtask: _task_pb2.TaskSpec | None = ...,
+        limit_s: _builtins.float | None = ...,
+        limit_unix_ns: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_limit_s", b"_limit_s", "_limit_unix_ns", b"_limit_unix_ns", "limit_s", b"limit_s", "limit_unix_ns", b"limit_unix_ns", "signal", b"signal", "subtask", b"subtask", "what", b"what"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit_s", b"_limit_s", "_limit_unix_ns", b"_limit_unix_ns", "limit_s", b"limit_s", "limit_unix_ns", b"limit_unix_ns", "name", b"name", "signal", b"signal", "subtask", b"subtask", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__limit_s: _TypeAlias = _typing.Literal["limit_s"]  # noqa: Y015
+    _WhichOneofArgType__limit_s: _TypeAlias = _typing.Literal["_limit_s", b"_limit_s"]  # noqa: Y015
+    _WhichOneofReturnType__limit_unix_ns: _TypeAlias = _typing.Literal["limit_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__limit_unix_ns: _TypeAlias = _typing.Literal["_limit_unix_ns", b"_limit_unix_ns"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["signal", "subtask"]  # noqa: Y015
+    _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__limit_s) -> _WhichOneofReturnType__limit_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__limit_unix_ns) -> _WhichOneofReturnType__limit_unix_ns | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
+
+Global___JournalWait: _TypeAlias = JournalWait  # noqa: Y015
+
+@_typing.final
+class GetJournalRequest(_message.Message):
+    """The journal of a leased task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_FIELD_NUMBER: _builtins.int
+    lease: _builtins.int
+    """A lease that the caller holds."""
+    def __init__(
+        self,
+        *,
+        lease: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetJournalRequest: _TypeAlias = GetJournalRequest  # noqa: Y015
+
+@_typing.final
+class Feeds(_message.Message):
+    """What a worker's attempts have written, at most 256 KiB."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Rises by one with each such message, from 1."""
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedBlock]:
+        """The entries, by attempt and feed."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        blocks: _abc.Iterable[Global___FeedBlock] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Feeds: _TypeAlias = Feeds  # noqa: Y015
+
+@_typing.final
+class FeedBlock(_message.Message):
+    """Consecutive entries of one feed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    FEED_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    CONTINUES_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.int
+    """The task."""
+    attempt: _builtins.int
+    """The attempt that wrote them."""
+    feed: _task_pb2.Feed.ValueType
+    """Which feed."""
+    first: _builtins.int
+    """Number of the first entry, from 1."""
+    count: _builtins.int
+    """How many entries there are."""
+    entries: _builtins.bytes
+    """A serialized FeedEntries."""
+    continues: _builtins.bool
+    """Whether the attempt began with a journal."""
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        feed: _task_pb2.Feed.ValueType = ...,
+        first: _builtins.int = ...,
+        count: _builtins.int = ...,
+        entries: _builtins.bytes = ...,
+        continues: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "continues", b"continues", "count", b"count", "entries", b"entries", "feed", b"feed", "first", b"first", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeedBlock: _TypeAlias = FeedBlock  # noqa: Y015

@@ -6,10 +6,12 @@ Service Workers: how work gets out and results come back.
 
 The worker opens the stream, sends Register and waits for Registered. From then on leases come
 as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
-version 3 or older sees single messages only.
+version 3 or older sees single messages only. Version 5 adds journals. Columns and feeds are
+negotiated by flags, from version 4 on.
 """
 
 from collections import abc as _abc
+from . import task_pb2 as _task_pb2
 from . import workers_pb2 as _workers_pb2
 from grpc import aio as _aio
 
@@ -25,6 +27,8 @@ class WorkersStub:
     """One session of a worker. Register comes first; half-closing the stream ends the session."""
     GetOutput: _aio.UnaryUnaryMultiCallable[_workers_pb2.GetOutputRequest, _workers_pb2.Output]
     """Fetches the output of a task that a leased one depends on."""
+    GetJournal: _aio.UnaryStreamMultiCallable[_workers_pb2.GetJournalRequest, _task_pb2.Journal]
+    """Fetches the journal of a leased task: each step and wait once, without unread signals."""
 
 class WorkersServicer:
     """What workers do."""
@@ -42,5 +46,12 @@ class WorkersServicer:
         context: _aio.ServicerContext[_workers_pb2.GetOutputRequest, _workers_pb2.Output],
     ) -> _abc.Awaitable[_workers_pb2.Output]:
         """Fetches the output of a task that a leased one depends on."""
+
+    def GetJournal(
+        self,
+        request: _workers_pb2.GetJournalRequest,
+        context: _aio.ServicerContext[_workers_pb2.GetJournalRequest, _task_pb2.Journal],
+    ) -> _abc.AsyncIterator[_task_pb2.Journal]:
+        """Fetches the journal of a leased task: each step and wait once, without unread signals."""
 
 def add_WorkersServicer_to_server(servicer: WorkersServicer, server: _aio.Server) -> None: ...

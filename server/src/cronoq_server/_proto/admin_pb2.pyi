@@ -1239,3 +1239,159 @@ class ListRecurringResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListRecurringResponse: _TypeAlias = ListRecurringResponse  # noqa: Y015
+
+@_typing.final
+class RefusedRow(_message.Message):
+    """A row of an outbox that did not become a task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key that `cronoq_outbox.submit` returned."""
+    pool: _builtins.str
+    """The pool that it names. Empty: the default one."""
+    reason: _builtins.str
+    """The error reason in snake case, such as "pool_unknown"."""
+    message: _builtins.str
+    """The error's message."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        pool: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "message", b"message", "pool", b"pool", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusedRow: _TypeAlias = RefusedRow  # noqa: Y015
+
+@_typing.final
+class OutboxInfo(_message.Message):
+    """One outbox, over the pools of all shards."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    OLDEST_S_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    REFUSED_ROWS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name in the configuration."""
+    error: _builtins.str
+    """Why its rows cannot be relayed; the other fields are then unset. Empty: it is up."""
+    waiting: _builtins.int
+    """Rows that wait for admission."""
+    oldest_s: _builtins.float
+    """Age of the oldest of them in seconds. 0: none waits."""
+    refused: _builtins.int
+    """Rows that were refused."""
+    @_builtins.property
+    def refused_rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedRow]:
+        """The newest of them, newest first; at most 20."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        error: _builtins.str = ...,
+        waiting: _builtins.int = ...,
+        oldest_s: _builtins.float = ...,
+        refused: _builtins.int = ...,
+        refused_rows: _abc.Iterable[Global___RefusedRow] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "name", b"name", "oldest_s", b"oldest_s", "refused", b"refused", "refused_rows", b"refused_rows", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OutboxInfo: _TypeAlias = OutboxInfo  # noqa: Y015
+
+@_typing.final
+class ListOutboxesResponse(_message.Message):
+    """The outboxes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTBOXES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def outboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___OutboxInfo]:
+        """In the order of the configuration."""
+
+    def __init__(
+        self,
+        *,
+        outboxes: _abc.Iterable[Global___OutboxInfo] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outboxes", b"outboxes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOutboxesResponse: _TypeAlias = ListOutboxesResponse  # noqa: Y015
+
+@_typing.final
+class RefusedRowsRequest(_message.Message):
+    """Names refused rows of an outbox, by either `keys` or `all`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    ALL_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Name of the outbox."""
+    all: _builtins.bool
+    """Every refused row."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The rows with these keys."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        all: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "keys", b"keys", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusedRowsRequest: _TypeAlias = RefusedRowsRequest  # noqa: Y015
+
+@_typing.final
+class RefusedRowsResponse(_message.Message):
+    """What was done to refused rows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGED_FIELD_NUMBER: _builtins.int
+    changed: _builtins.int
+    """Rows put back or deleted."""
+    def __init__(
+        self,
+        *,
+        changed: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusedRowsResponse: _TypeAlias = RefusedRowsResponse  # noqa: Y015

@@ -60,7 +60,9 @@ class SubmitRequest(_message.Message):
     WAIT_FIELD_NUMBER: _builtins.int
     WAIT_TIMEOUT_S_FIELD_NUMBER: _builtins.int
     wait: _builtins.bool
-    """Whether to answer only when the task has ended."""
+    """Whether to answer only when the task has ended. If it does not end in time, the call fails
+    with WAIT_TIMEOUT, whose metadata has `task_id` and `duplicate`.
+    """
     wait_timeout_s: _builtins.float
     """Longest wait in seconds, 0 to one year; counts only with `wait`. Absent: as long as the
     server allows.
@@ -101,7 +103,7 @@ class SubmitResponse(_message.Message):
     """Whether a task with this key was there already; nothing was changed then."""
     @_builtins.property
     def result(self) -> _task_pb2.TaskResult:
-        """How it ended. Absent: the call did not wait, or it has not ended."""
+        """How it ended. Absent: the call did not wait."""
 
     def __init__(
         self,
@@ -732,12 +734,15 @@ class WaitManyRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
     WITHOUT_OUTPUT_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
     timeout_s: _builtins.float
     """Longest wait in seconds, 0 to one year, cut to the server's own limit; what has not ended by
     then is reported as an error. Absent: that limit.
     """
     without_output: _builtins.bool
     """Whether to leave the outputs out of the results."""
+    columns: _builtins.bool
+    """Whether the caller reads `TaskResults.succeeded`."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """By id."""
@@ -753,10 +758,11 @@ class WaitManyRequest(_message.Message):
         keys: _abc.Iterable[_builtins.str] | None = ...,
         timeout_s: _builtins.float | None = ...,
         without_output: _builtins.bool = ...,
+        columns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_timeout_s", b"_timeout_s", "timeout_s", b"timeout_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_timeout_s", b"_timeout_s", "ids", b"ids", "keys", b"keys", "timeout_s", b"timeout_s", "without_output", b"without_output"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_timeout_s", b"_timeout_s", "columns", b"columns", "ids", b"ids", "keys", b"keys", "timeout_s", b"timeout_s", "without_output", b"without_output"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__timeout_s: _TypeAlias = _typing.Literal["timeout_s"]  # noqa: Y015
     _WhichOneofArgType__timeout_s: _TypeAlias = _typing.Literal["_timeout_s", b"_timeout_s"]  # noqa: Y015
@@ -772,6 +778,7 @@ class TaskResults(_message.Message):
 
     RESULTS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
+    SUCCEEDED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskResult]:
         """Tasks that ended."""
@@ -780,15 +787,20 @@ class TaskResults(_message.Message):
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitError]:
         """Tasks that will not be reported any more."""
 
+    @_builtins.property
+    def succeeded(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResultColumns]:
+        """Further tasks that ended; only if the request set `columns`."""
+
     def __init__(
         self,
         *,
         results: _abc.Iterable[_task_pb2.TaskResult] | None = ...,
         errors: _abc.Iterable[Global___WaitError] | None = ...,
+        succeeded: _abc.Iterable[Global___ResultColumns] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "results", b"results", "succeeded", b"succeeded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -907,3 +919,303 @@ class StatusEvents(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusEvents: _TypeAlias = StatusEvents  # noqa: Y015
+
+@_typing.final
+class SubmitColumnsRequest(_message.Message):
+    """Tasks in columns: task i is `specs[spec_indexes[i]]` with `payloads[i]` and `keys[i]`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPECS_FIELD_NUMBER: _builtins.int
+    SPEC_INDEXES_FIELD_NUMBER: _builtins.int
+    PAYLOADS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    ATOMIC_FIELD_NUMBER: _builtins.int
+    atomic: _builtins.bool
+    """True: like SubmitBatch. False: like SubmitMany."""
+    @_builtins.property
+    def specs(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskSpec]:
+        """What tasks share; without payload and key. At most one per task."""
+
+    @_builtins.property
+    def spec_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One per task. Empty: all tasks have the first spec."""
+
+    @_builtins.property
+    def payloads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """One per task, at least 1, at most 1000 (the server's limit may differ)."""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """One per task, empty for a task without a key. Empty: no task has a key."""
+
+    def __init__(
+        self,
+        *,
+        specs: _abc.Iterable[_task_pb2.TaskSpec] | None = ...,
+        spec_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        payloads: _abc.Iterable[_builtins.bytes] | None = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        atomic: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "keys", b"keys", "payloads", b"payloads", "spec_indexes", b"spec_indexes", "specs", b"specs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmitColumnsRequest: _TypeAlias = SubmitColumnsRequest  # noqa: Y015
+
+@_typing.final
+class SubmitColumnsResponse(_message.Message):
+    """What became of tasks that were submitted in columns."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    DUPLICATES_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One per task, in the order of the request; 0 for one that was refused."""
+
+    @_builtins.property
+    def duplicates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Indexes of the tasks whose key was there already, rising."""
+
+    @_builtins.property
+    def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubmitError]:
+        """The tasks that were refused, by rising index; none in an atomic request."""
+
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.int] | None = ...,
+        duplicates: _abc.Iterable[_builtins.int] | None = ...,
+        errors: _abc.Iterable[Global___SubmitError] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicates", b"duplicates", "errors", b"errors", "ids", b"ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmitColumnsResponse: _TypeAlias = SubmitColumnsResponse  # noqa: Y015
+
+@_typing.final
+class SubmitError(_message.Message):
+    """One refused task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """Its index in the request."""
+    @_builtins.property
+    def status(self) -> _status_pb2.Status:
+        """The reason, as in a SubmitOutcome."""
+
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        status: _status_pb2.Status | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmitError: _TypeAlias = SubmitError  # noqa: Y015
+
+@_typing.final
+class ResultColumns(_message.Message):
+    """Tasks that succeeded, with no message and with their output available."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    content_type: _builtins.str
+    """Media type of all outputs. Empty: not stated."""
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The tasks."""
+
+    @_builtins.property
+    def outputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """One per task. Empty: outputs were not asked for."""
+
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.int] | None = ...,
+        outputs: _abc.Iterable[_builtins.bytes] | None = ...,
+        content_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_type", b"content_type", "ids", b"ids", "outputs", b"outputs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResultColumns: _TypeAlias = ResultColumns  # noqa: Y015
+
+@_typing.final
+class SignalRequest(_message.Message):
+    """A signal for a task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Name of the signal, 1 to 256 characters. Required."""
+    payload: _builtins.bytes
+    """What the handler receives; at most 64 KiB less than the message limit."""
+    content_type: _builtins.str
+    """Media type of the payload. Empty: not stated."""
+    id: _builtins.str
+    """Makes a repetition harmless: an id among the task's last 100 is a duplicate. At most 256
+    characters. Empty: none.
+    """
+    @_builtins.property
+    def task(self) -> _task_pb2.TaskRef:
+        """Which task. Required."""
+
+    def __init__(
+        self,
+        *,
+        task: _task_pb2.TaskRef | None = ...,
+        name: _builtins.str = ...,
+        payload: _builtins.bytes = ...,
+        content_type: _builtins.str = ...,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_type", b"content_type", "id", b"id", "name", b"name", "payload", b"payload", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignalRequest: _TypeAlias = SignalRequest  # noqa: Y015
+
+@_typing.final
+class SignalResponse(_message.Message):
+    """Outcome of a signal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DUPLICATE_FIELD_NUMBER: _builtins.int
+    duplicate: _builtins.bool
+    """Whether the task had a signal with this id already; nothing was changed then."""
+    def __init__(
+        self,
+        *,
+        duplicate: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignalResponse: _TypeAlias = SignalResponse  # noqa: Y015
+
+@_typing.final
+class ReadFeedRequest(_message.Message):
+    """A position in a task's feed to read after."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_FIELD_NUMBER: _builtins.int
+    FEED_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    WAIT_S_FIELD_NUMBER: _builtins.int
+    MAX_BYTES_FIELD_NUMBER: _builtins.int
+    feed: _task_pb2.Feed.ValueType
+    """Which feed. Required."""
+    attempt: _builtins.int
+    """Attempt of the position. 0: from the start."""
+    after: _builtins.int
+    """Number of the last entry that was read of that attempt. 0: none."""
+    wait_s: _builtins.float
+    """Longest wait for an entry in seconds, cut to the server's limit. Absent: that limit."""
+    max_bytes: _builtins.int
+    """About the most bytes of entries to return. 0: the server's choice."""
+    @_builtins.property
+    def task(self) -> _task_pb2.TaskRef:
+        """Which task. Required."""
+
+    def __init__(
+        self,
+        *,
+        task: _task_pb2.TaskRef | None = ...,
+        feed: _task_pb2.Feed.ValueType = ...,
+        attempt: _builtins.int = ...,
+        after: _builtins.int = ...,
+        wait_s: _builtins.float | None = ...,
+        max_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_wait_s", b"_wait_s", "task", b"task", "wait_s", b"wait_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_s", b"_wait_s", "after", b"after", "attempt", b"attempt", "feed", b"feed", "max_bytes", b"max_bytes", "task", b"task", "wait_s", b"wait_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__wait_s: _TypeAlias = _typing.Literal["wait_s"]  # noqa: Y015
+    _WhichOneofArgType__wait_s: _TypeAlias = _typing.Literal["_wait_s", b"_wait_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__wait_s) -> _WhichOneofReturnType__wait_s | None: ...
+
+Global___ReadFeedRequest: _TypeAlias = ReadFeedRequest  # noqa: Y015
+
+@_typing.final
+class FeedPart(_message.Message):
+    """Consecutive entries of one attempt's feed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    CONTINUES_FIELD_NUMBER: _builtins.int
+    attempt: _builtins.int
+    """The attempt; may be later than the one asked for."""
+    first: _builtins.int
+    """Number of the first entry, from 1."""
+    count: _builtins.int
+    """How many entries there are. 0: none came in time."""
+    entries: _builtins.bytes
+    """A serialized FeedEntries."""
+    missed: _builtins.int
+    """How many entries before the first were dropped."""
+    ended: _task_pb2.TaskStatus.ValueType
+    """How the task ended, once nothing is left to read. Unspecified: more may come."""
+    continues: _builtins.bool
+    """Whether the attempt began with a journal, so that it continues the output of the one before."""
+    def __init__(
+        self,
+        *,
+        attempt: _builtins.int = ...,
+        first: _builtins.int = ...,
+        count: _builtins.int = ...,
+        entries: _builtins.bytes = ...,
+        missed: _builtins.int = ...,
+        ended: _task_pb2.TaskStatus.ValueType = ...,
+        continues: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "continues", b"continues", "count", b"count", "ended", b"ended", "entries", b"entries", "first", b"first", "missed", b"missed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeedPart: _TypeAlias = FeedPart  # noqa: Y015

@@ -73,6 +73,8 @@ STATUSES: dict[ErrorReason, StatusPair] = {
     ErrorReason.KEY_AMBIGUOUS: _PRECONDITION,
     ErrorReason.DEPENDENCY_IMPOSSIBLE: _PRECONDITION,
     ErrorReason.NOT_TERMINAL: _PRECONDITION,
+    ErrorReason.TASK_ENDED: _PRECONDITION,
+    ErrorReason.MAILBOX_FULL: _EXHAUSTED,
     ErrorReason.QUEUE_FULL: _EXHAUSTED,
     ErrorReason.SHED_NONE: _EXHAUSTED,
     ErrorReason.TOO_MANY_REQUESTS: _EXHAUSTED,

@@ -56,6 +56,9 @@ OPERATIONS: dict[str, Operation] = {
     "Submit": Operation.SUBMIT,
     "SubmitBatch": Operation.SUBMIT,
     "SubmitMany": Operation.SUBMIT,
+    "SubmitColumns": Operation.SUBMIT,
+    "Signal": Operation.SIGNAL,
+    "ReadFeed": Operation.WAIT,
     "Cancel": Operation.CANCEL,
     "Retry": Operation.RETRY,
     "Delete": Operation.DELETE,
@@ -69,6 +72,7 @@ OPERATIONS: dict[str, Operation] = {
     "WatchBatches": Operation.WATCH,
     "Work": Operation.WORK,
     "GetOutput": Operation.GET_OUTPUT,
+    "GetJournal": Operation.GET_OUTPUT,
     "Snapshot": Operation.SNAPSHOT,
     "ListWorkers": Operation.LIST_WORKERS,
     "ListPools": Operation.LIST_POOLS,
@@ -84,12 +88,15 @@ OPERATIONS: dict[str, Operation] = {
     "PausePool": Operation.PAUSE_POOL,
     "ResumePool": Operation.PAUSE_POOL,
     "SetResource": Operation.SET_RESOURCE,
+    "ListOutboxes": Operation.OUTBOXES,
+    "RetryOutbox": Operation.OUTBOXES,
+    "DropOutbox": Operation.OUTBOXES,
     "Advance": Operation.MOVE_CLOCK,
     "Settle": Operation.MOVE_CLOCK,
 }
 """What each method of the contract does, as far as permission goes; none may be missing."""
 
-SUBMITS = frozenset({"Submit", "SubmitBatch", "SubmitMany", "AddRecurring"})
+SUBMITS = frozenset({"Submit", "SubmitBatch", "SubmitMany", "SubmitColumns", "AddRecurring"})
 """Calls for which a key or a name in use is one of a pool that the caller may not use."""
 
 

@@ -476,6 +476,56 @@ export interface ListRecurringResponse {
   unavailableShards: string[];
 }
 
+/** A row of an outbox that did not become a task. */
+export interface RefusedRow {
+  /** The key that `cronoq_outbox.submit` returned. */
+  key: string;
+  /** The pool that it names. Empty: the default one. */
+  pool: string;
+  /** The error reason in snake case, such as "pool_unknown". */
+  reason: string;
+  /** The error's message. */
+  message: string;
+}
+
+/** One outbox, over the pools of all shards. */
+export interface OutboxInfo {
+  /** Its name in the configuration. */
+  name: string;
+  /** Why its rows cannot be relayed; the other fields are then unset. Empty: it is up. */
+  error: string;
+  /** Rows that wait for admission. */
+  waiting: bigint;
+  /** Age of the oldest of them in seconds. 0: none waits. */
+  oldestS: number;
+  /** Rows that were refused. */
+  refused: bigint;
+  /** The newest of them, newest first; at most 20. */
+  refusedRows: RefusedRow[];
+}
+
+/** The outboxes. */
+export interface ListOutboxesResponse {
+  /** In the order of the configuration. */
+  outboxes: OutboxInfo[];
+}
+
+/** Names refused rows of an outbox, by either `keys` or `all`. */
+export interface RefusedRowsRequest {
+  /** Name of the outbox. */
+  name: string;
+  /** The rows with these keys. */
+  keys: string[];
+  /** Every refused row. */
+  all: boolean;
+}
+
+/** What was done to refused rows. */
+export interface RefusedRowsResponse {
+  /** Rows put back or deleted. */
+  changed: bigint;
+}
+
 function createBasePoolSnapshot(): PoolSnapshot {
   return {
     name: "",
@@ -3528,6 +3578,410 @@ export const ListRecurringResponse: MessageFns<ListRecurringResponse> = {
   },
 };
 
+function createBaseRefusedRow(): RefusedRow {
+  return { key: "", pool: "", reason: "", message: "" };
+}
+
+export const RefusedRow: MessageFns<RefusedRow> = {
+  encode(message: RefusedRow, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.pool !== "") {
+      writer.uint32(18).string(message.pool);
+    }
+    if (message.reason !== "") {
+      writer.uint32(26).string(message.reason);
+    }
+    if (message.message !== "") {
+      writer.uint32(34).string(message.message);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): RefusedRow {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRefusedRow();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.reason = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.message = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<RefusedRow>): RefusedRow {
+    return RefusedRow.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<RefusedRow>): RefusedRow {
+    const message = createBaseRefusedRow();
+    message.key = object.key ?? "";
+    message.pool = object.pool ?? "";
+    message.reason = object.reason ?? "";
+    message.message = object.message ?? "";
+    return message;
+  },
+};
+
+function createBaseOutboxInfo(): OutboxInfo {
+  return { name: "", error: "", waiting: 0n, oldestS: 0, refused: 0n, refusedRows: [] };
+}
+
+export const OutboxInfo: MessageFns<OutboxInfo> = {
+  encode(message: OutboxInfo, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    if (message.error !== "") {
+      writer.uint32(18).string(message.error);
+    }
+    if (message.waiting !== 0n) {
+      if (BigInt.asUintN(64, message.waiting) !== message.waiting) {
+        throw new globalThis.Error("value provided for field message.waiting of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.waiting);
+    }
+    if (message.oldestS !== 0) {
+      writer.uint32(33).double(message.oldestS);
+    }
+    if (message.refused !== 0n) {
+      if (BigInt.asUintN(64, message.refused) !== message.refused) {
+        throw new globalThis.Error("value provided for field message.refused of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.refused);
+    }
+    for (const v of message.refusedRows) {
+      RefusedRow.encode(v!, writer.uint32(50).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): OutboxInfo {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseOutboxInfo();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.error = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.waiting = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 33) {
+              break;
+            }
+
+            message.oldestS = reader.double();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.refused = reader.uint64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.refusedRows.push(RefusedRow.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<OutboxInfo>): OutboxInfo {
+    return OutboxInfo.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<OutboxInfo>): OutboxInfo {
+    const message = createBaseOutboxInfo();
+    message.name = object.name ?? "";
+    message.error = object.error ?? "";
+    message.waiting = (object.waiting !== undefined && object.waiting !== null) ? BigInt(object.waiting) : 0n;
+    message.oldestS = object.oldestS ?? 0;
+    message.refused = (object.refused !== undefined && object.refused !== null) ? BigInt(object.refused) : 0n;
+    message.refusedRows = object.refusedRows?.map((e) => RefusedRow.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseListOutboxesResponse(): ListOutboxesResponse {
+  return { outboxes: [] };
+}
+
+export const ListOutboxesResponse: MessageFns<ListOutboxesResponse> = {
+  encode(message: ListOutboxesResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.outboxes) {
+      OutboxInfo.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ListOutboxesResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseListOutboxesResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.outboxes.push(OutboxInfo.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ListOutboxesResponse>): ListOutboxesResponse {
+    return ListOutboxesResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ListOutboxesResponse>): ListOutboxesResponse {
+    const message = createBaseListOutboxesResponse();
+    message.outboxes = object.outboxes?.map((e) => OutboxInfo.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseRefusedRowsRequest(): RefusedRowsRequest {
+  return { name: "", keys: [], all: false };
+}
+
+export const RefusedRowsRequest: MessageFns<RefusedRowsRequest> = {
+  encode(message: RefusedRowsRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    for (const v of message.keys) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.all !== false) {
+      writer.uint32(24).bool(message.all);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): RefusedRowsRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRefusedRowsRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.keys.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.all = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<RefusedRowsRequest>): RefusedRowsRequest {
+    return RefusedRowsRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<RefusedRowsRequest>): RefusedRowsRequest {
+    const message = createBaseRefusedRowsRequest();
+    message.name = object.name ?? "";
+    message.keys = object.keys?.map((e) => e) || [];
+    message.all = object.all ?? false;
+    return message;
+  },
+};
+
+function createBaseRefusedRowsResponse(): RefusedRowsResponse {
+  return { changed: 0n };
+}
+
+export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
+  encode(message: RefusedRowsResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.changed !== 0n) {
+      if (BigInt.asUintN(64, message.changed) !== message.changed) {
+        throw new globalThis.Error("value provided for field message.changed of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.changed);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): RefusedRowsResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRefusedRowsResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.changed = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<RefusedRowsResponse>): RefusedRowsResponse {
+    return RefusedRowsResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<RefusedRowsResponse>): RefusedRowsResponse {
+    const message = createBaseRefusedRowsResponse();
+    message.changed = (object.changed !== undefined && object.changed !== null) ? BigInt(object.changed) : 0n;
+    return message;
+  },
+};
+
 /** Looking at pools, workers, schedules and resources, and changing them. */
 export type AdminService = typeof AdminService;
 export const AdminService = {
@@ -3692,6 +4146,37 @@ export const AdminService = {
     responseSerialize: (value: Resource): Buffer => Buffer.from(Resource.encode(value).finish()),
     responseDeserialize: (value: Buffer): Resource => Resource.decode(value),
   },
+  /** Lists the configured outboxes with their waiting and refused rows. */
+  listOutboxes: {
+    path: "/cronoq.v1.Admin/ListOutboxes" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: Empty): Buffer => Buffer.from(Empty.encode(value).finish()),
+    requestDeserialize: (value: Buffer): Empty => Empty.decode(value),
+    responseSerialize: (value: ListOutboxesResponse): Buffer =>
+      Buffer.from(ListOutboxesResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ListOutboxesResponse => ListOutboxesResponse.decode(value),
+  },
+  /** Puts refused rows of an outbox back among the waiting ones. */
+  retryOutbox: {
+    path: "/cronoq.v1.Admin/RetryOutbox" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: RefusedRowsRequest): Buffer => Buffer.from(RefusedRowsRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): RefusedRowsRequest => RefusedRowsRequest.decode(value),
+    responseSerialize: (value: RefusedRowsResponse): Buffer => Buffer.from(RefusedRowsResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): RefusedRowsResponse => RefusedRowsResponse.decode(value),
+  },
+  /** Deletes refused rows of an outbox. */
+  dropOutbox: {
+    path: "/cronoq.v1.Admin/DropOutbox" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: RefusedRowsRequest): Buffer => Buffer.from(RefusedRowsRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): RefusedRowsRequest => RefusedRowsRequest.decode(value),
+    responseSerialize: (value: RefusedRowsResponse): Buffer => Buffer.from(RefusedRowsResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): RefusedRowsResponse => RefusedRowsResponse.decode(value),
+  },
 } as const;
 
 export interface AdminServer extends UntypedServiceImplementation {
@@ -3725,6 +4210,12 @@ export interface AdminServer extends UntypedServiceImplementation {
   listResources: handleUnaryCall<Empty, ListResourcesResponse>;
   /** Resizes a resource; holds until its configured size changes. */
   setResource: handleUnaryCall<SetResourceRequest, Resource>;
+  /** Lists the configured outboxes with their waiting and refused rows. */
+  listOutboxes: handleUnaryCall<Empty, ListOutboxesResponse>;
+  /** Puts refused rows of an outbox back among the waiting ones. */
+  retryOutbox: handleUnaryCall<RefusedRowsRequest, RefusedRowsResponse>;
+  /** Deletes refused rows of an outbox. */
+  dropOutbox: handleUnaryCall<RefusedRowsRequest, RefusedRowsResponse>;
 }
 
 export interface AdminClient extends Client {
@@ -3964,6 +4455,54 @@ export interface AdminClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: Resource) => void,
+  ): ClientUnaryCall;
+  /** Lists the configured outboxes with their waiting and refused rows. */
+  listOutboxes(
+    request: Empty,
+    callback: (error: ServiceError | null, response: ListOutboxesResponse) => void,
+  ): ClientUnaryCall;
+  listOutboxes(
+    request: Empty,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ListOutboxesResponse) => void,
+  ): ClientUnaryCall;
+  listOutboxes(
+    request: Empty,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ListOutboxesResponse) => void,
+  ): ClientUnaryCall;
+  /** Puts refused rows of an outbox back among the waiting ones. */
+  retryOutbox(
+    request: RefusedRowsRequest,
+    callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,
+  ): ClientUnaryCall;
+  retryOutbox(
+    request: RefusedRowsRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,
+  ): ClientUnaryCall;
+  retryOutbox(
+    request: RefusedRowsRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,
+  ): ClientUnaryCall;
+  /** Deletes refused rows of an outbox. */
+  dropOutbox(
+    request: RefusedRowsRequest,
+    callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,
+  ): ClientUnaryCall;
+  dropOutbox(
+    request: RefusedRowsRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,
+  ): ClientUnaryCall;
+  dropOutbox(
+    request: RefusedRowsRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,
   ): ClientUnaryCall;
 }
 

@@ -25,6 +25,8 @@ export const protobufFileName = "cronoq/v1/errors.proto";
  *   request   authorization               "Bearer " and a token.
  *   request   cronoq-forwarded            set by a server that passes a call on to another shard;
  *                                         the receiver answers for itself and never forwards again.
+ *   request   cronoq-forwarded-to         the shard that a forwarded call is meant for; a server of
+ *                                         another shard refuses it.
  *   response  cronoq-protocol             decimal number: the newest worker protocol version that
  *                                         the answering server speaks.
  *   response  cronoq-shard                name of the shard that owns what was asked for, on a
@@ -138,4 +140,8 @@ export enum ErrorReason {
   IDS_EXHAUSTED = 44,
   /** INTERNAL - INTERNAL, 500: a defect of the server; the message has nothing the caller could act on. */
   INTERNAL = 45,
+  /** TASK_ENDED - FAILED_PRECONDITION, 409: a signal for a task that has ended. */
+  TASK_ENDED = 46,
+  /** MAILBOX_FULL - RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full. */
+  MAILBOX_FULL = 47,
 }

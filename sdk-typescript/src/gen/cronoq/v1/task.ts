@@ -93,6 +93,60 @@ export enum MissPolicy {
   FAIL = 3,
 }
 
+/** What a journal entry records. */
+export enum EntryKind {
+  /** UNSPECIFIED - Never sent. */
+  UNSPECIFIED = 0,
+  /** STEP - The result of a step. */
+  STEP = 1,
+  /** SLEEP - A wait for time. */
+  SLEEP = 2,
+  /** RECEIVE - A wait for a signal. */
+  RECEIVE = 3,
+  /** SUBTASK - A wait for another task. */
+  SUBTASK = 4,
+  /** SIGNAL - A signal that no wait has taken yet. */
+  SIGNAL = 5,
+}
+
+/** How a journal entry stands. */
+export enum EntryState {
+  /** UNSPECIFIED - Never sent. */
+  UNSPECIFIED = 0,
+  /** OPEN - A wait that is not over, or an unread signal. */
+  OPEN = 1,
+  /** DONE - It has its result; a sleep is over. */
+  DONE = 2,
+  /** TIMED_OUT - The wait reached its limit first. */
+  TIMED_OUT = 3,
+  /** FAILED - The step failed for good, or the subtask did not succeed. */
+  FAILED = 4,
+}
+
+/** The two feeds that an attempt writes. */
+export enum Feed {
+  /** UNSPECIFIED - Invalid. */
+  UNSPECIFIED = 0,
+  /** LOG - Log lines. */
+  LOG = 1,
+  /** LIVE - Chunks of live output. */
+  LIVE = 2,
+}
+
+/** Severity of a log line. */
+export enum LogLevel {
+  /** UNSPECIFIED - A chunk of live output; in a log, taken as info. */
+  UNSPECIFIED = 0,
+  /** DEBUG - Debug. */
+  DEBUG = 1,
+  /** INFO - Info. */
+  INFO = 2,
+  /** WARNING - Warning. */
+  WARNING = 3,
+  /** ERROR - Error. */
+  ERROR = 4,
+}
+
 /** Names one task, by id or by key. With neither set the call is refused. */
 export interface TaskRef {
   /** The id or the key. */
@@ -276,7 +330,7 @@ export interface Progress {
 
 /** A task as it stands, without payload and output. */
 export interface TaskInfo {
-  /** Id. */
+  /** Id. 0: asked for by key, and its row still waits in an outbox. */
   id: bigint;
   /** Where it is in its life. */
   status: TaskStatus;
@@ -332,6 +386,10 @@ export interface TaskInfo {
   waitingFor: string[];
   /** Name of the schedule that made it. Empty: it was submitted. */
   schedule: string;
+  /** The task that started this one as a subtask. 0: none. */
+  starter: bigint;
+  /** Rows in its journal. 0: it has none. */
+  journal: number;
 }
 
 export interface TaskInfo_TagsEntry {
@@ -439,10 +497,73 @@ export interface TaskDetail {
   parents: Parent[];
   /** Ids of tasks that depend on it; at most the first 100. */
   children: bigint[];
+  /**
+   * Its journal, oldest first, unread signals included. If all would not fit into a message,
+   * contents are left out, then the oldest entries.
+   */
+  entries: JournalEntry[];
+  /** How many of the oldest entries were left out. */
+  entriesOmitted: number;
 }
 
 /** Nothing: for calls that take or return nothing. */
 export interface Empty {
+}
+
+/** One entry of a journal, in its latest state. */
+export interface JournalEntry {
+  /** Name of the step, wait or signal. */
+  name: string;
+  /** What it records. */
+  kind: EntryKind;
+  /** How it stands. */
+  state: EntryState;
+  /** The step's result, the signal's payload or the subtask's output. */
+  content: Uint8Array;
+  /** Media type of the content. Empty: not stated. */
+  contentType: string;
+  /** When it reached this state, in Unix nanoseconds. */
+  atUnixNs: bigint;
+  /** The attempt that wrote it. */
+  attempt: number;
+  /** When the wait ends at the latest, in Unix nanoseconds. Absent: no limit. */
+  limitUnixNs?:
+    | bigint
+    | undefined;
+  /** The subtask. 0: none. */
+  taskId: bigint;
+  /** How the subtask ended. Unspecified: it has not, or there is none. */
+  status: TaskStatus;
+  /** Why it failed, for people. Empty: nothing to say. */
+  message: string;
+  /** The signal that a receive waits for. Empty: it is no receive. */
+  signal: string;
+  /** Whether the content was left out for its size; only in a TaskDetail. */
+  contentOmitted: boolean;
+}
+
+/** Some entries of a journal. */
+export interface Journal {
+  /** The entries, oldest first. */
+  entries: JournalEntry[];
+}
+
+/** One log line or chunk. */
+export interface FeedEntry {
+  /** When it was written, by the worker's clock, in Unix nanoseconds. */
+  atUnixNs: bigint;
+  /** Severity of a log line. */
+  level: LogLevel;
+  /** A line in UTF-8 of at most 16 KiB, or a chunk of at most 64 KiB. */
+  content: Uint8Array;
+  /** Media type of a chunk. Empty: not stated. */
+  contentType: string;
+}
+
+/** Consecutive entries of a feed. Serialized, two of these can be joined as bytes. */
+export interface FeedEntries {
+  /** The entries, in order. */
+  entries: FeedEntry[];
 }
 
 function createBaseTaskRef(): TaskRef {
@@ -1487,6 +1608,8 @@ function createBaseTaskInfo(): TaskInfo {
     progress: undefined,
     waitingFor: [],
     schedule: "",
+    starter: 0n,
+    journal: 0,
   };
 }
 
@@ -1566,6 +1689,15 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     }
     if (message.schedule !== "") {
       writer.uint32(162).string(message.schedule);
+    }
+    if (message.starter !== 0n) {
+      if (BigInt.asUintN(64, message.starter) !== message.starter) {
+        throw new globalThis.Error("value provided for field message.starter of type uint64 too large");
+      }
+      writer.uint32(168).uint64(message.starter);
+    }
+    if (message.journal !== 0) {
+      writer.uint32(176).uint32(message.journal);
     }
     return writer;
   },
@@ -1749,6 +1881,22 @@ export const TaskInfo: MessageFns<TaskInfo> = {
             message.schedule = reader.string();
             continue;
           }
+          case 21: {
+            if (tag !== 168) {
+              break;
+            }
+
+            message.starter = reader.uint64() as bigint;
+            continue;
+          }
+          case 22: {
+            if (tag !== 176) {
+              break;
+            }
+
+            message.journal = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1812,6 +1960,8 @@ export const TaskInfo: MessageFns<TaskInfo> = {
       : undefined;
     message.waitingFor = object.waitingFor?.map((e) => e) || [];
     message.schedule = object.schedule ?? "";
+    message.starter = (object.starter !== undefined && object.starter !== null) ? BigInt(object.starter) : 0n;
+    message.journal = object.journal ?? 0;
     return message;
   },
 };
@@ -2442,7 +2592,7 @@ export const Parent: MessageFns<Parent> = {
 };
 
 function createBaseTaskDetail(): TaskDetail {
-  return { info: undefined, spec: undefined, attempts: [], parents: [], children: [] };
+  return { info: undefined, spec: undefined, attempts: [], parents: [], children: [], entries: [], entriesOmitted: 0 };
 }
 
 export const TaskDetail: MessageFns<TaskDetail> = {
@@ -2468,6 +2618,12 @@ export const TaskDetail: MessageFns<TaskDetail> = {
         writer.uint64(v);
       }
       writer.join();
+    }
+    for (const v of message.entries) {
+      JournalEntry.encode(v!, writer.uint32(50).fork()).join();
+    }
+    if (message.entriesOmitted !== 0) {
+      writer.uint32(56).uint32(message.entriesOmitted);
     }
     return writer;
   },
@@ -2535,6 +2691,22 @@ export const TaskDetail: MessageFns<TaskDetail> = {
 
             break;
           }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.entries.push(JournalEntry.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.entriesOmitted = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2557,6 +2729,8 @@ export const TaskDetail: MessageFns<TaskDetail> = {
     message.attempts = object.attempts?.map((e) => Attempt.fromPartial(e)) || [];
     message.parents = object.parents?.map((e) => Parent.fromPartial(e)) || [];
     message.children = object.children?.map((e) => BigInt(e)) || [];
+    message.entries = object.entries?.map((e) => JournalEntry.fromPartial(e)) || [];
+    message.entriesOmitted = object.entriesOmitted ?? 0;
     return message;
   },
 };
@@ -2600,6 +2774,434 @@ export const Empty: MessageFns<Empty> = {
   },
   fromPartial(_: DeepPartial<Empty>): Empty {
     const message = createBaseEmpty();
+    return message;
+  },
+};
+
+function createBaseJournalEntry(): JournalEntry {
+  return {
+    name: "",
+    kind: 0,
+    state: 0,
+    content: new Uint8Array(0),
+    contentType: "",
+    atUnixNs: 0n,
+    attempt: 0,
+    limitUnixNs: undefined,
+    taskId: 0n,
+    status: 0,
+    message: "",
+    signal: "",
+    contentOmitted: false,
+  };
+}
+
+export const JournalEntry: MessageFns<JournalEntry> = {
+  encode(message: JournalEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    if (message.kind !== 0) {
+      writer.uint32(16).int32(message.kind);
+    }
+    if (message.state !== 0) {
+      writer.uint32(24).int32(message.state);
+    }
+    if (message.content.length !== 0) {
+      writer.uint32(34).bytes(message.content);
+    }
+    if (message.contentType !== "") {
+      writer.uint32(42).string(message.contentType);
+    }
+    if (message.atUnixNs !== 0n) {
+      if (BigInt.asIntN(64, message.atUnixNs) !== message.atUnixNs) {
+        throw new globalThis.Error("value provided for field message.atUnixNs of type int64 too large");
+      }
+      writer.uint32(48).int64(message.atUnixNs);
+    }
+    if (message.attempt !== 0) {
+      writer.uint32(56).uint32(message.attempt);
+    }
+    if (message.limitUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.limitUnixNs) !== message.limitUnixNs) {
+        throw new globalThis.Error("value provided for field message.limitUnixNs of type int64 too large");
+      }
+      writer.uint32(64).int64(message.limitUnixNs);
+    }
+    if (message.taskId !== 0n) {
+      if (BigInt.asUintN(64, message.taskId) !== message.taskId) {
+        throw new globalThis.Error("value provided for field message.taskId of type uint64 too large");
+      }
+      writer.uint32(72).uint64(message.taskId);
+    }
+    if (message.status !== 0) {
+      writer.uint32(80).int32(message.status);
+    }
+    if (message.message !== "") {
+      writer.uint32(90).string(message.message);
+    }
+    if (message.signal !== "") {
+      writer.uint32(98).string(message.signal);
+    }
+    if (message.contentOmitted !== false) {
+      writer.uint32(104).bool(message.contentOmitted);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): JournalEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseJournalEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.kind = reader.int32() as any;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.state = reader.int32() as any;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.content = reader.bytes();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.contentType = reader.string();
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.atUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.attempt = reader.uint32();
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.limitUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.taskId = reader.uint64() as bigint;
+            continue;
+          }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.status = reader.int32() as any;
+            continue;
+          }
+          case 11: {
+            if (tag !== 90) {
+              break;
+            }
+
+            message.message = reader.string();
+            continue;
+          }
+          case 12: {
+            if (tag !== 98) {
+              break;
+            }
+
+            message.signal = reader.string();
+            continue;
+          }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.contentOmitted = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<JournalEntry>): JournalEntry {
+    return JournalEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<JournalEntry>): JournalEntry {
+    const message = createBaseJournalEntry();
+    message.name = object.name ?? "";
+    message.kind = object.kind ?? 0;
+    message.state = object.state ?? 0;
+    message.content = object.content ?? new Uint8Array(0);
+    message.contentType = object.contentType ?? "";
+    message.atUnixNs = (object.atUnixNs !== undefined && object.atUnixNs !== null) ? BigInt(object.atUnixNs) : 0n;
+    message.attempt = object.attempt ?? 0;
+    message.limitUnixNs = (object.limitUnixNs !== undefined && object.limitUnixNs !== null)
+      ? BigInt(object.limitUnixNs)
+      : undefined;
+    message.taskId = (object.taskId !== undefined && object.taskId !== null) ? BigInt(object.taskId) : 0n;
+    message.status = object.status ?? 0;
+    message.message = object.message ?? "";
+    message.signal = object.signal ?? "";
+    message.contentOmitted = object.contentOmitted ?? false;
+    return message;
+  },
+};
+
+function createBaseJournal(): Journal {
+  return { entries: [] };
+}
+
+export const Journal: MessageFns<Journal> = {
+  encode(message: Journal, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.entries) {
+      JournalEntry.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Journal {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseJournal();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.entries.push(JournalEntry.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Journal>): Journal {
+    return Journal.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Journal>): Journal {
+    const message = createBaseJournal();
+    message.entries = object.entries?.map((e) => JournalEntry.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseFeedEntry(): FeedEntry {
+  return { atUnixNs: 0n, level: 0, content: new Uint8Array(0), contentType: "" };
+}
+
+export const FeedEntry: MessageFns<FeedEntry> = {
+  encode(message: FeedEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.atUnixNs !== 0n) {
+      if (BigInt.asIntN(64, message.atUnixNs) !== message.atUnixNs) {
+        throw new globalThis.Error("value provided for field message.atUnixNs of type int64 too large");
+      }
+      writer.uint32(8).int64(message.atUnixNs);
+    }
+    if (message.level !== 0) {
+      writer.uint32(16).int32(message.level);
+    }
+    if (message.content.length !== 0) {
+      writer.uint32(26).bytes(message.content);
+    }
+    if (message.contentType !== "") {
+      writer.uint32(34).string(message.contentType);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FeedEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFeedEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.atUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.level = reader.int32() as any;
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.content = reader.bytes();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.contentType = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FeedEntry>): FeedEntry {
+    return FeedEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FeedEntry>): FeedEntry {
+    const message = createBaseFeedEntry();
+    message.atUnixNs = (object.atUnixNs !== undefined && object.atUnixNs !== null) ? BigInt(object.atUnixNs) : 0n;
+    message.level = object.level ?? 0;
+    message.content = object.content ?? new Uint8Array(0);
+    message.contentType = object.contentType ?? "";
+    return message;
+  },
+};
+
+function createBaseFeedEntries(): FeedEntries {
+  return { entries: [] };
+}
+
+export const FeedEntries: MessageFns<FeedEntries> = {
+  encode(message: FeedEntries, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.entries) {
+      FeedEntry.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FeedEntries {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFeedEntries();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.entries.push(FeedEntry.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FeedEntries>): FeedEntries {
+    return FeedEntries.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FeedEntries>): FeedEntries {
+    const message = createBaseFeedEntries();
+    message.entries = object.entries?.map((e) => FeedEntry.fromPartial(e)) || [];
     return message;
   },
 };

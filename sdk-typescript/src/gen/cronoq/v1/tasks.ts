@@ -21,7 +21,7 @@ import {
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
 import { Status } from "../../google/rpc/status.js";
-import { StatusEvent, TaskDetail, TaskInfo, TaskRef, TaskResult, TaskSpec, TaskStatus } from "./task.js";
+import { Feed, StatusEvent, TaskDetail, TaskInfo, TaskRef, TaskResult, TaskSpec, TaskStatus } from "./task.js";
 
 export const protobufPackage = "cronoq.v1";
 
@@ -50,7 +50,10 @@ export interface SubmitRequest {
   task:
     | TaskSpec
     | undefined;
-  /** Whether to answer only when the task has ended. */
+  /**
+   * Whether to answer only when the task has ended. If it does not end in time, the call fails
+   * with WAIT_TIMEOUT, whose metadata has `task_id` and `duplicate`.
+   */
   wait: boolean;
   /**
    * Longest wait in seconds, 0 to one year; counts only with `wait`. Absent: as long as the
@@ -65,7 +68,7 @@ export interface SubmitResponse {
   id: bigint;
   /** Whether a task with this key was there already; nothing was changed then. */
   duplicate: boolean;
-  /** How it ended. Absent: the call did not wait, or it has not ended. */
+  /** How it ended. Absent: the call did not wait. */
   result: TaskResult | undefined;
 }
 
@@ -272,6 +275,8 @@ export interface WaitManyRequest {
     | undefined;
   /** Whether to leave the outputs out of the results. */
   withoutOutput: boolean;
+  /** Whether the caller reads `TaskResults.succeeded`. */
+  columns: boolean;
 }
 
 /** Some of the results of a WaitMany. */
@@ -280,6 +285,8 @@ export interface TaskResults {
   results: TaskResult[];
   /** Tasks that will not be reported any more. */
   errors: WaitError[];
+  /** Further tasks that ended; only if the request set `columns`. */
+  succeeded: ResultColumns[];
 }
 
 /** Why one task of a WaitMany has no result. */
@@ -326,6 +333,111 @@ export interface StatusEvents {
    * not asked for.
    */
   cursor: Uint8Array;
+}
+
+/** Tasks in columns: task i is `specs[spec_indexes[i]]` with `payloads[i]` and `keys[i]`. */
+export interface SubmitColumnsRequest {
+  /** What tasks share; without payload and key. At most one per task. */
+  specs: TaskSpec[];
+  /** One per task. Empty: all tasks have the first spec. */
+  specIndexes: number[];
+  /** One per task, at least 1, at most 1000 (the server's limit may differ). */
+  payloads: Uint8Array[];
+  /** One per task, empty for a task without a key. Empty: no task has a key. */
+  keys: string[];
+  /** True: like SubmitBatch. False: like SubmitMany. */
+  atomic: boolean;
+}
+
+/** What became of tasks that were submitted in columns. */
+export interface SubmitColumnsResponse {
+  /** One per task, in the order of the request; 0 for one that was refused. */
+  ids: bigint[];
+  /** Indexes of the tasks whose key was there already, rising. */
+  duplicates: number[];
+  /** The tasks that were refused, by rising index; none in an atomic request. */
+  errors: SubmitError[];
+}
+
+/** One refused task. */
+export interface SubmitError {
+  /** Its index in the request. */
+  index: number;
+  /** The reason, as in a SubmitOutcome. */
+  status: Status | undefined;
+}
+
+/** Tasks that succeeded, with no message and with their output available. */
+export interface ResultColumns {
+  /** The tasks. */
+  ids: bigint[];
+  /** One per task. Empty: outputs were not asked for. */
+  outputs: Uint8Array[];
+  /** Media type of all outputs. Empty: not stated. */
+  contentType: string;
+}
+
+/** A signal for a task. */
+export interface SignalRequest {
+  /** Which task. Required. */
+  task:
+    | TaskRef
+    | undefined;
+  /** Name of the signal, 1 to 256 characters. Required. */
+  name: string;
+  /** What the handler receives; at most 64 KiB less than the message limit. */
+  payload: Uint8Array;
+  /** Media type of the payload. Empty: not stated. */
+  contentType: string;
+  /**
+   * Makes a repetition harmless: an id among the task's last 100 is a duplicate. At most 256
+   * characters. Empty: none.
+   */
+  id: string;
+}
+
+/** Outcome of a signal. */
+export interface SignalResponse {
+  /** Whether the task had a signal with this id already; nothing was changed then. */
+  duplicate: boolean;
+}
+
+/** A position in a task's feed to read after. */
+export interface ReadFeedRequest {
+  /** Which task. Required. */
+  task:
+    | TaskRef
+    | undefined;
+  /** Which feed. Required. */
+  feed: Feed;
+  /** Attempt of the position. 0: from the start. */
+  attempt: number;
+  /** Number of the last entry that was read of that attempt. 0: none. */
+  after: bigint;
+  /** Longest wait for an entry in seconds, cut to the server's limit. Absent: that limit. */
+  waitS?:
+    | number
+    | undefined;
+  /** About the most bytes of entries to return. 0: the server's choice. */
+  maxBytes: number;
+}
+
+/** Consecutive entries of one attempt's feed. */
+export interface FeedPart {
+  /** The attempt; may be later than the one asked for. */
+  attempt: number;
+  /** Number of the first entry, from 1. */
+  first: bigint;
+  /** How many entries there are. 0: none came in time. */
+  count: number;
+  /** A serialized FeedEntries. */
+  entries: Uint8Array;
+  /** How many entries before the first were dropped. */
+  missed: bigint;
+  /** How the task ended, once nothing is left to read. Unspecified: more may come. */
+  ended: TaskStatus;
+  /** Whether the attempt began with a journal, so that it continues the output of the one before. */
+  continues: boolean;
 }
 
 function createBaseSubmitRequest(): SubmitRequest {
@@ -2023,7 +2135,7 @@ export const WaitRequest: MessageFns<WaitRequest> = {
 };
 
 function createBaseWaitManyRequest(): WaitManyRequest {
-  return { ids: [], keys: [], timeoutS: undefined, withoutOutput: false };
+  return { ids: [], keys: [], timeoutS: undefined, withoutOutput: false, columns: false };
 }
 
 export const WaitManyRequest: MessageFns<WaitManyRequest> = {
@@ -2046,6 +2158,9 @@ export const WaitManyRequest: MessageFns<WaitManyRequest> = {
     }
     if (message.withoutOutput !== false) {
       writer.uint32(32).bool(message.withoutOutput);
+    }
+    if (message.columns !== false) {
+      writer.uint32(40).bool(message.columns);
     }
     return writer;
   },
@@ -2105,6 +2220,14 @@ export const WaitManyRequest: MessageFns<WaitManyRequest> = {
             message.withoutOutput = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.columns = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2126,12 +2249,13 @@ export const WaitManyRequest: MessageFns<WaitManyRequest> = {
     message.keys = object.keys?.map((e) => e) || [];
     message.timeoutS = object.timeoutS ?? undefined;
     message.withoutOutput = object.withoutOutput ?? false;
+    message.columns = object.columns ?? false;
     return message;
   },
 };
 
 function createBaseTaskResults(): TaskResults {
-  return { results: [], errors: [] };
+  return { results: [], errors: [], succeeded: [] };
 }
 
 export const TaskResults: MessageFns<TaskResults> = {
@@ -2141,6 +2265,9 @@ export const TaskResults: MessageFns<TaskResults> = {
     }
     for (const v of message.errors) {
       WaitError.encode(v!, writer.uint32(18).fork()).join();
+    }
+    for (const v of message.succeeded) {
+      ResultColumns.encode(v!, writer.uint32(26).fork()).join();
     }
     return writer;
   },
@@ -2174,6 +2301,14 @@ export const TaskResults: MessageFns<TaskResults> = {
             message.errors.push(WaitError.decode(reader, reader.uint32()));
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.succeeded.push(ResultColumns.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2193,6 +2328,7 @@ export const TaskResults: MessageFns<TaskResults> = {
     const message = createBaseTaskResults();
     message.results = object.results?.map((e) => TaskResult.fromPartial(e)) || [];
     message.errors = object.errors?.map((e) => WaitError.fromPartial(e)) || [];
+    message.succeeded = object.succeeded?.map((e) => ResultColumns.fromPartial(e)) || [];
     return message;
   },
 };
@@ -2465,6 +2601,807 @@ export const StatusEvents: MessageFns<StatusEvents> = {
   },
 };
 
+function createBaseSubmitColumnsRequest(): SubmitColumnsRequest {
+  return { specs: [], specIndexes: [], payloads: [], keys: [], atomic: false };
+}
+
+export const SubmitColumnsRequest: MessageFns<SubmitColumnsRequest> = {
+  encode(message: SubmitColumnsRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.specs) {
+      TaskSpec.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.specIndexes.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.specIndexes) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    for (const v of message.payloads) {
+      writer.uint32(26).bytes(v!);
+    }
+    for (const v of message.keys) {
+      writer.uint32(34).string(v!);
+    }
+    if (message.atomic !== false) {
+      writer.uint32(40).bool(message.atomic);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SubmitColumnsRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSubmitColumnsRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.specs.push(TaskSpec.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag === 16) {
+              message.specIndexes.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.specIndexes.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.payloads.push(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.keys.push(reader.string());
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.atomic = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SubmitColumnsRequest>): SubmitColumnsRequest {
+    return SubmitColumnsRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SubmitColumnsRequest>): SubmitColumnsRequest {
+    const message = createBaseSubmitColumnsRequest();
+    message.specs = object.specs?.map((e) => TaskSpec.fromPartial(e)) || [];
+    message.specIndexes = object.specIndexes?.map((e) => e) || [];
+    message.payloads = object.payloads?.map((e) => e) || [];
+    message.keys = object.keys?.map((e) => e) || [];
+    message.atomic = object.atomic ?? false;
+    return message;
+  },
+};
+
+function createBaseSubmitColumnsResponse(): SubmitColumnsResponse {
+  return { ids: [], duplicates: [], errors: [] };
+}
+
+export const SubmitColumnsResponse: MessageFns<SubmitColumnsResponse> = {
+  encode(message: SubmitColumnsResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.ids.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.ids) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field ids of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    if (message.duplicates.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.duplicates) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    for (const v of message.errors) {
+      SubmitError.encode(v!, writer.uint32(26).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SubmitColumnsResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSubmitColumnsResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.ids.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.ids.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 2: {
+            if (tag === 16) {
+              message.duplicates.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.duplicates.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.errors.push(SubmitError.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SubmitColumnsResponse>): SubmitColumnsResponse {
+    return SubmitColumnsResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SubmitColumnsResponse>): SubmitColumnsResponse {
+    const message = createBaseSubmitColumnsResponse();
+    message.ids = object.ids?.map((e) => BigInt(e)) || [];
+    message.duplicates = object.duplicates?.map((e) => e) || [];
+    message.errors = object.errors?.map((e) => SubmitError.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseSubmitError(): SubmitError {
+  return { index: 0, status: undefined };
+}
+
+export const SubmitError: MessageFns<SubmitError> = {
+  encode(message: SubmitError, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.index !== 0) {
+      writer.uint32(8).uint32(message.index);
+    }
+    if (message.status !== undefined) {
+      Status.encode(message.status, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SubmitError {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSubmitError();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.index = reader.uint32();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.status = Status.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SubmitError>): SubmitError {
+    return SubmitError.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SubmitError>): SubmitError {
+    const message = createBaseSubmitError();
+    message.index = object.index ?? 0;
+    message.status = (object.status !== undefined && object.status !== null)
+      ? Status.fromPartial(object.status)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseResultColumns(): ResultColumns {
+  return { ids: [], outputs: [], contentType: "" };
+}
+
+export const ResultColumns: MessageFns<ResultColumns> = {
+  encode(message: ResultColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.ids.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.ids) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field ids of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    for (const v of message.outputs) {
+      writer.uint32(18).bytes(v!);
+    }
+    if (message.contentType !== "") {
+      writer.uint32(26).string(message.contentType);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ResultColumns {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseResultColumns();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.ids.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.ids.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.outputs.push(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.contentType = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ResultColumns>): ResultColumns {
+    return ResultColumns.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ResultColumns>): ResultColumns {
+    const message = createBaseResultColumns();
+    message.ids = object.ids?.map((e) => BigInt(e)) || [];
+    message.outputs = object.outputs?.map((e) => e) || [];
+    message.contentType = object.contentType ?? "";
+    return message;
+  },
+};
+
+function createBaseSignalRequest(): SignalRequest {
+  return { task: undefined, name: "", payload: new Uint8Array(0), contentType: "", id: "" };
+}
+
+export const SignalRequest: MessageFns<SignalRequest> = {
+  encode(message: SignalRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.task !== undefined) {
+      TaskRef.encode(message.task, writer.uint32(10).fork()).join();
+    }
+    if (message.name !== "") {
+      writer.uint32(18).string(message.name);
+    }
+    if (message.payload.length !== 0) {
+      writer.uint32(26).bytes(message.payload);
+    }
+    if (message.contentType !== "") {
+      writer.uint32(34).string(message.contentType);
+    }
+    if (message.id !== "") {
+      writer.uint32(42).string(message.id);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SignalRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSignalRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.task = TaskRef.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.payload = reader.bytes();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.contentType = reader.string();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.id = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SignalRequest>): SignalRequest {
+    return SignalRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SignalRequest>): SignalRequest {
+    const message = createBaseSignalRequest();
+    message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
+    message.name = object.name ?? "";
+    message.payload = object.payload ?? new Uint8Array(0);
+    message.contentType = object.contentType ?? "";
+    message.id = object.id ?? "";
+    return message;
+  },
+};
+
+function createBaseSignalResponse(): SignalResponse {
+  return { duplicate: false };
+}
+
+export const SignalResponse: MessageFns<SignalResponse> = {
+  encode(message: SignalResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.duplicate !== false) {
+      writer.uint32(8).bool(message.duplicate);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SignalResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSignalResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.duplicate = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SignalResponse>): SignalResponse {
+    return SignalResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SignalResponse>): SignalResponse {
+    const message = createBaseSignalResponse();
+    message.duplicate = object.duplicate ?? false;
+    return message;
+  },
+};
+
+function createBaseReadFeedRequest(): ReadFeedRequest {
+  return { task: undefined, feed: 0, attempt: 0, after: 0n, waitS: undefined, maxBytes: 0 };
+}
+
+export const ReadFeedRequest: MessageFns<ReadFeedRequest> = {
+  encode(message: ReadFeedRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.task !== undefined) {
+      TaskRef.encode(message.task, writer.uint32(10).fork()).join();
+    }
+    if (message.feed !== 0) {
+      writer.uint32(16).int32(message.feed);
+    }
+    if (message.attempt !== 0) {
+      writer.uint32(24).uint32(message.attempt);
+    }
+    if (message.after !== 0n) {
+      if (BigInt.asUintN(64, message.after) !== message.after) {
+        throw new globalThis.Error("value provided for field message.after of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.after);
+    }
+    if (message.waitS !== undefined) {
+      writer.uint32(41).double(message.waitS);
+    }
+    if (message.maxBytes !== 0) {
+      writer.uint32(48).uint32(message.maxBytes);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ReadFeedRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseReadFeedRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.task = TaskRef.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.feed = reader.int32() as any;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.attempt = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.after = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 41) {
+              break;
+            }
+
+            message.waitS = reader.double();
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.maxBytes = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ReadFeedRequest>): ReadFeedRequest {
+    return ReadFeedRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ReadFeedRequest>): ReadFeedRequest {
+    const message = createBaseReadFeedRequest();
+    message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
+    message.feed = object.feed ?? 0;
+    message.attempt = object.attempt ?? 0;
+    message.after = (object.after !== undefined && object.after !== null) ? BigInt(object.after) : 0n;
+    message.waitS = object.waitS ?? undefined;
+    message.maxBytes = object.maxBytes ?? 0;
+    return message;
+  },
+};
+
+function createBaseFeedPart(): FeedPart {
+  return { attempt: 0, first: 0n, count: 0, entries: new Uint8Array(0), missed: 0n, ended: 0, continues: false };
+}
+
+export const FeedPart: MessageFns<FeedPart> = {
+  encode(message: FeedPart, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.attempt !== 0) {
+      writer.uint32(8).uint32(message.attempt);
+    }
+    if (message.first !== 0n) {
+      if (BigInt.asUintN(64, message.first) !== message.first) {
+        throw new globalThis.Error("value provided for field message.first of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.first);
+    }
+    if (message.count !== 0) {
+      writer.uint32(24).uint32(message.count);
+    }
+    if (message.entries.length !== 0) {
+      writer.uint32(34).bytes(message.entries);
+    }
+    if (message.missed !== 0n) {
+      if (BigInt.asUintN(64, message.missed) !== message.missed) {
+        throw new globalThis.Error("value provided for field message.missed of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.missed);
+    }
+    if (message.ended !== 0) {
+      writer.uint32(48).int32(message.ended);
+    }
+    if (message.continues !== false) {
+      writer.uint32(56).bool(message.continues);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FeedPart {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFeedPart();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.attempt = reader.uint32();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.first = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.count = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.entries = reader.bytes();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.missed = reader.uint64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.ended = reader.int32() as any;
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.continues = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FeedPart>): FeedPart {
+    return FeedPart.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FeedPart>): FeedPart {
+    const message = createBaseFeedPart();
+    message.attempt = object.attempt ?? 0;
+    message.first = (object.first !== undefined && object.first !== null) ? BigInt(object.first) : 0n;
+    message.count = object.count ?? 0;
+    message.entries = object.entries ?? new Uint8Array(0);
+    message.missed = (object.missed !== undefined && object.missed !== null) ? BigInt(object.missed) : 0n;
+    message.ended = object.ended ?? 0;
+    message.continues = object.continues ?? false;
+    return message;
+  },
+};
+
 /**
  * Submitting tasks, asking about them, waiting for them and ending them. Every answer shows only
  * what is durable.
@@ -2620,6 +3557,40 @@ export const TasksService = {
     responseSerialize: (value: DeleteResponse): Buffer => Buffer.from(DeleteResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): DeleteResponse => DeleteResponse.decode(value),
   },
+  /**
+   * SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
+   * servers answer UNIMPLEMENTED and execute nothing.
+   */
+  submitColumns: {
+    path: "/cronoq.v1.Tasks/SubmitColumns" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: SubmitColumnsRequest): Buffer => Buffer.from(SubmitColumnsRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): SubmitColumnsRequest => SubmitColumnsRequest.decode(value),
+    responseSerialize: (value: SubmitColumnsResponse): Buffer =>
+      Buffer.from(SubmitColumnsResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): SubmitColumnsResponse => SubmitColumnsResponse.decode(value),
+  },
+  /** Sends a signal to a task. Returns once it is durable. */
+  signal: {
+    path: "/cronoq.v1.Tasks/Signal" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: SignalRequest): Buffer => Buffer.from(SignalRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): SignalRequest => SignalRequest.decode(value),
+    responseSerialize: (value: SignalResponse): Buffer => Buffer.from(SignalResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): SignalResponse => SignalResponse.decode(value),
+  },
+  /** Reads a task's log or live output after a position, and waits if there is nothing yet. */
+  readFeed: {
+    path: "/cronoq.v1.Tasks/ReadFeed" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: ReadFeedRequest): Buffer => Buffer.from(ReadFeedRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ReadFeedRequest => ReadFeedRequest.decode(value),
+    responseSerialize: (value: FeedPart): Buffer => Buffer.from(FeedPart.encode(value).finish()),
+    responseDeserialize: (value: Buffer): FeedPart => FeedPart.decode(value),
+  },
 } as const;
 
 export interface TasksServer extends UntypedServiceImplementation {
@@ -2660,6 +3631,15 @@ export interface TasksServer extends UntypedServiceImplementation {
   describe: handleUnaryCall<GetRequest, TaskDetail>;
   /** Forgets a finished task and its output. */
   delete: handleUnaryCall<DeleteRequest, DeleteResponse>;
+  /**
+   * SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
+   * servers answer UNIMPLEMENTED and execute nothing.
+   */
+  submitColumns: handleUnaryCall<SubmitColumnsRequest, SubmitColumnsResponse>;
+  /** Sends a signal to a task. Returns once it is durable. */
+  signal: handleUnaryCall<SignalRequest, SignalResponse>;
+  /** Reads a task's log or live output after a position, and waits if there is nothing yet. */
+  readFeed: handleUnaryCall<ReadFeedRequest, FeedPart>;
 }
 
 export interface TasksClient extends Client {
@@ -2852,6 +3832,57 @@ export interface TasksClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: DeleteResponse) => void,
+  ): ClientUnaryCall;
+  /**
+   * SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
+   * servers answer UNIMPLEMENTED and execute nothing.
+   */
+  submitColumns(
+    request: SubmitColumnsRequest,
+    callback: (error: ServiceError | null, response: SubmitColumnsResponse) => void,
+  ): ClientUnaryCall;
+  submitColumns(
+    request: SubmitColumnsRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: SubmitColumnsResponse) => void,
+  ): ClientUnaryCall;
+  submitColumns(
+    request: SubmitColumnsRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: SubmitColumnsResponse) => void,
+  ): ClientUnaryCall;
+  /** Sends a signal to a task. Returns once it is durable. */
+  signal(
+    request: SignalRequest,
+    callback: (error: ServiceError | null, response: SignalResponse) => void,
+  ): ClientUnaryCall;
+  signal(
+    request: SignalRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: SignalResponse) => void,
+  ): ClientUnaryCall;
+  signal(
+    request: SignalRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: SignalResponse) => void,
+  ): ClientUnaryCall;
+  /** Reads a task's log or live output after a position, and waits if there is nothing yet. */
+  readFeed(
+    request: ReadFeedRequest,
+    callback: (error: ServiceError | null, response: FeedPart) => void,
+  ): ClientUnaryCall;
+  readFeed(
+    request: ReadFeedRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: FeedPart) => void,
+  ): ClientUnaryCall;
+  readFeed(
+    request: ReadFeedRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: FeedPart) => void,
   ): ClientUnaryCall;
 }
 

@@ -12,15 +12,17 @@ import {
   Client,
   type ClientDuplexStream,
   type ClientOptions,
+  type ClientReadableStream,
   type ClientUnaryCall,
   type handleBidiStreamingCall,
+  type handleServerStreamingCall,
   type handleUnaryCall,
   makeGenericClientConstructor,
   type Metadata,
   type ServiceError,
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
-import { Priority, Progress, TaskStatus } from "./task.js";
+import { Feed, Journal, Priority, Progress, TaskSpec, TaskStatus } from "./task.js";
 
 export const protobufPackage = "cronoq.v1";
 
@@ -31,7 +33,8 @@ export const protobufFileName = "cronoq/v1/workers.proto";
  *
  * The worker opens the stream, sends Register and waits for Registered. From then on leases come
  * as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
- * version 3 or older sees single messages only.
+ * version 3 or older sees single messages only. Version 5 adds journals. Columns and feeds are
+ * negotiated by flags, from version 4 on.
  */
 
 /** Whatever a worker says. */
@@ -65,6 +68,9 @@ export interface WorkerMessage {
     | //
     /** Signs of life for all leases at once (version 4). */
     { $case: "heartbeats"; value: Heartbeats }
+    | //
+    /** Log lines and live output; only if Registered set `feeds`. */
+    { $case: "feeds"; value: Feeds }
     | undefined;
 }
 
@@ -88,6 +94,8 @@ export interface Register {
   sdk: string;
   /** The kinds it has handlers for; it gets no others. Empty: any kind. */
   kinds: string[];
+  /** Whether the worker reads LeaseColumns. */
+  columns: boolean;
 }
 
 export interface Register_LabelsEntry {
@@ -166,7 +174,7 @@ export interface Reports {
   number: bigint;
 }
 
-/** How one attempt ended. */
+/** How an attempt ended, or a step that it recorded. */
 export interface Report {
   /** Exactly one is set. */
   report:
@@ -182,6 +190,15 @@ export interface Report {
     | //
     /** It was called off. */
     { $case: "cancelled"; value: Cancelled }
+    | //
+    /** It finished a step and goes on (version 5). */
+    { $case: "record"; value: StepRecord }
+    | //
+    /** It ended to wait (version 5). */
+    { $case: "suspend"; value: Suspend }
+    | //
+    /** Several attempts succeeded; only if Registered set `columns`. */
+    { $case: "completes"; value: CompleteColumns }
     | undefined;
 }
 
@@ -236,6 +253,9 @@ export interface ServerMessage {
     | //
     /** What the server has made durable and read (version 4). */
     { $case: "receipt"; value: Receipt }
+    | //
+    /** Attempts to run; only if Register set `columns`. LeaseBatch may come as well. */
+    { $case: "leaseColumns"; value: LeaseColumns }
     | undefined;
 }
 
@@ -268,6 +288,10 @@ export interface Registered {
    * to be sent again. 0: none.
    */
   reportsSeen: bigint;
+  /** Whether the server takes Feeds. */
+  feeds: boolean;
+  /** Whether the server reads CompleteColumns. */
+  columns: boolean;
 }
 
 /** One attempt to run. */
@@ -315,6 +339,8 @@ export interface Lease {
     | undefined;
   /** Ids of the tasks it depends on, whose outputs GetOutput yields. Empty: none. */
   parents: bigint[];
+  /** Rows in the task's journal (version 5). Above 0: fetch it before the handler starts. */
+  journal: number;
 }
 
 export interface Lease_TagsEntry {
@@ -353,6 +379,10 @@ export interface Receipt {
   reports: bigint;
   /** Number of the last Heartbeats that was read. 0: none yet. */
   heartbeats: bigint;
+  /** Every Feeds up to this number is kept; the worker may forget it. 0: no news. */
+  feeds: bigint;
+  /** Number of the last Feeds that was read; the worker may send the next. 0: no news. */
+  feedsRead: bigint;
 }
 
 /** No more leases come over this stream. */
@@ -384,6 +414,116 @@ export interface Output {
   contentType: string;
   /** How the task ended. */
   status: TaskStatus;
+}
+
+/**
+ * Attempts in columns, in the order of their leases: attempt i is `shared[shared_indexes[i]]` with
+ * the i-th lease, task id, payload and key.
+ */
+export interface LeaseColumns {
+  /** What attempts share; without lease, task id, payload and key. */
+  shared: Lease[];
+  /** One per attempt. Empty: all attempts have the first. */
+  sharedIndexes: number[];
+  /** One per attempt. */
+  leases: bigint[];
+  /** One per attempt. */
+  taskIds: bigint[];
+  /** One per attempt. */
+  payloads: Uint8Array[];
+  /** One per attempt, empty for a task without a key. Empty: no task has a key. */
+  keys: string[];
+}
+
+/** The same as one Complete for each lease, in this order. */
+export interface CompleteColumns {
+  /** The leases that end. */
+  leases: bigint[];
+  /** One per lease. */
+  outputs: Uint8Array[];
+  /** Media type of all outputs. Empty: not stated. */
+  contentType: string;
+}
+
+/** The outcome of a step. It is durable with the receipt of its Reports. */
+export interface StepRecord {
+  /** The lease, which goes on. */
+  lease: bigint;
+  /** Name of the step, 1 to 256 characters without control characters. */
+  name: string;
+  /** What it returned; at most 64 KiB less than the message limit. */
+  output: Uint8Array;
+  /** Media type of the output. Empty: not stated. */
+  contentType: string;
+  /** Why it failed for good. Absent: it succeeded. */
+  failure?: string | undefined;
+}
+
+/** An attempt ends to wait; it uses none of the task's attempts. An invalid one fails the task. */
+export interface Suspend {
+  /** The lease that ends. */
+  lease: bigint;
+  /** The task goes on when all of these are over. Empty: at once. */
+  waits: JournalWait[];
+}
+
+/** One thing that a suspended task waits for. */
+export interface JournalWait {
+  /** Name of its journal entry, 1 to 256 characters without control characters. */
+  name: string;
+  /** None set: a sleep, which needs a limit. */
+  what:
+    | //
+    /** A signal of this name. */
+    { $case: "signal"; value: string }
+    | //
+    /**
+     * The end of a new task, without key and dependencies. Pool, priority, tenant and trace context
+     * that it does not set are its starter's.
+     */
+    { $case: "subtask"; value: TaskSpec }
+    | undefined;
+  /**
+   * Longest wait in seconds, at most a year; 0 or less is over at once. Excludes limit_unix_ns.
+   * Absent: no limit.
+   */
+  limitS?:
+    | number
+    | undefined;
+  /** The same as an instant in Unix nanoseconds. Excludes limit_s. Absent: no limit. */
+  limitUnixNs?: bigint | undefined;
+}
+
+/** The journal of a leased task. */
+export interface GetJournalRequest {
+  /** A lease that the caller holds. */
+  lease: bigint;
+}
+
+/** What a worker's attempts have written, at most 256 KiB. */
+export interface Feeds {
+  /** Rises by one with each such message, from 1. */
+  number: bigint;
+  /** The entries, by attempt and feed. */
+  blocks: FeedBlock[];
+}
+
+/** Consecutive entries of one feed. */
+export interface FeedBlock {
+  /** The task. */
+  taskId: bigint;
+  /** The attempt that wrote them. */
+  attempt: number;
+  /** Which feed. */
+  feed: Feed;
+  /** Number of the first entry, from 1. */
+  first: bigint;
+  /** How many entries there are. */
+  count: number;
+  /** A serialized FeedEntries. */
+  entries: Uint8Array;
+  /** Whether the attempt began with a journal. */
+  continues: boolean;
 }
 
 function createBaseWorkerMessage(): WorkerMessage {
@@ -419,6 +559,9 @@ export const WorkerMessage: MessageFns<WorkerMessage> = {
         break;
       case "heartbeats":
         Heartbeats.encode(message.message.value, writer.uint32(74).fork()).join();
+        break;
+      case "feeds":
+        Feeds.encode(message.message.value, writer.uint32(82).fork()).join();
         break;
     }
     return writer;
@@ -509,6 +652,14 @@ export const WorkerMessage: MessageFns<WorkerMessage> = {
             message.message = { $case: "heartbeats", value: Heartbeats.decode(reader, reader.uint32()) };
             continue;
           }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.message = { $case: "feeds", value: Feeds.decode(reader, reader.uint32()) };
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -581,6 +732,12 @@ export const WorkerMessage: MessageFns<WorkerMessage> = {
         }
         break;
       }
+      case "feeds": {
+        if (object.message?.value !== undefined && object.message?.value !== null) {
+          message.message = { $case: "feeds", value: Feeds.fromPartial(object.message.value) };
+        }
+        break;
+      }
     }
     return message;
   },
@@ -596,6 +753,7 @@ function createBaseRegister(): Register {
     resume: undefined,
     sdk: "",
     kinds: [],
+    columns: false,
   };
 }
 
@@ -624,6 +782,9 @@ export const Register: MessageFns<Register> = {
     }
     for (const v of message.kinds) {
       writer.uint32(66).string(v!);
+    }
+    if (message.columns !== false) {
+      writer.uint32(72).bool(message.columns);
     }
     return writer;
   },
@@ -708,6 +869,14 @@ export const Register: MessageFns<Register> = {
             message.kinds.push(reader.string());
             continue;
           }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.columns = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -743,6 +912,7 @@ export const Register: MessageFns<Register> = {
       : undefined;
     message.sdk = object.sdk ?? "";
     message.kinds = object.kinds?.map((e) => e) || [];
+    message.columns = object.columns ?? false;
     return message;
   },
 };
@@ -1416,6 +1586,15 @@ export const Report: MessageFns<Report> = {
       case "cancelled":
         Cancelled.encode(message.report.value, writer.uint32(34).fork()).join();
         break;
+      case "record":
+        StepRecord.encode(message.report.value, writer.uint32(42).fork()).join();
+        break;
+      case "suspend":
+        Suspend.encode(message.report.value, writer.uint32(50).fork()).join();
+        break;
+      case "completes":
+        CompleteColumns.encode(message.report.value, writer.uint32(58).fork()).join();
+        break;
     }
     return writer;
   },
@@ -1465,6 +1644,30 @@ export const Report: MessageFns<Report> = {
             message.report = { $case: "cancelled", value: Cancelled.decode(reader, reader.uint32()) };
             continue;
           }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.report = { $case: "record", value: StepRecord.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.report = { $case: "suspend", value: Suspend.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.report = { $case: "completes", value: CompleteColumns.decode(reader, reader.uint32()) };
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1504,6 +1707,24 @@ export const Report: MessageFns<Report> = {
       case "cancelled": {
         if (object.report?.value !== undefined && object.report?.value !== null) {
           message.report = { $case: "cancelled", value: Cancelled.fromPartial(object.report.value) };
+        }
+        break;
+      }
+      case "record": {
+        if (object.report?.value !== undefined && object.report?.value !== null) {
+          message.report = { $case: "record", value: StepRecord.fromPartial(object.report.value) };
+        }
+        break;
+      }
+      case "suspend": {
+        if (object.report?.value !== undefined && object.report?.value !== null) {
+          message.report = { $case: "suspend", value: Suspend.fromPartial(object.report.value) };
+        }
+        break;
+      }
+      case "completes": {
+        if (object.report?.value !== undefined && object.report?.value !== null) {
+          message.report = { $case: "completes", value: CompleteColumns.fromPartial(object.report.value) };
         }
         break;
       }
@@ -1726,6 +1947,9 @@ export const ServerMessage: MessageFns<ServerMessage> = {
       case "receipt":
         Receipt.encode(message.message.value, writer.uint32(58).fork()).join();
         break;
+      case "leaseColumns":
+        LeaseColumns.encode(message.message.value, writer.uint32(66).fork()).join();
+        break;
     }
     return writer;
   },
@@ -1799,6 +2023,14 @@ export const ServerMessage: MessageFns<ServerMessage> = {
             message.message = { $case: "receipt", value: Receipt.decode(reader, reader.uint32()) };
             continue;
           }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.message = { $case: "leaseColumns", value: LeaseColumns.decode(reader, reader.uint32()) };
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1859,6 +2091,12 @@ export const ServerMessage: MessageFns<ServerMessage> = {
         }
         break;
       }
+      case "leaseColumns": {
+        if (object.message?.value !== undefined && object.message?.value !== null) {
+          message.message = { $case: "leaseColumns", value: LeaseColumns.fromPartial(object.message.value) };
+        }
+        break;
+      }
     }
     return message;
   },
@@ -1874,6 +2112,8 @@ function createBaseRegistered(): Registered {
     sessionToken: new Uint8Array(0),
     adopted: [],
     reportsSeen: 0n,
+    feeds: false,
+    columns: false,
   };
 }
 
@@ -1915,6 +2155,12 @@ export const Registered: MessageFns<Registered> = {
         throw new globalThis.Error("value provided for field message.reportsSeen of type uint64 too large");
       }
       writer.uint32(64).uint64(message.reportsSeen);
+    }
+    if (message.feeds !== false) {
+      writer.uint32(72).bool(message.feeds);
+    }
+    if (message.columns !== false) {
+      writer.uint32(80).bool(message.columns);
     }
     return writer;
   },
@@ -2006,6 +2252,22 @@ export const Registered: MessageFns<Registered> = {
             message.reportsSeen = reader.uint64() as bigint;
             continue;
           }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.feeds = reader.bool();
+            continue;
+          }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.columns = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2033,6 +2295,8 @@ export const Registered: MessageFns<Registered> = {
     message.reportsSeen = (object.reportsSeen !== undefined && object.reportsSeen !== null)
       ? BigInt(object.reportsSeen)
       : 0n;
+    message.feeds = object.feeds ?? false;
+    message.columns = object.columns ?? false;
     return message;
   },
 };
@@ -2055,6 +2319,7 @@ function createBaseLease(): Lease {
     traceContext: new Map(),
     lastProgress: undefined,
     parents: [],
+    journal: 0,
   };
 }
 
@@ -2123,6 +2388,9 @@ export const Lease: MessageFns<Lease> = {
         writer.uint64(v);
       }
       writer.join();
+    }
+    if (message.journal !== 0) {
+      writer.uint32(136).uint32(message.journal);
     }
     return writer;
   },
@@ -2284,6 +2552,14 @@ export const Lease: MessageFns<Lease> = {
 
             break;
           }
+          case 17: {
+            if (tag !== 136) {
+              break;
+            }
+
+            message.journal = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2337,6 +2613,7 @@ export const Lease: MessageFns<Lease> = {
       ? Progress.fromPartial(object.lastProgress)
       : undefined;
     message.parents = object.parents?.map((e) => BigInt(e)) || [];
+    message.journal = object.journal ?? 0;
     return message;
   },
 };
@@ -2656,7 +2933,7 @@ export const AbortBatch: MessageFns<AbortBatch> = {
 };
 
 function createBaseReceipt(): Receipt {
-  return { reports: 0n, heartbeats: 0n };
+  return { reports: 0n, heartbeats: 0n, feeds: 0n, feedsRead: 0n };
 }
 
 export const Receipt: MessageFns<Receipt> = {
@@ -2672,6 +2949,18 @@ export const Receipt: MessageFns<Receipt> = {
         throw new globalThis.Error("value provided for field message.heartbeats of type uint64 too large");
       }
       writer.uint32(16).uint64(message.heartbeats);
+    }
+    if (message.feeds !== 0n) {
+      if (BigInt.asUintN(64, message.feeds) !== message.feeds) {
+        throw new globalThis.Error("value provided for field message.feeds of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.feeds);
+    }
+    if (message.feedsRead !== 0n) {
+      if (BigInt.asUintN(64, message.feedsRead) !== message.feedsRead) {
+        throw new globalThis.Error("value provided for field message.feedsRead of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.feedsRead);
     }
     return writer;
   },
@@ -2705,6 +2994,22 @@ export const Receipt: MessageFns<Receipt> = {
             message.heartbeats = reader.uint64() as bigint;
             continue;
           }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.feeds = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.feedsRead = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2726,6 +3031,8 @@ export const Receipt: MessageFns<Receipt> = {
     message.heartbeats = (object.heartbeats !== undefined && object.heartbeats !== null)
       ? BigInt(object.heartbeats)
       : 0n;
+    message.feeds = (object.feeds !== undefined && object.feeds !== null) ? BigInt(object.feeds) : 0n;
+    message.feedsRead = (object.feedsRead !== undefined && object.feedsRead !== null) ? BigInt(object.feedsRead) : 0n;
     return message;
   },
 };
@@ -2949,6 +3256,824 @@ export const Output: MessageFns<Output> = {
   },
 };
 
+function createBaseLeaseColumns(): LeaseColumns {
+  return { shared: [], sharedIndexes: [], leases: [], taskIds: [], payloads: [], keys: [] };
+}
+
+export const LeaseColumns: MessageFns<LeaseColumns> = {
+  encode(message: LeaseColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.shared) {
+      Lease.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.sharedIndexes.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.sharedIndexes) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    if (message.leases.length !== 0) {
+      writer.uint32(26).fork();
+      for (const v of message.leases) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field leases of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    if (message.taskIds.length !== 0) {
+      writer.uint32(34).fork();
+      for (const v of message.taskIds) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field taskIds of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    for (const v of message.payloads) {
+      writer.uint32(42).bytes(v!);
+    }
+    for (const v of message.keys) {
+      writer.uint32(50).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): LeaseColumns {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseLeaseColumns();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.shared.push(Lease.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag === 16) {
+              message.sharedIndexes.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.sharedIndexes.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 3: {
+            if (tag === 24) {
+              message.leases.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 26) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.leases.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 4: {
+            if (tag === 32) {
+              message.taskIds.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 34) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.taskIds.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.payloads.push(reader.bytes());
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.keys.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<LeaseColumns>): LeaseColumns {
+    return LeaseColumns.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<LeaseColumns>): LeaseColumns {
+    const message = createBaseLeaseColumns();
+    message.shared = object.shared?.map((e) => Lease.fromPartial(e)) || [];
+    message.sharedIndexes = object.sharedIndexes?.map((e) => e) || [];
+    message.leases = object.leases?.map((e) => BigInt(e)) || [];
+    message.taskIds = object.taskIds?.map((e) => BigInt(e)) || [];
+    message.payloads = object.payloads?.map((e) => e) || [];
+    message.keys = object.keys?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseCompleteColumns(): CompleteColumns {
+  return { leases: [], outputs: [], contentType: "" };
+}
+
+export const CompleteColumns: MessageFns<CompleteColumns> = {
+  encode(message: CompleteColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.leases.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.leases) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field leases of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    for (const v of message.outputs) {
+      writer.uint32(18).bytes(v!);
+    }
+    if (message.contentType !== "") {
+      writer.uint32(26).string(message.contentType);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): CompleteColumns {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseCompleteColumns();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.leases.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.leases.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.outputs.push(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.contentType = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<CompleteColumns>): CompleteColumns {
+    return CompleteColumns.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<CompleteColumns>): CompleteColumns {
+    const message = createBaseCompleteColumns();
+    message.leases = object.leases?.map((e) => BigInt(e)) || [];
+    message.outputs = object.outputs?.map((e) => e) || [];
+    message.contentType = object.contentType ?? "";
+    return message;
+  },
+};
+
+function createBaseStepRecord(): StepRecord {
+  return { lease: 0n, name: "", output: new Uint8Array(0), contentType: "", failure: undefined };
+}
+
+export const StepRecord: MessageFns<StepRecord> = {
+  encode(message: StepRecord, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.lease !== 0n) {
+      if (BigInt.asUintN(64, message.lease) !== message.lease) {
+        throw new globalThis.Error("value provided for field message.lease of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.lease);
+    }
+    if (message.name !== "") {
+      writer.uint32(18).string(message.name);
+    }
+    if (message.output.length !== 0) {
+      writer.uint32(26).bytes(message.output);
+    }
+    if (message.contentType !== "") {
+      writer.uint32(34).string(message.contentType);
+    }
+    if (message.failure !== undefined) {
+      writer.uint32(42).string(message.failure);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): StepRecord {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseStepRecord();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.lease = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.output = reader.bytes();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.contentType = reader.string();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.failure = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<StepRecord>): StepRecord {
+    return StepRecord.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<StepRecord>): StepRecord {
+    const message = createBaseStepRecord();
+    message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
+    message.name = object.name ?? "";
+    message.output = object.output ?? new Uint8Array(0);
+    message.contentType = object.contentType ?? "";
+    message.failure = object.failure ?? undefined;
+    return message;
+  },
+};
+
+function createBaseSuspend(): Suspend {
+  return { lease: 0n, waits: [] };
+}
+
+export const Suspend: MessageFns<Suspend> = {
+  encode(message: Suspend, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.lease !== 0n) {
+      if (BigInt.asUintN(64, message.lease) !== message.lease) {
+        throw new globalThis.Error("value provided for field message.lease of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.lease);
+    }
+    for (const v of message.waits) {
+      JournalWait.encode(v!, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Suspend {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSuspend();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.lease = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.waits.push(JournalWait.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Suspend>): Suspend {
+    return Suspend.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Suspend>): Suspend {
+    const message = createBaseSuspend();
+    message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
+    message.waits = object.waits?.map((e) => JournalWait.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseJournalWait(): JournalWait {
+  return { name: "", what: undefined, limitS: undefined, limitUnixNs: undefined };
+}
+
+export const JournalWait: MessageFns<JournalWait> = {
+  encode(message: JournalWait, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    switch (message.what?.$case) {
+      case "signal":
+        writer.uint32(18).string(message.what.value);
+        break;
+      case "subtask":
+        TaskSpec.encode(message.what.value, writer.uint32(26).fork()).join();
+        break;
+    }
+    if (message.limitS !== undefined) {
+      writer.uint32(41).double(message.limitS);
+    }
+    if (message.limitUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.limitUnixNs) !== message.limitUnixNs) {
+        throw new globalThis.Error("value provided for field message.limitUnixNs of type int64 too large");
+      }
+      writer.uint32(48).int64(message.limitUnixNs);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): JournalWait {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseJournalWait();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.what = { $case: "signal", value: reader.string() };
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.what = { $case: "subtask", value: TaskSpec.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 5: {
+            if (tag !== 41) {
+              break;
+            }
+
+            message.limitS = reader.double();
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.limitUnixNs = reader.int64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<JournalWait>): JournalWait {
+    return JournalWait.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<JournalWait>): JournalWait {
+    const message = createBaseJournalWait();
+    message.name = object.name ?? "";
+    switch (object.what?.$case) {
+      case "signal": {
+        if (object.what?.value !== undefined && object.what?.value !== null) {
+          message.what = { $case: "signal", value: object.what.value };
+        }
+        break;
+      }
+      case "subtask": {
+        if (object.what?.value !== undefined && object.what?.value !== null) {
+          message.what = { $case: "subtask", value: TaskSpec.fromPartial(object.what.value) };
+        }
+        break;
+      }
+    }
+    message.limitS = object.limitS ?? undefined;
+    message.limitUnixNs = (object.limitUnixNs !== undefined && object.limitUnixNs !== null)
+      ? BigInt(object.limitUnixNs)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseGetJournalRequest(): GetJournalRequest {
+  return { lease: 0n };
+}
+
+export const GetJournalRequest: MessageFns<GetJournalRequest> = {
+  encode(message: GetJournalRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.lease !== 0n) {
+      if (BigInt.asUintN(64, message.lease) !== message.lease) {
+        throw new globalThis.Error("value provided for field message.lease of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.lease);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetJournalRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetJournalRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.lease = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetJournalRequest>): GetJournalRequest {
+    return GetJournalRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetJournalRequest>): GetJournalRequest {
+    const message = createBaseGetJournalRequest();
+    message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
+    return message;
+  },
+};
+
+function createBaseFeeds(): Feeds {
+  return { number: 0n, blocks: [] };
+}
+
+export const Feeds: MessageFns<Feeds> = {
+  encode(message: Feeds, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.number !== 0n) {
+      if (BigInt.asUintN(64, message.number) !== message.number) {
+        throw new globalThis.Error("value provided for field message.number of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.number);
+    }
+    for (const v of message.blocks) {
+      FeedBlock.encode(v!, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Feeds {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFeeds();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.number = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.blocks.push(FeedBlock.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Feeds>): Feeds {
+    return Feeds.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Feeds>): Feeds {
+    const message = createBaseFeeds();
+    message.number = (object.number !== undefined && object.number !== null) ? BigInt(object.number) : 0n;
+    message.blocks = object.blocks?.map((e) => FeedBlock.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseFeedBlock(): FeedBlock {
+  return { taskId: 0n, attempt: 0, feed: 0, first: 0n, count: 0, entries: new Uint8Array(0), continues: false };
+}
+
+export const FeedBlock: MessageFns<FeedBlock> = {
+  encode(message: FeedBlock, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.taskId !== 0n) {
+      if (BigInt.asUintN(64, message.taskId) !== message.taskId) {
+        throw new globalThis.Error("value provided for field message.taskId of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.taskId);
+    }
+    if (message.attempt !== 0) {
+      writer.uint32(16).uint32(message.attempt);
+    }
+    if (message.feed !== 0) {
+      writer.uint32(24).int32(message.feed);
+    }
+    if (message.first !== 0n) {
+      if (BigInt.asUintN(64, message.first) !== message.first) {
+        throw new globalThis.Error("value provided for field message.first of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.first);
+    }
+    if (message.count !== 0) {
+      writer.uint32(40).uint32(message.count);
+    }
+    if (message.entries.length !== 0) {
+      writer.uint32(50).bytes(message.entries);
+    }
+    if (message.continues !== false) {
+      writer.uint32(56).bool(message.continues);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FeedBlock {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFeedBlock();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.taskId = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.attempt = reader.uint32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.feed = reader.int32() as any;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.first = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.count = reader.uint32();
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.entries = reader.bytes();
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.continues = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FeedBlock>): FeedBlock {
+    return FeedBlock.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FeedBlock>): FeedBlock {
+    const message = createBaseFeedBlock();
+    message.taskId = (object.taskId !== undefined && object.taskId !== null) ? BigInt(object.taskId) : 0n;
+    message.attempt = object.attempt ?? 0;
+    message.feed = object.feed ?? 0;
+    message.first = (object.first !== undefined && object.first !== null) ? BigInt(object.first) : 0n;
+    message.count = object.count ?? 0;
+    message.entries = object.entries ?? new Uint8Array(0);
+    message.continues = object.continues ?? false;
+    return message;
+  },
+};
+
 /** What workers do. */
 export type WorkersService = typeof WorkersService;
 export const WorkersService = {
@@ -2972,6 +4097,16 @@ export const WorkersService = {
     responseSerialize: (value: Output): Buffer => Buffer.from(Output.encode(value).finish()),
     responseDeserialize: (value: Buffer): Output => Output.decode(value),
   },
+  /** Fetches the journal of a leased task: each step and wait once, without unread signals. */
+  getJournal: {
+    path: "/cronoq.v1.Workers/GetJournal" as const,
+    requestStream: false as const,
+    responseStream: true as const,
+    requestSerialize: (value: GetJournalRequest): Buffer => Buffer.from(GetJournalRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): GetJournalRequest => GetJournalRequest.decode(value),
+    responseSerialize: (value: Journal): Buffer => Buffer.from(Journal.encode(value).finish()),
+    responseDeserialize: (value: Buffer): Journal => Journal.decode(value),
+  },
 } as const;
 
 export interface WorkersServer extends UntypedServiceImplementation {
@@ -2979,6 +4114,8 @@ export interface WorkersServer extends UntypedServiceImplementation {
   work: handleBidiStreamingCall<WorkerMessage, ServerMessage>;
   /** Fetches the output of a task that a leased one depends on. */
   getOutput: handleUnaryCall<GetOutputRequest, Output>;
+  /** Fetches the journal of a leased task: each step and wait once, without unread signals. */
+  getJournal: handleServerStreamingCall<GetJournalRequest, Journal>;
 }
 
 export interface WorkersClient extends Client {
@@ -3002,6 +4139,13 @@ export interface WorkersClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: Output) => void,
   ): ClientUnaryCall;
+  /** Fetches the journal of a leased task: each step and wait once, without unread signals. */
+  getJournal(request: GetJournalRequest, options?: Partial<CallOptions>): ClientReadableStream<Journal>;
+  getJournal(
+    request: GetJournalRequest,
+    metadata?: Metadata,
+    options?: Partial<CallOptions>,
+  ): ClientReadableStream<Journal>;
 }
 
 export const WorkersClient = makeGenericClientConstructor(WorkersService, "cronoq.v1.Workers") as unknown as {

@@ -43,6 +43,7 @@ class Operation(StrEnum):
     """What can be asked of the server; the value is what people read."""
 
     SUBMIT = "submit tasks"
+    SIGNAL = "send a signal to a task"
     CANCEL = "cancel a task"
     RETRY = "retry a task"
     DELETE = "delete a task"
@@ -53,7 +54,7 @@ class Operation(StrEnum):
     WAIT = "wait for results"
     WATCH = "watch statuses"
     WORK = "run tasks as a worker"
-    GET_OUTPUT = "read a parent's output as a worker"
+    GET_OUTPUT = "read a parent's output or a journal as a worker"
     SNAPSHOT = "take a snapshot"
     METRICS = "read metrics"
     LIST_WORKERS = "list workers"
@@ -69,6 +70,7 @@ class Operation(StrEnum):
     BACKFILL_SCHEDULE = "backfill a schedule"
     PAUSE_POOL = "pause or resume a pool"
     SET_RESOURCE = "resize a resource"
+    OUTBOXES = "inspect outboxes, retry or drop refused rows"
     PROFILE = "take a profile of the process"
     MOVE_CLOCK = "move the test clock"
 
@@ -76,6 +78,7 @@ class Operation(StrEnum):
 TASK_OPERATIONS: Final = frozenset(
     {
         Operation.SUBMIT,
+        Operation.SIGNAL,
         Operation.CANCEL,
         Operation.RETRY,
         Operation.DELETE,
@@ -104,7 +107,7 @@ PERMISSIONS: Final[Mapping[Role, frozenset[Operation]]] = {
 }
 """THE permission matrix: the documentation's table and the test's cells are drawn from it."""
 
-SHARED: Final = frozenset({Operation.SET_RESOURCE})
+SHARED: Final = frozenset({Operation.SET_RESOURCE, Operation.OUTBOXES})
 """What concerns all pools at once, so that a credential for some pools is not enough."""
 
 
