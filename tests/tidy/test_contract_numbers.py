@@ -74,14 +74,14 @@ CancelResponse: 1 cancelled bool
 DeleteRequest: 1 task TaskRef
 DeleteResponse: 1 deleted bool
 FeedPart: 1 attempt uint32, 2 first uint64, 3 count uint32, 4 entries bytes, 5 missed uint64,
-    6 ended TaskStatus, 7 continues bool
+    6 ended TaskStatus, 7 continues bool, 8 task_id uint64
 GetRequest: 1 task TaskRef
 ListTasksRequest: 1 pools string *, 2 statuses TaskStatus *, 3 after uint64, 4 limit uint32,
     5 kinds string *, 6 keys string *, 7 tags map<string,string>, 8 tenants string *,
     9 schedule string, 10 newest_first bool
 ListTasksResponse: 1 tasks TaskInfo *, 2 next_after uint64, 3 unavailable_shards string *
 ReadFeedRequest: 1 task TaskRef, 2 feed Feed, 3 attempt uint32, 4 after uint64, 5 wait_s double ?,
-    6 max_bytes uint32
+    6 max_bytes uint32, 7 last uint32
 ResultColumns: 1 ids uint64 *, 2 outputs bytes *, 3 content_type string
 RetryRequest: 1 task TaskRef
 RetryResponse: 1 retried bool

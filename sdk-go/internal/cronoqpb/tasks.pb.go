@@ -2069,7 +2069,9 @@ type ReadFeedRequest struct {
 	// Longest wait for an entry in seconds, cut to the server's limit. Absent: that limit.
 	WaitS *float64 `protobuf:"fixed64,5,opt,name=wait_s,json=waitS,proto3,oneof" json:"wait_s,omitempty"`
 	// About the most bytes of entries to return. 0: the server's choice.
-	MaxBytes      uint32 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	MaxBytes uint32 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// Skip to the last so many entries; of `attempt` if that is set. 0: skip none.
+	Last          uint32 `protobuf:"varint,7,opt,name=last,proto3" json:"last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2146,6 +2148,13 @@ func (x *ReadFeedRequest) GetMaxBytes() uint32 {
 	return 0
 }
 
+func (x *ReadFeedRequest) GetLast() uint32 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
 // Consecutive entries of one attempt's feed.
 type FeedPart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2162,7 +2171,9 @@ type FeedPart struct {
 	// How the task ended, once nothing is left to read. Unspecified: more may come.
 	Ended TaskStatus `protobuf:"varint,6,opt,name=ended,proto3,enum=cronoq.v1.TaskStatus" json:"ended,omitempty"`
 	// Whether the attempt began with a journal, so that it continues the output of the one before.
-	Continues     bool `protobuf:"varint,7,opt,name=continues,proto3" json:"continues,omitempty"`
+	Continues bool `protobuf:"varint,7,opt,name=continues,proto3" json:"continues,omitempty"`
+	// The task, for going on by id after a read by key.
+	TaskId        uint64 `protobuf:"varint,8,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2244,6 +2255,13 @@ func (x *FeedPart) GetContinues() bool {
 		return x.Continues
 	}
 	return false
+}
+
+func (x *FeedPart) GetTaskId() uint64 {
+	if x != nil {
+		return x.TaskId
+	}
+	return 0
 }
 
 var File_cronoq_v1_tasks_proto protoreflect.FileDescriptor
@@ -2387,15 +2405,16 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\fcontent_type\x18\x04 \x01(\tR\vcontentType\x12\x0e\n" +
 	"\x02id\x18\x05 \x01(\tR\x02id\".\n" +
 	"\x0eSignalResponse\x12\x1c\n" +
-	"\tduplicate\x18\x01 \x01(\bR\tduplicate\"\xd2\x01\n" +
+	"\tduplicate\x18\x01 \x01(\bR\tduplicate\"\xe6\x01\n" +
 	"\x0fReadFeedRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12#\n" +
 	"\x04feed\x18\x02 \x01(\x0e2\x0f.cronoq.v1.FeedR\x04feed\x12\x18\n" +
 	"\aattempt\x18\x03 \x01(\rR\aattempt\x12\x14\n" +
 	"\x05after\x18\x04 \x01(\x04R\x05after\x12\x1a\n" +
 	"\x06wait_s\x18\x05 \x01(\x01H\x00R\x05waitS\x88\x01\x01\x12\x1b\n" +
-	"\tmax_bytes\x18\x06 \x01(\rR\bmaxBytesB\t\n" +
-	"\a_wait_s\"\xcd\x01\n" +
+	"\tmax_bytes\x18\x06 \x01(\rR\bmaxBytes\x12\x12\n" +
+	"\x04last\x18\a \x01(\rR\x04lastB\t\n" +
+	"\a_wait_s\"\xe6\x01\n" +
 	"\bFeedPart\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x04R\x05first\x12\x14\n" +
@@ -2403,7 +2422,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\aentries\x18\x04 \x01(\fR\aentries\x12\x16\n" +
 	"\x06missed\x18\x05 \x01(\x04R\x06missed\x12+\n" +
 	"\x05ended\x18\x06 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x05ended\x12\x1c\n" +
-	"\tcontinues\x18\a \x01(\bR\tcontinues*X\n" +
+	"\tcontinues\x18\a \x01(\bR\tcontinues\x12\x17\n" +
+	"\atask_id\x18\b \x01(\x04R\x06taskId*X\n" +
 	"\n" +
 	"BulkAction\x12\x1b\n" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +

@@ -2122,6 +2122,9 @@ pub struct ReadFeedRequest {
     /// About the most bytes of entries to return. 0: the server's choice.
     #[prost(uint32, tag="6")]
     pub max_bytes: u32,
+    /// Skip to the last so many entries; of `attempt` if that is set. 0: skip none.
+    #[prost(uint32, tag="7")]
+    pub last: u32,
 }
 /// Consecutive entries of one attempt's feed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2147,6 +2150,9 @@ pub struct FeedPart {
     /// Whether the attempt began with a journal, so that it continues the output of the one before.
     #[prost(bool, tag="7")]
     pub continues: bool,
+    /// The task, for going on by id after a read by key.
+    #[prost(uint64, tag="8")]
+    pub task_id: u64,
 }
 /// What a bulk call does to each task that it finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

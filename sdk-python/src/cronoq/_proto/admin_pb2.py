@@ -5,111 +5,113 @@
 # source: cronoq/v1/admin.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "cronoq/v1/admin.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'cronoq/v1/admin.proto'
 )
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x15\x63ronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto"\xe3\x03\n\x0cPoolSnapshot\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\r\x12\x0c\n\x04\x62usy\x18\x03 \x01(\r\x12\x0c\n\x04held\x18\x04 \x01(\r\x12\x0f\n\x07\x64\x65sired\x18\x05 \x01(\r\x12\x18\n\x10pending_by_class\x18\x06 \x03(\x04\x12\x14\n\x0creservations\x18\x07 \x01(\x04\x12\x12\n\ndispatched\x18\x08 \x01(\x04\x12\x11\n\tsucceeded\x18\t \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\n \x01(\x04\x12\x1a\n\x12priority_adherence\x18\x0b \x01(\x01\x12\x1c\n\x14\x66ixed_start_hit_rate\x18\x0c \x01(\x01\x12\x13\n\x0butilization\x18\r \x01(\x01\x12\x1b\n\x13schedule_efficiency\x18\x0e \x01(\x01\x12\x12\n\nwait_p50_s\x18\x0f \x01(\x01\x12\x12\n\nwait_p90_s\x18\x10 \x01(\x01\x12\x12\n\nwait_p99_s\x18\x11 \x01(\x01\x12\x0c\n\x04\x63ost\x18\x12 \x01(\x01\x12\x19\n\x11workers_connected\x18\x13 \x01(\x04\x12&\n\x06groups\x18\x14 \x03(\x0b\x32\x16.cronoq.v1.WorkerGroup\x12\x0e\n\x06paused\x18\x15 \x01(\x08\x12\x16\n\x0eoldest_ready_s\x18\x16 \x01(\x01"\x90\x01\n\x0bWorkerGroup\x12\x32\n\x06labels\x18\x01 \x03(\x0b\x32".cronoq.v1.WorkerGroup.LabelsEntry\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\r\x12\x0c\n\x04\x62usy\x18\x03 \x01(\r\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01"\x81\x02\n\x06Totals\x12\x11\n\tsubmitted\x18\x01 \x01(\x04\x12\x12\n\ndispatched\x18\x02 \x01(\x04\x12\x11\n\tsucceeded\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x04\x12\x15\n\rdead_lettered\x18\x05 \x01(\x04\x12\x11\n\tcancelled\x18\x06 \x01(\x04\x12\x0f\n\x07skipped\x18\x07 \x01(\x04\x12\x0e\n\x06missed\x18\x08 \x01(\x04\x12\x0c\n\x04shed\x18\t \x01(\x04\x12\x0f\n\x07retries\x18\n \x01(\x04\x12\x10\n\x08timeouts\x18\x0b \x01(\x04\x12\x16\n\x0elease_expiries\x18\x0c \x01(\x04\x12\x19\n\x11stale_completions\x18\r \x01(\x04"\xf2\x01\n\x10SnapshotResponse\x12&\n\x05pools\x18\x01 \x03(\x0b\x32\x17.cronoq.v1.PoolSnapshot\x12\x12\n\nlive_tasks\x18\x02 \x01(\x04\x12\x0f\n\x07running\x18\x03 \x01(\x04\x12\x0f\n\x07pending\x18\x04 \x01(\x04\x12!\n\x06totals\x18\x05 \x01(\x0b\x32\x11.cronoq.v1.Totals\x12\x19\n\x11workers_connected\x18\x06 \x01(\x04\x12\x1a\n\x12unavailable_shards\x18\x07 \x03(\t\x12&\n\tresources\x18\x08 \x03(\x0b\x32\x13.cronoq.v1.Resource"\xaa\x01\n\x08Resource\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0f\n\x07permits\x18\x03 \x01(\r\x12\x0c\n\x04rate\x18\x04 \x01(\x01\x12\r\n\x05\x62urst\x18\x05 \x01(\r\x12\x0c\n\x04held\x18\x06 \x01(\x04\x12\x0e\n\x06tokens\x18\x07 \x01(\x01\x12\x0f\n\x07waiting\x18\x08 \x01(\x04\x12\x12\n\noverridden\x18\t \x01(\x08\x12\x11\n\tper_value\x18\n \x01(\x08"\xfe\x01\n\x10RecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\n\n\x02tz\x18\x03 \x01(\t\x12%\n\x08template\x18\x04 \x01(\x0b\x32\x13.cronoq.v1.TaskSpec\x12#\n\x07overlap\x18\x06 \x01(\x0e\x32\x12.cronoq.v1.Overlap\x12\x1b\n\x03gap\x18\x07 \x01(\x0e\x32\x0e.cronoq.v1.Gap\x12\x1d\n\x04\x66old\x18\x08 \x01(\x0e\x32\x0f.cronoq.v1.Fold\x12$\n\x08\x63\x61tch_up\x18\t \x01(\x0e\x32\x12.cronoq.v1.CatchUp\x12\x0e\n\x06paused\x18\n \x01(\x08J\x04\x08\x05\x10\x06"B\n\x16RemoveRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\x04pool\x18\x02 \x01(\tH\x00\x88\x01\x01\x42\x07\n\x05_pool"*\n\x17RemoveRecurringResponse\x12\x0f\n\x07removed\x18\x01 \x01(\x08"?\n\x13GetRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\x04pool\x18\x02 \x01(\tH\x00\x88\x01\x01\x42\x07\n\x05_pool"\x8b\x01\n\x0fRecurringDetail\x12&\n\x04info\x18\x01 \x01(\x0b\x32\x18.cronoq.v1.RecurringInfo\x12)\n\x04spec\x18\x02 \x01(\x0b\x32\x1b.cronoq.v1.RecurringRequest\x12\x0f\n\x07skipped\x18\x03 \x01(\x04\x12\x14\n\x0c\x63hain_broken\x18\x04 \x01(\x08"Q\n\x15PauseRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x11\n\x04pool\x18\x03 \x01(\tH\x00\x88\x01\x01\x42\x07\n\x05_pool"C\n\x17TriggerRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\x04pool\x18\x03 \x01(\tH\x00\x88\x01\x01\x42\x07\n\x05_pool"+\n\x18TriggerRecurringResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\x04"\x7f\n\x18\x42\x61\x63kfillRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0c\x66rom_unix_ns\x18\x02 \x01(\x03\x12\x12\n\nto_unix_ns\x18\x03 \x01(\x03\x12\x11\n\x04pool\x18\x04 \x01(\tH\x00\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x42\x07\n\x05_pool"X\n\x19\x42\x61\x63kfillRecurringResponse\x12\x0f\n\x07\x63reated\x18\x01 \x01(\x04\x12\x19\n\x0cnext_unix_ns\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x0f\n\r_next_unix_ns"\x8d\x01\n\x17PreviewRecurringRequest\x12\x0e\n\x04name\x18\x01 \x01(\tH\x00\x12+\n\x04spec\x18\x02 \x01(\x0b\x32\x1b.cronoq.v1.RecurringRequestH\x00\x12\r\n\x05\x63ount\x18\x03 \x01(\r\x12\x11\n\x04pool\x18\x04 \x01(\tH\x01\x88\x01\x01\x42\n\n\x08scheduleB\x07\n\x05_pool".\n\x18PreviewRecurringResponse\x12\x12\n\nat_unix_ns\x18\x01 \x03(\x03" \n\x10PausePoolRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t"!\n\x11ResumePoolRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t"~\n\x12SetResourceRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x07permits\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x11\n\x04rate\x18\x03 \x01(\x01H\x01\x88\x01\x01\x12\x12\n\x05\x62urst\x18\x04 \x01(\rH\x02\x88\x01\x01\x42\n\n\x08_permitsB\x07\n\x05_rateB\x08\n\x06_burst"W\n\x11ListPoolsResponse\x12&\n\x05pools\x18\x01 \x03(\x0b\x32\x17.cronoq.v1.PoolSnapshot\x12\x1a\n\x12unavailable_shards\x18\x02 \x03(\t"[\n\x15ListResourcesResponse\x12&\n\tresources\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.Resource\x12\x1a\n\x12unavailable_shards\x18\x02 \x03(\t"\xea\x01\n\nWorkerInfo\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04pool\x18\x03 \x01(\t\x12\x31\n\x06labels\x18\x04 \x03(\x0b\x32!.cronoq.v1.WorkerInfo.LabelsEntry\x12\r\n\x05slots\x18\x05 \x01(\r\x12\x0c\n\x04\x62usy\x18\x06 \x01(\r\x12\x19\n\x11\x63onnected_unix_ns\x18\x07 \x01(\x03\x12\x0b\n\x03sdk\x18\x08 \x01(\t\x12\r\n\x05kinds\x18\t \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01"Y\n\x13ListWorkersResponse\x12&\n\x07workers\x18\x01 \x03(\x0b\x32\x15.cronoq.v1.WorkerInfo\x12\x1a\n\x12unavailable_shards\x18\x02 \x03(\t"\xc2\x02\n\rRecurringInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\n\n\x02tz\x18\x03 \x01(\t\x12\x0c\n\x04pool\x18\x04 \x01(\t\x12\x0c\n\x04kind\x18\x05 \x01(\t\x12#\n\x07overlap\x18\x06 \x01(\x0e\x32\x12.cronoq.v1.Overlap\x12\x19\n\x0cnext_unix_ns\x18\x07 \x01(\x03H\x00\x88\x01\x01\x12\x19\n\x0clast_task_id\x18\x08 \x01(\x04H\x01\x88\x01\x01\x12\x0e\n\x06paused\x18\t \x01(\x08\x12\x1b\n\x03gap\x18\n \x01(\x0e\x32\x0e.cronoq.v1.Gap\x12\x1d\n\x04\x66old\x18\x0b \x01(\x0e\x32\x0f.cronoq.v1.Fold\x12$\n\x08\x63\x61tch_up\x18\x0c \x01(\x0e\x32\x12.cronoq.v1.CatchUpB\x0f\n\r_next_unix_nsB\x0f\n\r_last_task_id"`\n\x15ListRecurringResponse\x12+\n\tschedules\x18\x01 \x03(\x0b\x32\x18.cronoq.v1.RecurringInfo\x12\x1a\n\x12unavailable_shards\x18\x02 \x03(\t"H\n\nRefusedRow\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0f\n\x07message\x18\x04 \x01(\t"\x8a\x01\n\nOutboxInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\x10\n\x08oldest_s\x18\x04 \x01(\x01\x12\x0f\n\x07refused\x18\x05 \x01(\x04\x12+\n\x0crefused_rows\x18\x06 \x03(\x0b\x32\x15.cronoq.v1.RefusedRow"?\n\x14ListOutboxesResponse\x12\'\n\x08outboxes\x18\x01 \x03(\x0b\x32\x15.cronoq.v1.OutboxInfo"=\n\x12RefusedRowsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08"&\n\x13RefusedRowsResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x04*x\n\x07Overlap\x12\x17\n\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n\x0cOVERLAP_SKIP\x10\x01\x12\x11\n\rOVERLAP_ALLOW\x10\x02\x12\x11\n\rOVERLAP_QUEUE\x10\x03\x12\x1c\n\x18OVERLAP_QUEUE_ON_SUCCESS\x10\x04*;\n\x03Gap\x12\x13\n\x0fGAP_UNSPECIFIED\x10\x00\x12\x11\n\rGAP_RUN_AFTER\x10\x01\x12\x0c\n\x08GAP_SKIP\x10\x02*J\n\x04\x46old\x12\x14\n\x10\x46OLD_UNSPECIFIED\x10\x00\x12\x0e\n\nFOLD_FIRST\x10\x01\x12\r\n\tFOLD_LAST\x10\x02\x12\r\n\tFOLD_BOTH\x10\x03*]\n\x07\x43\x61tchUp\x12\x18\n\x14\x43\x41TCH_UP_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x43\x41TCH_UP_LATEST\x10\x01\x12\x11\n\rCATCH_UP_NONE\x10\x02\x12\x10\n\x0c\x43\x41TCH_UP_ALL\x10\x03\x32\xaa\n\n\x05\x41\x64min\x12\x39\n\x08Snapshot\x12\x10.cronoq.v1.Empty\x1a\x1b.cronoq.v1.SnapshotResponse\x12=\n\x0c\x41\x64\x64Recurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12X\n\x0fRemoveRecurring\x12!.cronoq.v1.RemoveRecurringRequest\x1a".cronoq.v1.RemoveRecurringResponse\x12?\n\x0bListWorkers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListWorkersResponse\x12\x43\n\rListRecurring\x12\x10.cronoq.v1.Empty\x1a .cronoq.v1.ListRecurringResponse\x12J\n\x0cGetRecurring\x12\x1e.cronoq.v1.GetRecurringRequest\x1a\x1a.cronoq.v1.RecurringDetail\x12\x44\n\x0ePauseRecurring\x12 .cronoq.v1.PauseRecurringRequest\x1a\x10.cronoq.v1.Empty\x12[\n\x10TriggerRecurring\x12".cronoq.v1.TriggerRecurringRequest\x1a#.cronoq.v1.TriggerRecurringResponse\x12^\n\x11\x42\x61\x63kfillRecurring\x12#.cronoq.v1.BackfillRecurringRequest\x1a$.cronoq.v1.BackfillRecurringResponse\x12[\n\x10PreviewRecurring\x12".cronoq.v1.PreviewRecurringRequest\x1a#.cronoq.v1.PreviewRecurringResponse\x12;\n\tListPools\x12\x10.cronoq.v1.Empty\x1a\x1c.cronoq.v1.ListPoolsResponse\x12:\n\tPausePool\x12\x1b.cronoq.v1.PausePoolRequest\x1a\x10.cronoq.v1.Empty\x12<\n\nResumePool\x12\x1c.cronoq.v1.ResumePoolRequest\x1a\x10.cronoq.v1.Empty\x12\x43\n\rListResources\x12\x10.cronoq.v1.Empty\x1a .cronoq.v1.ListResourcesResponse\x12\x41\n\x0bSetResource\x12\x1d.cronoq.v1.SetResourceRequest\x1a\x13.cronoq.v1.Resource\x12\x41\n\x0cListOutboxes\x12\x10.cronoq.v1.Empty\x1a\x1f.cronoq.v1.ListOutboxesResponse\x12L\n\x0bRetryOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponse\x12K\n\nDropOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3'
-)
+from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
+
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x63ronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto\"\xe3\x03\n\x0cPoolSnapshot\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\r\x12\x0c\n\x04\x62usy\x18\x03 \x01(\r\x12\x0c\n\x04held\x18\x04 \x01(\r\x12\x0f\n\x07\x64\x65sired\x18\x05 \x01(\r\x12\x18\n\x10pending_by_class\x18\x06 \x03(\x04\x12\x14\n\x0creservations\x18\x07 \x01(\x04\x12\x12\n\ndispatched\x18\x08 \x01(\x04\x12\x11\n\tsucceeded\x18\t \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\n \x01(\x04\x12\x1a\n\x12priority_adherence\x18\x0b \x01(\x01\x12\x1c\n\x14\x66ixed_start_hit_rate\x18\x0c \x01(\x01\x12\x13\n\x0butilization\x18\r \x01(\x01\x12\x1b\n\x13schedule_efficiency\x18\x0e \x01(\x01\x12\x12\n\nwait_p50_s\x18\x0f \x01(\x01\x12\x12\n\nwait_p90_s\x18\x10 \x01(\x01\x12\x12\n\nwait_p99_s\x18\x11 \x01(\x01\x12\x0c\n\x04\x63ost\x18\x12 \x01(\x01\x12\x19\n\x11workers_connected\x18\x13 \x01(\x04\x12&\n\x06groups\x18\x14 \x03(\x0b\x32\x16.cronoq.v1.WorkerGroup\x12\x0e\n\x06paused\x18\x15 \x01(\x08\x12\x16\n\x0eoldest_ready_s\x18\x16 \x01(\x01\"\x90\x01\n\x0bWorkerGroup\x12\x32\n\x06labels\x18\x01 \x03(\x0b\x32\".cronoq.v1.WorkerGroup.LabelsEntry\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\r\x12\x0c\n\x04\x62usy\x18\x03 \x01(\r\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x81\x02\n\x06Totals\x12\x11\n\tsubmitted\x18\x01 \x01(\x04\x12\x12\n\ndispatched\x18\x02 \x01(\x04\x12\x11\n\tsucceeded\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x04\x12\x15\n\rdead_lettered\x18\x05 \x01(\x04\x12\x11\n\tcancelled\x18\x06 \x01(\x04\x12\x0f\n\x07skipped\x18\x07 \x01(\x04\x12\x0e\n\x06missed\x18\x08 \x01(\x04\x12\x0c\n\x04shed\x18\t \x01(\x04\x12\x0f\n\x07retries\x18\n \x01(\x04\x12\x10\n\x08timeouts\x18\x0b \x01(\x04\x12\x16\n\x0elease_expiries\x18\x0c \x01(\x04\x12\x19\n\x11stale_completions\x18\r \x01(\x04\"\xf2\x01\n\x10SnapshotResponse\x12&\n\x05pools\x18\x01 \x03(\x0b\x32\x17.cronoq.v1.PoolSnapshot\x12\x12\n\nlive_tasks\x18\x02 \x01(\x04\x12\x0f\n\x07running\x18\x03 \x01(\x04\x12\x0f\n\x07pending\x18\x04 \x01(\x04\x12!\n\x06totals\x18\x05 \x01(\x0b\x32\x11.cronoq.v1.Totals\x12\x19\n\x11workers_connected\x18\x06 \x01(\x04\x12\x1a\n\x12unavailable_shards\x18\x07 \x03(\t\x12&\n\tresources\x18\x08 \x03(\x0b\x32\x13.cronoq.v1.Resource\"\xaa\x01\n\x08Resource\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0f\n\x07permits\x18\x03 \x01(\r\x12\x0c\n\x04rate\x18\x04 \x01(\x01\x12\r\n\x05\x62urst\x18\x05 \x01(\r\x12\x0c\n\x04held\x18\x06 \x01(\x04\x12\x0e\n\x06tokens\x18\x07 \x01(\x01\x12\x0f\n\x07waiting\x18\x08 \x01(\x04\x12\x12\n\noverridden\x18\t \x01(\x08\x12\x11\n\tper_value\x18\n \x01(\x08\"\xfe\x01\n\x10RecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\n\n\x02tz\x18\x03 \x01(\t\x12%\n\x08template\x18\x04 \x01(\x0b\x32\x13.cronoq.v1.TaskSpec\x12#\n\x07overlap\x18\x06 \x01(\x0e\x32\x12.cronoq.v1.Overlap\x12\x1b\n\x03gap\x18\x07 \x01(\x0e\x32\x0e.cronoq.v1.Gap\x12\x1d\n\x04\x66old\x18\x08 \x01(\x0e\x32\x0f.cronoq.v1.Fold\x12$\n\x08\x63\x61tch_up\x18\t \x01(\x0e\x32\x12.cronoq.v1.CatchUp\x12\x0e\n\x06paused\x18\n \x01(\x08J\x04\x08\x05\x10\x06\"B\n\x16RemoveRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\x04pool\x18\x02 \x01(\tH\x00\x88\x01\x01\x42\x07\n\x05_pool\"*\n\x17RemoveRecurringResponse\x12\x0f\n\x07removed\x18\x01 \x01(\x08\"?\n\x13GetRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\x04pool\x18\x02 \x01(\tH\x00\x88\x01\x01\x42\x07\n\x05_pool\"\x8b\x01\n\x0fRecurringDetail\x12&\n\x04info\x18\x01 \x01(\x0b\x32\x18.cronoq.v1.RecurringInfo\x12)\n\x04spec\x18\x02 \x01(\x0b\x32\x1b.cronoq.v1.RecurringRequest\x12\x0f\n\x07skipped\x18\x03 \x01(\x04\x12\x14\n\x0c\x63hain_broken\x18\x04 \x01(\x08\"Q\n\x15PauseRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x11\n\x04pool\x18\x03 \x01(\tH\x00\x88\x01\x01\x42\x07\n\x05_pool\"C\n\x17TriggerRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\x04pool\x18\x03 \x01(\tH\x00\x88\x01\x01\x42\x07\n\x05_pool\"+\n\x18TriggerRecurringResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\x04\"\x7f\n\x18\x42\x61\x63kfillRecurringRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0c\x66rom_unix_ns\x18\x02 \x01(\x03\x12\x12\n\nto_unix_ns\x18\x03 \x01(\x03\x12\x11\n\x04pool\x18\x04 \x01(\tH\x00\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x42\x07\n\x05_pool\"X\n\x19\x42\x61\x63kfillRecurringResponse\x12\x0f\n\x07\x63reated\x18\x01 \x01(\x04\x12\x19\n\x0cnext_unix_ns\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x0f\n\r_next_unix_ns\"\x8d\x01\n\x17PreviewRecurringRequest\x12\x0e\n\x04name\x18\x01 \x01(\tH\x00\x12+\n\x04spec\x18\x02 \x01(\x0b\x32\x1b.cronoq.v1.RecurringRequestH\x00\x12\r\n\x05\x63ount\x18\x03 \x01(\r\x12\x11\n\x04pool\x18\x04 \x01(\tH\x01\x88\x01\x01\x42\n\n\x08scheduleB\x07\n\x05_pool\".\n\x18PreviewRecurringResponse\x12\x12\n\nat_unix_ns\x18\x01 \x03(\x03\" \n\x10PausePoolRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\"!\n\x11ResumePoolRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\"~\n\x12SetResourceRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x07permits\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x11\n\x04rate\x18\x03 \x01(\x01H\x01\x88\x01\x01\x12\x12\n\x05\x62urst\x18\x04 \x01(\rH\x02\x88\x01\x01\x42\n\n\x08_permitsB\x07\n\x05_rateB\x08\n\x06_burst\"W\n\x11ListPoolsResponse\x12&\n\x05pools\x18\x01 \x03(\x0b\x32\x17.cronoq.v1.PoolSnapshot\x12\x1a\n\x12unavailable_shards\x18\x02 \x03(\t\"[\n\x15ListResourcesResponse\x12&\n\tresources\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.Resource\x12\x1a\n\x12unavailable_shards\x18\x02 \x03(\t\"\xea\x01\n\nWorkerInfo\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04pool\x18\x03 \x01(\t\x12\x31\n\x06labels\x18\x04 \x03(\x0b\x32!.cronoq.v1.WorkerInfo.LabelsEntry\x12\r\n\x05slots\x18\x05 \x01(\r\x12\x0c\n\x04\x62usy\x18\x06 \x01(\r\x12\x19\n\x11\x63onnected_unix_ns\x18\x07 \x01(\x03\x12\x0b\n\x03sdk\x18\x08 \x01(\t\x12\r\n\x05kinds\x18\t \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"Y\n\x13ListWorkersResponse\x12&\n\x07workers\x18\x01 \x03(\x0b\x32\x15.cronoq.v1.WorkerInfo\x12\x1a\n\x12unavailable_shards\x18\x02 \x03(\t\"\xc2\x02\n\rRecurringInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\n\n\x02tz\x18\x03 \x01(\t\x12\x0c\n\x04pool\x18\x04 \x01(\t\x12\x0c\n\x04kind\x18\x05 \x01(\t\x12#\n\x07overlap\x18\x06 \x01(\x0e\x32\x12.cronoq.v1.Overlap\x12\x19\n\x0cnext_unix_ns\x18\x07 \x01(\x03H\x00\x88\x01\x01\x12\x19\n\x0clast_task_id\x18\x08 \x01(\x04H\x01\x88\x01\x01\x12\x0e\n\x06paused\x18\t \x01(\x08\x12\x1b\n\x03gap\x18\n \x01(\x0e\x32\x0e.cronoq.v1.Gap\x12\x1d\n\x04\x66old\x18\x0b \x01(\x0e\x32\x0f.cronoq.v1.Fold\x12$\n\x08\x63\x61tch_up\x18\x0c \x01(\x0e\x32\x12.cronoq.v1.CatchUpB\x0f\n\r_next_unix_nsB\x0f\n\r_last_task_id\"`\n\x15ListRecurringResponse\x12+\n\tschedules\x18\x01 \x03(\x0b\x32\x18.cronoq.v1.RecurringInfo\x12\x1a\n\x12unavailable_shards\x18\x02 \x03(\t\"H\n\nRefusedRow\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0f\n\x07message\x18\x04 \x01(\t\"\x8a\x01\n\nOutboxInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\x10\n\x08oldest_s\x18\x04 \x01(\x01\x12\x0f\n\x07refused\x18\x05 \x01(\x04\x12+\n\x0crefused_rows\x18\x06 \x03(\x0b\x32\x15.cronoq.v1.RefusedRow\"?\n\x14ListOutboxesResponse\x12\'\n\x08outboxes\x18\x01 \x03(\x0b\x32\x15.cronoq.v1.OutboxInfo\"=\n\x12RefusedRowsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\"&\n\x13RefusedRowsResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x04*x\n\x07Overlap\x12\x17\n\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n\x0cOVERLAP_SKIP\x10\x01\x12\x11\n\rOVERLAP_ALLOW\x10\x02\x12\x11\n\rOVERLAP_QUEUE\x10\x03\x12\x1c\n\x18OVERLAP_QUEUE_ON_SUCCESS\x10\x04*;\n\x03Gap\x12\x13\n\x0fGAP_UNSPECIFIED\x10\x00\x12\x11\n\rGAP_RUN_AFTER\x10\x01\x12\x0c\n\x08GAP_SKIP\x10\x02*J\n\x04\x46old\x12\x14\n\x10\x46OLD_UNSPECIFIED\x10\x00\x12\x0e\n\nFOLD_FIRST\x10\x01\x12\r\n\tFOLD_LAST\x10\x02\x12\r\n\tFOLD_BOTH\x10\x03*]\n\x07\x43\x61tchUp\x12\x18\n\x14\x43\x41TCH_UP_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x43\x41TCH_UP_LATEST\x10\x01\x12\x11\n\rCATCH_UP_NONE\x10\x02\x12\x10\n\x0c\x43\x41TCH_UP_ALL\x10\x03\x32\xaa\n\n\x05\x41\x64min\x12\x39\n\x08Snapshot\x12\x10.cronoq.v1.Empty\x1a\x1b.cronoq.v1.SnapshotResponse\x12=\n\x0c\x41\x64\x64Recurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12X\n\x0fRemoveRecurring\x12!.cronoq.v1.RemoveRecurringRequest\x1a\".cronoq.v1.RemoveRecurringResponse\x12?\n\x0bListWorkers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListWorkersResponse\x12\x43\n\rListRecurring\x12\x10.cronoq.v1.Empty\x1a .cronoq.v1.ListRecurringResponse\x12J\n\x0cGetRecurring\x12\x1e.cronoq.v1.GetRecurringRequest\x1a\x1a.cronoq.v1.RecurringDetail\x12\x44\n\x0ePauseRecurring\x12 .cronoq.v1.PauseRecurringRequest\x1a\x10.cronoq.v1.Empty\x12[\n\x10TriggerRecurring\x12\".cronoq.v1.TriggerRecurringRequest\x1a#.cronoq.v1.TriggerRecurringResponse\x12^\n\x11\x42\x61\x63kfillRecurring\x12#.cronoq.v1.BackfillRecurringRequest\x1a$.cronoq.v1.BackfillRecurringResponse\x12[\n\x10PreviewRecurring\x12\".cronoq.v1.PreviewRecurringRequest\x1a#.cronoq.v1.PreviewRecurringResponse\x12;\n\tListPools\x12\x10.cronoq.v1.Empty\x1a\x1c.cronoq.v1.ListPoolsResponse\x12:\n\tPausePool\x12\x1b.cronoq.v1.PausePoolRequest\x1a\x10.cronoq.v1.Empty\x12<\n\nResumePool\x12\x1c.cronoq.v1.ResumePoolRequest\x1a\x10.cronoq.v1.Empty\x12\x43\n\rListResources\x12\x10.cronoq.v1.Empty\x1a .cronoq.v1.ListResourcesResponse\x12\x41\n\x0bSetResource\x12\x1d.cronoq.v1.SetResourceRequest\x1a\x13.cronoq.v1.Resource\x12\x41\n\x0cListOutboxes\x12\x10.cronoq.v1.Empty\x1a\x1f.cronoq.v1.ListOutboxesResponse\x12L\n\x0bRetryOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponse\x12K\n\nDropOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "cronoq._proto.admin_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'cronoq._proto.admin_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals[
-        "DESCRIPTOR"
-    ]._serialized_options = b"Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb"
-    _globals["_WORKERGROUP_LABELSENTRY"]._loaded_options = None
-    _globals["_WORKERGROUP_LABELSENTRY"]._serialized_options = b"8\001"
-    _globals["_WORKERINFO_LABELSENTRY"]._loaded_options = None
-    _globals["_WORKERINFO_LABELSENTRY"]._serialized_options = b"8\001"
-    _globals["_OVERLAP"]._serialized_start = 4066
-    _globals["_OVERLAP"]._serialized_end = 4186
-    _globals["_GAP"]._serialized_start = 4188
-    _globals["_GAP"]._serialized_end = 4247
-    _globals["_FOLD"]._serialized_start = 4249
-    _globals["_FOLD"]._serialized_end = 4323
-    _globals["_CATCHUP"]._serialized_start = 4325
-    _globals["_CATCHUP"]._serialized_end = 4418
-    _globals["_POOLSNAPSHOT"]._serialized_start = 59
-    _globals["_POOLSNAPSHOT"]._serialized_end = 542
-    _globals["_WORKERGROUP"]._serialized_start = 545
-    _globals["_WORKERGROUP"]._serialized_end = 689
-    _globals["_WORKERGROUP_LABELSENTRY"]._serialized_start = 644
-    _globals["_WORKERGROUP_LABELSENTRY"]._serialized_end = 689
-    _globals["_TOTALS"]._serialized_start = 692
-    _globals["_TOTALS"]._serialized_end = 949
-    _globals["_SNAPSHOTRESPONSE"]._serialized_start = 952
-    _globals["_SNAPSHOTRESPONSE"]._serialized_end = 1194
-    _globals["_RESOURCE"]._serialized_start = 1197
-    _globals["_RESOURCE"]._serialized_end = 1367
-    _globals["_RECURRINGREQUEST"]._serialized_start = 1370
-    _globals["_RECURRINGREQUEST"]._serialized_end = 1624
-    _globals["_REMOVERECURRINGREQUEST"]._serialized_start = 1626
-    _globals["_REMOVERECURRINGREQUEST"]._serialized_end = 1692
-    _globals["_REMOVERECURRINGRESPONSE"]._serialized_start = 1694
-    _globals["_REMOVERECURRINGRESPONSE"]._serialized_end = 1736
-    _globals["_GETRECURRINGREQUEST"]._serialized_start = 1738
-    _globals["_GETRECURRINGREQUEST"]._serialized_end = 1801
-    _globals["_RECURRINGDETAIL"]._serialized_start = 1804
-    _globals["_RECURRINGDETAIL"]._serialized_end = 1943
-    _globals["_PAUSERECURRINGREQUEST"]._serialized_start = 1945
-    _globals["_PAUSERECURRINGREQUEST"]._serialized_end = 2026
-    _globals["_TRIGGERRECURRINGREQUEST"]._serialized_start = 2028
-    _globals["_TRIGGERRECURRINGREQUEST"]._serialized_end = 2095
-    _globals["_TRIGGERRECURRINGRESPONSE"]._serialized_start = 2097
-    _globals["_TRIGGERRECURRINGRESPONSE"]._serialized_end = 2140
-    _globals["_BACKFILLRECURRINGREQUEST"]._serialized_start = 2142
-    _globals["_BACKFILLRECURRINGREQUEST"]._serialized_end = 2269
-    _globals["_BACKFILLRECURRINGRESPONSE"]._serialized_start = 2271
-    _globals["_BACKFILLRECURRINGRESPONSE"]._serialized_end = 2359
-    _globals["_PREVIEWRECURRINGREQUEST"]._serialized_start = 2362
-    _globals["_PREVIEWRECURRINGREQUEST"]._serialized_end = 2503
-    _globals["_PREVIEWRECURRINGRESPONSE"]._serialized_start = 2505
-    _globals["_PREVIEWRECURRINGRESPONSE"]._serialized_end = 2551
-    _globals["_PAUSEPOOLREQUEST"]._serialized_start = 2553
-    _globals["_PAUSEPOOLREQUEST"]._serialized_end = 2585
-    _globals["_RESUMEPOOLREQUEST"]._serialized_start = 2587
-    _globals["_RESUMEPOOLREQUEST"]._serialized_end = 2620
-    _globals["_SETRESOURCEREQUEST"]._serialized_start = 2622
-    _globals["_SETRESOURCEREQUEST"]._serialized_end = 2748
-    _globals["_LISTPOOLSRESPONSE"]._serialized_start = 2750
-    _globals["_LISTPOOLSRESPONSE"]._serialized_end = 2837
-    _globals["_LISTRESOURCESRESPONSE"]._serialized_start = 2839
-    _globals["_LISTRESOURCESRESPONSE"]._serialized_end = 2930
-    _globals["_WORKERINFO"]._serialized_start = 2933
-    _globals["_WORKERINFO"]._serialized_end = 3167
-    _globals["_WORKERINFO_LABELSENTRY"]._serialized_start = 644
-    _globals["_WORKERINFO_LABELSENTRY"]._serialized_end = 689
-    _globals["_LISTWORKERSRESPONSE"]._serialized_start = 3169
-    _globals["_LISTWORKERSRESPONSE"]._serialized_end = 3258
-    _globals["_RECURRINGINFO"]._serialized_start = 3261
-    _globals["_RECURRINGINFO"]._serialized_end = 3583
-    _globals["_LISTRECURRINGRESPONSE"]._serialized_start = 3585
-    _globals["_LISTRECURRINGRESPONSE"]._serialized_end = 3681
-    _globals["_REFUSEDROW"]._serialized_start = 3683
-    _globals["_REFUSEDROW"]._serialized_end = 3755
-    _globals["_OUTBOXINFO"]._serialized_start = 3758
-    _globals["_OUTBOXINFO"]._serialized_end = 3896
-    _globals["_LISTOUTBOXESRESPONSE"]._serialized_start = 3898
-    _globals["_LISTOUTBOXESRESPONSE"]._serialized_end = 3961
-    _globals["_REFUSEDROWSREQUEST"]._serialized_start = 3963
-    _globals["_REFUSEDROWSREQUEST"]._serialized_end = 4024
-    _globals["_REFUSEDROWSRESPONSE"]._serialized_start = 4026
-    _globals["_REFUSEDROWSRESPONSE"]._serialized_end = 4064
-    _globals["_ADMIN"]._serialized_start = 4421
-    _globals["_ADMIN"]._serialized_end = 5743
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb'
+  _globals['_WORKERGROUP_LABELSENTRY']._loaded_options = None
+  _globals['_WORKERGROUP_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_WORKERINFO_LABELSENTRY']._loaded_options = None
+  _globals['_WORKERINFO_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_OVERLAP']._serialized_start=4066
+  _globals['_OVERLAP']._serialized_end=4186
+  _globals['_GAP']._serialized_start=4188
+  _globals['_GAP']._serialized_end=4247
+  _globals['_FOLD']._serialized_start=4249
+  _globals['_FOLD']._serialized_end=4323
+  _globals['_CATCHUP']._serialized_start=4325
+  _globals['_CATCHUP']._serialized_end=4418
+  _globals['_POOLSNAPSHOT']._serialized_start=59
+  _globals['_POOLSNAPSHOT']._serialized_end=542
+  _globals['_WORKERGROUP']._serialized_start=545
+  _globals['_WORKERGROUP']._serialized_end=689
+  _globals['_WORKERGROUP_LABELSENTRY']._serialized_start=644
+  _globals['_WORKERGROUP_LABELSENTRY']._serialized_end=689
+  _globals['_TOTALS']._serialized_start=692
+  _globals['_TOTALS']._serialized_end=949
+  _globals['_SNAPSHOTRESPONSE']._serialized_start=952
+  _globals['_SNAPSHOTRESPONSE']._serialized_end=1194
+  _globals['_RESOURCE']._serialized_start=1197
+  _globals['_RESOURCE']._serialized_end=1367
+  _globals['_RECURRINGREQUEST']._serialized_start=1370
+  _globals['_RECURRINGREQUEST']._serialized_end=1624
+  _globals['_REMOVERECURRINGREQUEST']._serialized_start=1626
+  _globals['_REMOVERECURRINGREQUEST']._serialized_end=1692
+  _globals['_REMOVERECURRINGRESPONSE']._serialized_start=1694
+  _globals['_REMOVERECURRINGRESPONSE']._serialized_end=1736
+  _globals['_GETRECURRINGREQUEST']._serialized_start=1738
+  _globals['_GETRECURRINGREQUEST']._serialized_end=1801
+  _globals['_RECURRINGDETAIL']._serialized_start=1804
+  _globals['_RECURRINGDETAIL']._serialized_end=1943
+  _globals['_PAUSERECURRINGREQUEST']._serialized_start=1945
+  _globals['_PAUSERECURRINGREQUEST']._serialized_end=2026
+  _globals['_TRIGGERRECURRINGREQUEST']._serialized_start=2028
+  _globals['_TRIGGERRECURRINGREQUEST']._serialized_end=2095
+  _globals['_TRIGGERRECURRINGRESPONSE']._serialized_start=2097
+  _globals['_TRIGGERRECURRINGRESPONSE']._serialized_end=2140
+  _globals['_BACKFILLRECURRINGREQUEST']._serialized_start=2142
+  _globals['_BACKFILLRECURRINGREQUEST']._serialized_end=2269
+  _globals['_BACKFILLRECURRINGRESPONSE']._serialized_start=2271
+  _globals['_BACKFILLRECURRINGRESPONSE']._serialized_end=2359
+  _globals['_PREVIEWRECURRINGREQUEST']._serialized_start=2362
+  _globals['_PREVIEWRECURRINGREQUEST']._serialized_end=2503
+  _globals['_PREVIEWRECURRINGRESPONSE']._serialized_start=2505
+  _globals['_PREVIEWRECURRINGRESPONSE']._serialized_end=2551
+  _globals['_PAUSEPOOLREQUEST']._serialized_start=2553
+  _globals['_PAUSEPOOLREQUEST']._serialized_end=2585
+  _globals['_RESUMEPOOLREQUEST']._serialized_start=2587
+  _globals['_RESUMEPOOLREQUEST']._serialized_end=2620
+  _globals['_SETRESOURCEREQUEST']._serialized_start=2622
+  _globals['_SETRESOURCEREQUEST']._serialized_end=2748
+  _globals['_LISTPOOLSRESPONSE']._serialized_start=2750
+  _globals['_LISTPOOLSRESPONSE']._serialized_end=2837
+  _globals['_LISTRESOURCESRESPONSE']._serialized_start=2839
+  _globals['_LISTRESOURCESRESPONSE']._serialized_end=2930
+  _globals['_WORKERINFO']._serialized_start=2933
+  _globals['_WORKERINFO']._serialized_end=3167
+  _globals['_WORKERINFO_LABELSENTRY']._serialized_start=644
+  _globals['_WORKERINFO_LABELSENTRY']._serialized_end=689
+  _globals['_LISTWORKERSRESPONSE']._serialized_start=3169
+  _globals['_LISTWORKERSRESPONSE']._serialized_end=3258
+  _globals['_RECURRINGINFO']._serialized_start=3261
+  _globals['_RECURRINGINFO']._serialized_end=3583
+  _globals['_LISTRECURRINGRESPONSE']._serialized_start=3585
+  _globals['_LISTRECURRINGRESPONSE']._serialized_end=3681
+  _globals['_REFUSEDROW']._serialized_start=3683
+  _globals['_REFUSEDROW']._serialized_end=3755
+  _globals['_OUTBOXINFO']._serialized_start=3758
+  _globals['_OUTBOXINFO']._serialized_end=3896
+  _globals['_LISTOUTBOXESRESPONSE']._serialized_start=3898
+  _globals['_LISTOUTBOXESRESPONSE']._serialized_end=3961
+  _globals['_REFUSEDROWSREQUEST']._serialized_start=3963
+  _globals['_REFUSEDROWSREQUEST']._serialized_end=4024
+  _globals['_REFUSEDROWSRESPONSE']._serialized_start=4026
+  _globals['_REFUSEDROWSRESPONSE']._serialized_end=4064
+  _globals['_ADMIN']._serialized_start=4421
+  _globals['_ADMIN']._serialized_end=5743
 # @@protoc_insertion_point(module_scope)

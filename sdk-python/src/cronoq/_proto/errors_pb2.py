@@ -5,33 +5,34 @@
 # source: cronoq/v1/errors.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "cronoq/v1/errors.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'cronoq/v1/errors.proto'
 )
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x16\x63ronoq/v1/errors.proto\x12\tcronoq.v1*\xc9\x0c\n\x0b\x45rrorReason\x12\x1c\n\x18\x45RROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x45RROR_REASON_INVALID_FIELD\x10\x01\x12\x1f\n\x1b\x45RROR_REASON_FIELD_CONFLICT\x10\x02\x12\x1a\n\x16\x45RROR_REASON_TOO_LARGE\x10\x03\x12\x16\n\x12\x45RROR_REASON_CYCLE\x10\x04\x12\'\n#ERROR_REASON_DUPLICATE_KEY_IN_BATCH\x10\x05\x12 \n\x1c\x45RROR_REASON_BATCH_TOO_LARGE\x10\x06\x12!\n\x1d\x45RROR_REASON_RESOURCE_UNKNOWN\x10\x07\x12*\n&ERROR_REASON_RESOURCE_EXCEEDS_CAPACITY\x10\x08\x12\'\n#ERROR_REASON_CROSS_SHARD_DEPENDENCY\x10\t\x12"\n\x1e\x45RROR_REASON_CROSS_SHARD_BATCH\x10\n\x12%\n!ERROR_REASON_CROSS_SHARD_RESOURCE\x10\x0b\x12\x1d\n\x19\x45RROR_REASON_CRON_INVALID\x10\x0c\x12!\n\x1d\x45RROR_REASON_CRON_NEVER_FIRES\x10\r\x12\x1d\n\x19\x45RROR_REASON_ZONE_UNKNOWN\x10\x0e\x12 \n\x1c\x45RROR_REASON_UNAUTHENTICATED\x10\x0f\x12!\n\x1d\x45RROR_REASON_ROLE_NOT_ALLOWED\x10\x10\x12!\n\x1d\x45RROR_REASON_POOL_NOT_ALLOWED\x10\x11\x12"\n\x1e\x45RROR_REASON_LABEL_NOT_ALLOWED\x10\x12\x12#\n\x1f\x45RROR_REASON_TENANT_NOT_ALLOWED\x10\x13\x12\x1b\n\x17\x45RROR_REASON_KEY_IN_USE\x10\x14\x12\x1d\n\x19\x45RROR_REASON_TASK_UNKNOWN\x10\x15\x12\x1d\n\x19\x45RROR_REASON_POOL_UNKNOWN\x10\x16\x12#\n\x1f\x45RROR_REASON_DEPENDENCY_UNKNOWN\x10\x17\x12!\n\x1d\x45RROR_REASON_SCHEDULE_UNKNOWN\x10\x18\x12#\n\x1f\x45RROR_REASON_RESOURCE_NOT_FOUND\x10\x19\x12%\n!ERROR_REASON_RESERVATION_CONFLICT\x10\x1a\x12\x1c\n\x18\x45RROR_REASON_WRONG_SHARD\x10\x1b\x12\x1e\n\x1a\x45RROR_REASON_KEY_AMBIGUOUS\x10\x1c\x12&\n"ERROR_REASON_DEPENDENCY_IMPOSSIBLE\x10\x1d\x12\x1d\n\x19\x45RROR_REASON_NOT_TERMINAL\x10\x1e\x12\x1b\n\x17\x45RROR_REASON_QUEUE_FULL\x10\x1f\x12\x1a\n\x16\x45RROR_REASON_SHED_NONE\x10 \x12"\n\x1e\x45RROR_REASON_TOO_MANY_REQUESTS\x10!\x12!\n\x1d\x45RROR_REASON_TOO_MANY_STREAMS\x10"\x12\x1d\n\x19\x45RROR_REASON_RATE_LIMITED\x10#\x12\x1b\n\x17\x45RROR_REASON_NOT_LEADER\x10$\x12\x19\n\x15\x45RROR_REASON_STOPPING\x10%\x12"\n\x1e\x45RROR_REASON_STORE_UNAVAILABLE\x10&\x12"\n\x1e\x45RROR_REASON_SHARD_UNAVAILABLE\x10\'\x12\x1d\n\x19\x45RROR_REASON_WAIT_TIMEOUT\x10(\x12\x1f\n\x1b\x45RROR_REASON_WATCH_TOO_SLOW\x10)\x12\x1f\n\x1b\x45RROR_REASON_CURSOR_UNKNOWN\x10*\x12\x1c\n\x18\x45RROR_REASON_UNSUPPORTED\x10+\x12\x1e\n\x1a\x45RROR_REASON_IDS_EXHAUSTED\x10,\x12\x19\n\x15\x45RROR_REASON_INTERNAL\x10-\x12\x1b\n\x17\x45RROR_REASON_TASK_ENDED\x10.\x12\x1d\n\x19\x45RROR_REASON_MAILBOX_FULL\x10/B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3'
-)
+
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16\x63ronoq/v1/errors.proto\x12\tcronoq.v1*\xc9\x0c\n\x0b\x45rrorReason\x12\x1c\n\x18\x45RROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x45RROR_REASON_INVALID_FIELD\x10\x01\x12\x1f\n\x1b\x45RROR_REASON_FIELD_CONFLICT\x10\x02\x12\x1a\n\x16\x45RROR_REASON_TOO_LARGE\x10\x03\x12\x16\n\x12\x45RROR_REASON_CYCLE\x10\x04\x12\'\n#ERROR_REASON_DUPLICATE_KEY_IN_BATCH\x10\x05\x12 \n\x1c\x45RROR_REASON_BATCH_TOO_LARGE\x10\x06\x12!\n\x1d\x45RROR_REASON_RESOURCE_UNKNOWN\x10\x07\x12*\n&ERROR_REASON_RESOURCE_EXCEEDS_CAPACITY\x10\x08\x12\'\n#ERROR_REASON_CROSS_SHARD_DEPENDENCY\x10\t\x12\"\n\x1e\x45RROR_REASON_CROSS_SHARD_BATCH\x10\n\x12%\n!ERROR_REASON_CROSS_SHARD_RESOURCE\x10\x0b\x12\x1d\n\x19\x45RROR_REASON_CRON_INVALID\x10\x0c\x12!\n\x1d\x45RROR_REASON_CRON_NEVER_FIRES\x10\r\x12\x1d\n\x19\x45RROR_REASON_ZONE_UNKNOWN\x10\x0e\x12 \n\x1c\x45RROR_REASON_UNAUTHENTICATED\x10\x0f\x12!\n\x1d\x45RROR_REASON_ROLE_NOT_ALLOWED\x10\x10\x12!\n\x1d\x45RROR_REASON_POOL_NOT_ALLOWED\x10\x11\x12\"\n\x1e\x45RROR_REASON_LABEL_NOT_ALLOWED\x10\x12\x12#\n\x1f\x45RROR_REASON_TENANT_NOT_ALLOWED\x10\x13\x12\x1b\n\x17\x45RROR_REASON_KEY_IN_USE\x10\x14\x12\x1d\n\x19\x45RROR_REASON_TASK_UNKNOWN\x10\x15\x12\x1d\n\x19\x45RROR_REASON_POOL_UNKNOWN\x10\x16\x12#\n\x1f\x45RROR_REASON_DEPENDENCY_UNKNOWN\x10\x17\x12!\n\x1d\x45RROR_REASON_SCHEDULE_UNKNOWN\x10\x18\x12#\n\x1f\x45RROR_REASON_RESOURCE_NOT_FOUND\x10\x19\x12%\n!ERROR_REASON_RESERVATION_CONFLICT\x10\x1a\x12\x1c\n\x18\x45RROR_REASON_WRONG_SHARD\x10\x1b\x12\x1e\n\x1a\x45RROR_REASON_KEY_AMBIGUOUS\x10\x1c\x12&\n\"ERROR_REASON_DEPENDENCY_IMPOSSIBLE\x10\x1d\x12\x1d\n\x19\x45RROR_REASON_NOT_TERMINAL\x10\x1e\x12\x1b\n\x17\x45RROR_REASON_QUEUE_FULL\x10\x1f\x12\x1a\n\x16\x45RROR_REASON_SHED_NONE\x10 \x12\"\n\x1e\x45RROR_REASON_TOO_MANY_REQUESTS\x10!\x12!\n\x1d\x45RROR_REASON_TOO_MANY_STREAMS\x10\"\x12\x1d\n\x19\x45RROR_REASON_RATE_LIMITED\x10#\x12\x1b\n\x17\x45RROR_REASON_NOT_LEADER\x10$\x12\x19\n\x15\x45RROR_REASON_STOPPING\x10%\x12\"\n\x1e\x45RROR_REASON_STORE_UNAVAILABLE\x10&\x12\"\n\x1e\x45RROR_REASON_SHARD_UNAVAILABLE\x10\'\x12\x1d\n\x19\x45RROR_REASON_WAIT_TIMEOUT\x10(\x12\x1f\n\x1b\x45RROR_REASON_WATCH_TOO_SLOW\x10)\x12\x1f\n\x1b\x45RROR_REASON_CURSOR_UNKNOWN\x10*\x12\x1c\n\x18\x45RROR_REASON_UNSUPPORTED\x10+\x12\x1e\n\x1a\x45RROR_REASON_IDS_EXHAUSTED\x10,\x12\x19\n\x15\x45RROR_REASON_INTERNAL\x10-\x12\x1b\n\x17\x45RROR_REASON_TASK_ENDED\x10.\x12\x1d\n\x19\x45RROR_REASON_MAILBOX_FULL\x10/B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "cronoq._proto.errors_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'cronoq._proto.errors_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals[
-        "DESCRIPTOR"
-    ]._serialized_options = b"Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb"
-    _globals["_ERRORREASON"]._serialized_start = 38
-    _globals["_ERRORREASON"]._serialized_end = 1647
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb'
+  _globals['_ERRORREASON']._serialized_start=38
+  _globals['_ERRORREASON']._serialized_end=1647
 # @@protoc_insertion_point(module_scope)

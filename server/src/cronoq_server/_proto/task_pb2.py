@@ -5,103 +5,104 @@
 # source: cronoq/v1/task.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "cronoq/v1/task.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'cronoq/v1/task.proto'
 )
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x14\x63ronoq/v1/task.proto\x12\tcronoq.v1"-\n\x07TaskRef\x12\x0c\n\x02id\x18\x01 \x01(\x04H\x00\x12\r\n\x03key\x18\x02 \x01(\tH\x00\x42\x05\n\x03ref"L\n\x03\x44\x65p\x12"\n\x06target\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12!\n\x04\x63ond\x18\x02 \x01(\x0e\x32\x13.cronoq.v1.EdgeCond"\x91\x01\n\x0bRetryPolicy\x12\x14\n\x0cmax_attempts\x18\x01 \x01(\r\x12\x19\n\x11initial_backoff_s\x18\x02 \x01(\x01\x12\x12\n\nmultiplier\x18\x03 \x01(\x01\x12\x15\n\rmax_backoff_s\x18\x04 \x01(\x01\x12\x0e\n\x06jitter\x18\x05 \x01(\x08\x12\x16\n\x0einherit_jitter\x18\x06 \x01(\x08"\xd4\x08\n\x08TaskSpec\x12\x0f\n\x07payload\x18\x01 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0c\n\x04pool\x18\x04 \x01(\t\x12%\n\x08priority\x18\x05 \x01(\x0e\x32\x13.cronoq.v1.Priority\x12\x0b\n\x03key\x18\x06 \x01(\t\x12\x1a\n\rdeadline_in_s\x18\x07 \x01(\x01H\x00\x88\x01\x01\x12\x1d\n\x10\x64\x65\x61\x64line_unix_ns\x18\x08 \x01(\x03H\x01\x88\x01\x01\x12\x17\n\nstart_in_s\x18\t \x01(\x01H\x02\x88\x01\x01\x12\x1a\n\rstart_unix_ns\x18\n \x01(\x03H\x03\x88\x01\x01\x12\x18\n\x0btolerance_s\x18\x0b \x01(\x01H\x04\x88\x01\x01\x12&\n\x07on_miss\x18\x0c \x01(\x0e\x32\x15.cronoq.v1.MissPolicy\x12\x1c\n\x0f\x64uration_hint_s\x18\r \x01(\x01H\x05\x88\x01\x01\x12\x16\n\ttimeout_s\x18\x0e \x01(\x01H\x06\x88\x01\x01\x12%\n\x05retry\x18\x0f \x01(\x0b\x32\x16.cronoq.v1.RetryPolicy\x12\x1c\n\x04\x64\x65ps\x18\x10 \x03(\x0b\x32\x0e.cronoq.v1.Dep\x12\x35\n\tresources\x18\x11 \x03(\x0b\x32".cronoq.v1.TaskSpec.ResourcesEntry\x12+\n\x04tags\x18\x12 \x03(\x0b\x32\x1d.cronoq.v1.TaskSpec.TagsEntry\x12/\n\x06labels\x18\x13 \x03(\x0b\x32\x1f.cronoq.v1.TaskSpec.LabelsEntry\x12\x0e\n\x06tenant\x18\x14 \x01(\t\x12<\n\rtrace_context\x18\x15 \x03(\x0b\x32%.cronoq.v1.TaskSpec.TraceContextEntry\x12\x14\n\x07\x64\x65lay_s\x18\x16 \x01(\x01H\x07\x88\x01\x01\x12\x1f\n\x12not_before_unix_ns\x18\x17 \x01(\x03H\x08\x88\x01\x01\x12\x19\n\x0c\x65xpires_in_s\x18\x18 \x01(\x01H\t\x88\x01\x01\x1a\x30\n\x0eResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x10\n\x0e_deadline_in_sB\x13\n\x11_deadline_unix_nsB\r\n\x0b_start_in_sB\x10\n\x0e_start_unix_nsB\x0e\n\x0c_tolerance_sB\x12\n\x10_duration_hint_sB\x0c\n\n_timeout_sB\n\n\x08_delay_sB\x15\n\x13_not_before_unix_nsB\x0f\n\r_expires_in_s"<\n\x08Progress\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x15\n\x08\x66raction\x18\x02 \x01(\x01H\x00\x88\x01\x01\x42\x0b\n\t_fraction"\xe5\x05\n\x08TaskInfo\x12\n\n\x02id\x18\x01 \x01(\x04\x12%\n\x06status\x18\x02 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x0c\n\x04pool\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\x12\x0c\n\x04kind\x18\x05 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x06 \x01(\r\x12\x14\n\x0cmax_attempts\x18\x07 \x01(\r\x12\x1c\n\x0f\x63reated_unix_ns\x18\x08 \x01(\x03H\x00\x88\x01\x01\x12\x1c\n\x0fstarted_unix_ns\x18\t \x01(\x03H\x01\x88\x01\x01\x12\x1d\n\x10\x66inished_unix_ns\x18\n \x01(\x03H\x02\x88\x01\x01\x12\x0f\n\x07message\x18\x0b \x01(\t\x12\x18\n\x10output_available\x18\x0c \x01(\x08\x12\x0e\n\x06tenant\x18\r \x01(\t\x12%\n\x08priority\x18\x0e \x01(\x0e\x32\x13.cronoq.v1.Priority\x12+\n\x04tags\x18\x0f \x03(\x0b\x32\x1d.cronoq.v1.TaskInfo.TagsEntry\x12/\n\x06labels\x18\x10 \x03(\x0b\x32\x1f.cronoq.v1.TaskInfo.LabelsEntry\x12\x1d\n\x10next_run_unix_ns\x18\x11 \x01(\x03H\x03\x88\x01\x01\x12%\n\x08progress\x18\x12 \x01(\x0b\x32\x13.cronoq.v1.Progress\x12\x13\n\x0bwaiting_for\x18\x13 \x03(\t\x12\x10\n\x08schedule\x18\x14 \x01(\t\x12\x0f\n\x07starter\x18\x15 \x01(\x04\x12\x0f\n\x07journal\x18\x16 \x01(\r\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\n\x10_created_unix_nsB\x12\n\x10_started_unix_nsB\x13\n\x11_finished_unix_nsB\x13\n\x11_next_run_unix_ns"\xa0\x01\n\nTaskResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12%\n\x06status\x18\x02 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x13\n\x06output\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x12\x0f\n\x07message\x18\x04 \x01(\t\x12\x18\n\x10output_available\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ontent_type\x18\x06 \x01(\tB\t\n\x07_output"\xc8\x01\n\x0bStatusEvent\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12%\n\x06status\x18\x04 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\r\x12\x12\n\nat_unix_ns\x18\x06 \x01(\x03\x12\x0f\n\x07message\x18\x07 \x01(\t\x12\x0e\n\x06\x63ursor\x18\x08 \x01(\x0c\x12%\n\x08progress\x18\t \x01(\x0b\x32\x13.cronoq.v1.Progress"\x92\x01\n\x07\x41ttempt\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x17\n\x0fstarted_unix_ns\x18\x03 \x01(\x03\x12\x1a\n\rended_unix_ns\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x0f\n\x07outcome\x18\x05 \x01(\t\x12\x0f\n\x07message\x18\x06 \x01(\tB\x10\n\x0e_ended_unix_ns"t\n\x06Parent\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12!\n\x04\x63ond\x18\x02 \x01(\x0e\x32\x13.cronoq.v1.EdgeCond\x12%\n\x06status\x18\x03 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus"\xf1\x01\n\nTaskDetail\x12!\n\x04info\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.TaskInfo\x12!\n\x04spec\x18\x02 \x01(\x0b\x32\x13.cronoq.v1.TaskSpec\x12$\n\x08\x61ttempts\x18\x03 \x03(\x0b\x32\x12.cronoq.v1.Attempt\x12"\n\x07parents\x18\x04 \x03(\x0b\x32\x11.cronoq.v1.Parent\x12\x10\n\x08\x63hildren\x18\x05 \x03(\x04\x12(\n\x07\x65ntries\x18\x06 \x03(\x0b\x32\x17.cronoq.v1.JournalEntry\x12\x17\n\x0f\x65ntries_omitted\x18\x07 \x01(\r"\x07\n\x05\x45mpty"\xd2\x02\n\x0cJournalEntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12"\n\x04kind\x18\x02 \x01(\x0e\x32\x14.cronoq.v1.EntryKind\x12$\n\x05state\x18\x03 \x01(\x0e\x32\x15.cronoq.v1.EntryState\x12\x0f\n\x07\x63ontent\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12\x12\n\nat_unix_ns\x18\x06 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x07 \x01(\r\x12\x1a\n\rlimit_unix_ns\x18\x08 \x01(\x03H\x00\x88\x01\x01\x12\x0f\n\x07task_id\x18\t \x01(\x04\x12%\n\x06status\x18\n \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x0f\n\x07message\x18\x0b \x01(\t\x12\x0e\n\x06signal\x18\x0c \x01(\t\x12\x17\n\x0f\x63ontent_omitted\x18\r \x01(\x08\x42\x10\n\x0e_limit_unix_ns"3\n\x07Journal\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.cronoq.v1.JournalEntry"j\n\tFeedEntry\x12\x12\n\nat_unix_ns\x18\x01 \x01(\x03\x12"\n\x05level\x18\x02 \x01(\x0e\x32\x13.cronoq.v1.LogLevel\x12\x0f\n\x07\x63ontent\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t"4\n\x0b\x46\x65\x65\x64\x45ntries\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.cronoq.v1.FeedEntry*u\n\x08Priority\x12\x18\n\x14PRIORITY_UNSPECIFIED\x10\x00\x12\x15\n\x11PRIORITY_CRITICAL\x10\x01\x12\x11\n\rPRIORITY_HIGH\x10\x02\x12\x13\n\x0fPRIORITY_NORMAL\x10\x03\x12\x10\n\x0cPRIORITY_LOW\x10\x04*\xdb\x02\n\nTaskStatus\x12\x1b\n\x17TASK_STATUS_UNSPECIFIED\x10\x00\x12\x17\n\x13TASK_STATUS_BLOCKED\x10\x01\x12\x19\n\x15TASK_STATUS_SCHEDULED\x10\x02\x12\x15\n\x11TASK_STATUS_READY\x10\x03\x12\x17\n\x13TASK_STATUS_RUNNING\x10\x04\x12\x18\n\x14TASK_STATUS_RETRYING\x10\x05\x12\x19\n\x15TASK_STATUS_SUCCEEDED\x10\x06\x12\x16\n\x12TASK_STATUS_FAILED\x10\x07\x12\x1d\n\x19TASK_STATUS_DEAD_LETTERED\x10\x08\x12\x19\n\x15TASK_STATUS_CANCELLED\x10\t\x12\x17\n\x13TASK_STATUS_SKIPPED\x10\n\x12\x16\n\x12TASK_STATUS_MISSED\x10\x0b\x12\x14\n\x10TASK_STATUS_SHED\x10\x0c*t\n\x08\x45\x64geCond\x12\x19\n\x15\x45\x44GE_COND_UNSPECIFIED\x10\x00\x12\x18\n\x14\x45\x44GE_COND_ON_SUCCESS\x10\x01\x12\x19\n\x15\x45\x44GE_COND_ON_COMPLETE\x10\x02\x12\x18\n\x14\x45\x44GE_COND_ON_FAILURE\x10\x03*o\n\nMissPolicy\x12\x1b\n\x17MISS_POLICY_UNSPECIFIED\x10\x00\x12\x18\n\x14MISS_POLICY_RUN_LATE\x10\x01\x12\x14\n\x10MISS_POLICY_SKIP\x10\x02\x12\x14\n\x10MISS_POLICY_FAIL\x10\x03*\x99\x01\n\tEntryKind\x12\x1a\n\x16\x45NTRY_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x45NTRY_KIND_STEP\x10\x01\x12\x14\n\x10\x45NTRY_KIND_SLEEP\x10\x02\x12\x16\n\x12\x45NTRY_KIND_RECEIVE\x10\x03\x12\x16\n\x12\x45NTRY_KIND_SUBTASK\x10\x04\x12\x15\n\x11\x45NTRY_KIND_SIGNAL\x10\x05*\x88\x01\n\nEntryState\x12\x1b\n\x17\x45NTRY_STATE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x45NTRY_STATE_OPEN\x10\x01\x12\x14\n\x10\x45NTRY_STATE_DONE\x10\x02\x12\x19\n\x15\x45NTRY_STATE_TIMED_OUT\x10\x03\x12\x16\n\x12\x45NTRY_STATE_FAILED\x10\x04*9\n\x04\x46\x65\x65\x64\x12\x14\n\x10\x46\x45\x45\x44_UNSPECIFIED\x10\x00\x12\x0c\n\x08\x46\x45\x45\x44_LOG\x10\x01\x12\r\n\tFEED_LIVE\x10\x02*z\n\x08LogLevel\x12\x19\n\x15LOG_LEVEL_UNSPECIFIED\x10\x00\x12\x13\n\x0fLOG_LEVEL_DEBUG\x10\x01\x12\x12\n\x0eLOG_LEVEL_INFO\x10\x02\x12\x15\n\x11LOG_LEVEL_WARNING\x10\x03\x12\x13\n\x0fLOG_LEVEL_ERROR\x10\x04\x42<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3'
-)
+
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x63ronoq/v1/task.proto\x12\tcronoq.v1\"-\n\x07TaskRef\x12\x0c\n\x02id\x18\x01 \x01(\x04H\x00\x12\r\n\x03key\x18\x02 \x01(\tH\x00\x42\x05\n\x03ref\"L\n\x03\x44\x65p\x12\"\n\x06target\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12!\n\x04\x63ond\x18\x02 \x01(\x0e\x32\x13.cronoq.v1.EdgeCond\"\x91\x01\n\x0bRetryPolicy\x12\x14\n\x0cmax_attempts\x18\x01 \x01(\r\x12\x19\n\x11initial_backoff_s\x18\x02 \x01(\x01\x12\x12\n\nmultiplier\x18\x03 \x01(\x01\x12\x15\n\rmax_backoff_s\x18\x04 \x01(\x01\x12\x0e\n\x06jitter\x18\x05 \x01(\x08\x12\x16\n\x0einherit_jitter\x18\x06 \x01(\x08\"\xd4\x08\n\x08TaskSpec\x12\x0f\n\x07payload\x18\x01 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0c\n\x04pool\x18\x04 \x01(\t\x12%\n\x08priority\x18\x05 \x01(\x0e\x32\x13.cronoq.v1.Priority\x12\x0b\n\x03key\x18\x06 \x01(\t\x12\x1a\n\rdeadline_in_s\x18\x07 \x01(\x01H\x00\x88\x01\x01\x12\x1d\n\x10\x64\x65\x61\x64line_unix_ns\x18\x08 \x01(\x03H\x01\x88\x01\x01\x12\x17\n\nstart_in_s\x18\t \x01(\x01H\x02\x88\x01\x01\x12\x1a\n\rstart_unix_ns\x18\n \x01(\x03H\x03\x88\x01\x01\x12\x18\n\x0btolerance_s\x18\x0b \x01(\x01H\x04\x88\x01\x01\x12&\n\x07on_miss\x18\x0c \x01(\x0e\x32\x15.cronoq.v1.MissPolicy\x12\x1c\n\x0f\x64uration_hint_s\x18\r \x01(\x01H\x05\x88\x01\x01\x12\x16\n\ttimeout_s\x18\x0e \x01(\x01H\x06\x88\x01\x01\x12%\n\x05retry\x18\x0f \x01(\x0b\x32\x16.cronoq.v1.RetryPolicy\x12\x1c\n\x04\x64\x65ps\x18\x10 \x03(\x0b\x32\x0e.cronoq.v1.Dep\x12\x35\n\tresources\x18\x11 \x03(\x0b\x32\".cronoq.v1.TaskSpec.ResourcesEntry\x12+\n\x04tags\x18\x12 \x03(\x0b\x32\x1d.cronoq.v1.TaskSpec.TagsEntry\x12/\n\x06labels\x18\x13 \x03(\x0b\x32\x1f.cronoq.v1.TaskSpec.LabelsEntry\x12\x0e\n\x06tenant\x18\x14 \x01(\t\x12<\n\rtrace_context\x18\x15 \x03(\x0b\x32%.cronoq.v1.TaskSpec.TraceContextEntry\x12\x14\n\x07\x64\x65lay_s\x18\x16 \x01(\x01H\x07\x88\x01\x01\x12\x1f\n\x12not_before_unix_ns\x18\x17 \x01(\x03H\x08\x88\x01\x01\x12\x19\n\x0c\x65xpires_in_s\x18\x18 \x01(\x01H\t\x88\x01\x01\x1a\x30\n\x0eResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x10\n\x0e_deadline_in_sB\x13\n\x11_deadline_unix_nsB\r\n\x0b_start_in_sB\x10\n\x0e_start_unix_nsB\x0e\n\x0c_tolerance_sB\x12\n\x10_duration_hint_sB\x0c\n\n_timeout_sB\n\n\x08_delay_sB\x15\n\x13_not_before_unix_nsB\x0f\n\r_expires_in_s\"<\n\x08Progress\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x15\n\x08\x66raction\x18\x02 \x01(\x01H\x00\x88\x01\x01\x42\x0b\n\t_fraction\"\xe5\x05\n\x08TaskInfo\x12\n\n\x02id\x18\x01 \x01(\x04\x12%\n\x06status\x18\x02 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x0c\n\x04pool\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\x12\x0c\n\x04kind\x18\x05 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x06 \x01(\r\x12\x14\n\x0cmax_attempts\x18\x07 \x01(\r\x12\x1c\n\x0f\x63reated_unix_ns\x18\x08 \x01(\x03H\x00\x88\x01\x01\x12\x1c\n\x0fstarted_unix_ns\x18\t \x01(\x03H\x01\x88\x01\x01\x12\x1d\n\x10\x66inished_unix_ns\x18\n \x01(\x03H\x02\x88\x01\x01\x12\x0f\n\x07message\x18\x0b \x01(\t\x12\x18\n\x10output_available\x18\x0c \x01(\x08\x12\x0e\n\x06tenant\x18\r \x01(\t\x12%\n\x08priority\x18\x0e \x01(\x0e\x32\x13.cronoq.v1.Priority\x12+\n\x04tags\x18\x0f \x03(\x0b\x32\x1d.cronoq.v1.TaskInfo.TagsEntry\x12/\n\x06labels\x18\x10 \x03(\x0b\x32\x1f.cronoq.v1.TaskInfo.LabelsEntry\x12\x1d\n\x10next_run_unix_ns\x18\x11 \x01(\x03H\x03\x88\x01\x01\x12%\n\x08progress\x18\x12 \x01(\x0b\x32\x13.cronoq.v1.Progress\x12\x13\n\x0bwaiting_for\x18\x13 \x03(\t\x12\x10\n\x08schedule\x18\x14 \x01(\t\x12\x0f\n\x07starter\x18\x15 \x01(\x04\x12\x0f\n\x07journal\x18\x16 \x01(\r\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\n\x10_created_unix_nsB\x12\n\x10_started_unix_nsB\x13\n\x11_finished_unix_nsB\x13\n\x11_next_run_unix_ns\"\xa0\x01\n\nTaskResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12%\n\x06status\x18\x02 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x13\n\x06output\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x12\x0f\n\x07message\x18\x04 \x01(\t\x12\x18\n\x10output_available\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ontent_type\x18\x06 \x01(\tB\t\n\x07_output\"\xc8\x01\n\x0bStatusEvent\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12%\n\x06status\x18\x04 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\r\x12\x12\n\nat_unix_ns\x18\x06 \x01(\x03\x12\x0f\n\x07message\x18\x07 \x01(\t\x12\x0e\n\x06\x63ursor\x18\x08 \x01(\x0c\x12%\n\x08progress\x18\t \x01(\x0b\x32\x13.cronoq.v1.Progress\"\x92\x01\n\x07\x41ttempt\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x17\n\x0fstarted_unix_ns\x18\x03 \x01(\x03\x12\x1a\n\rended_unix_ns\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x0f\n\x07outcome\x18\x05 \x01(\t\x12\x0f\n\x07message\x18\x06 \x01(\tB\x10\n\x0e_ended_unix_ns\"t\n\x06Parent\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12!\n\x04\x63ond\x18\x02 \x01(\x0e\x32\x13.cronoq.v1.EdgeCond\x12%\n\x06status\x18\x03 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\"\xf1\x01\n\nTaskDetail\x12!\n\x04info\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.TaskInfo\x12!\n\x04spec\x18\x02 \x01(\x0b\x32\x13.cronoq.v1.TaskSpec\x12$\n\x08\x61ttempts\x18\x03 \x03(\x0b\x32\x12.cronoq.v1.Attempt\x12\"\n\x07parents\x18\x04 \x03(\x0b\x32\x11.cronoq.v1.Parent\x12\x10\n\x08\x63hildren\x18\x05 \x03(\x04\x12(\n\x07\x65ntries\x18\x06 \x03(\x0b\x32\x17.cronoq.v1.JournalEntry\x12\x17\n\x0f\x65ntries_omitted\x18\x07 \x01(\r\"\x07\n\x05\x45mpty\"\xd2\x02\n\x0cJournalEntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04kind\x18\x02 \x01(\x0e\x32\x14.cronoq.v1.EntryKind\x12$\n\x05state\x18\x03 \x01(\x0e\x32\x15.cronoq.v1.EntryState\x12\x0f\n\x07\x63ontent\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12\x12\n\nat_unix_ns\x18\x06 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x07 \x01(\r\x12\x1a\n\rlimit_unix_ns\x18\x08 \x01(\x03H\x00\x88\x01\x01\x12\x0f\n\x07task_id\x18\t \x01(\x04\x12%\n\x06status\x18\n \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x0f\n\x07message\x18\x0b \x01(\t\x12\x0e\n\x06signal\x18\x0c \x01(\t\x12\x17\n\x0f\x63ontent_omitted\x18\r \x01(\x08\x42\x10\n\x0e_limit_unix_ns\"3\n\x07Journal\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.cronoq.v1.JournalEntry\"j\n\tFeedEntry\x12\x12\n\nat_unix_ns\x18\x01 \x01(\x03\x12\"\n\x05level\x18\x02 \x01(\x0e\x32\x13.cronoq.v1.LogLevel\x12\x0f\n\x07\x63ontent\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\"4\n\x0b\x46\x65\x65\x64\x45ntries\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.cronoq.v1.FeedEntry*u\n\x08Priority\x12\x18\n\x14PRIORITY_UNSPECIFIED\x10\x00\x12\x15\n\x11PRIORITY_CRITICAL\x10\x01\x12\x11\n\rPRIORITY_HIGH\x10\x02\x12\x13\n\x0fPRIORITY_NORMAL\x10\x03\x12\x10\n\x0cPRIORITY_LOW\x10\x04*\xdb\x02\n\nTaskStatus\x12\x1b\n\x17TASK_STATUS_UNSPECIFIED\x10\x00\x12\x17\n\x13TASK_STATUS_BLOCKED\x10\x01\x12\x19\n\x15TASK_STATUS_SCHEDULED\x10\x02\x12\x15\n\x11TASK_STATUS_READY\x10\x03\x12\x17\n\x13TASK_STATUS_RUNNING\x10\x04\x12\x18\n\x14TASK_STATUS_RETRYING\x10\x05\x12\x19\n\x15TASK_STATUS_SUCCEEDED\x10\x06\x12\x16\n\x12TASK_STATUS_FAILED\x10\x07\x12\x1d\n\x19TASK_STATUS_DEAD_LETTERED\x10\x08\x12\x19\n\x15TASK_STATUS_CANCELLED\x10\t\x12\x17\n\x13TASK_STATUS_SKIPPED\x10\n\x12\x16\n\x12TASK_STATUS_MISSED\x10\x0b\x12\x14\n\x10TASK_STATUS_SHED\x10\x0c*t\n\x08\x45\x64geCond\x12\x19\n\x15\x45\x44GE_COND_UNSPECIFIED\x10\x00\x12\x18\n\x14\x45\x44GE_COND_ON_SUCCESS\x10\x01\x12\x19\n\x15\x45\x44GE_COND_ON_COMPLETE\x10\x02\x12\x18\n\x14\x45\x44GE_COND_ON_FAILURE\x10\x03*o\n\nMissPolicy\x12\x1b\n\x17MISS_POLICY_UNSPECIFIED\x10\x00\x12\x18\n\x14MISS_POLICY_RUN_LATE\x10\x01\x12\x14\n\x10MISS_POLICY_SKIP\x10\x02\x12\x14\n\x10MISS_POLICY_FAIL\x10\x03*\x99\x01\n\tEntryKind\x12\x1a\n\x16\x45NTRY_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x45NTRY_KIND_STEP\x10\x01\x12\x14\n\x10\x45NTRY_KIND_SLEEP\x10\x02\x12\x16\n\x12\x45NTRY_KIND_RECEIVE\x10\x03\x12\x16\n\x12\x45NTRY_KIND_SUBTASK\x10\x04\x12\x15\n\x11\x45NTRY_KIND_SIGNAL\x10\x05*\x88\x01\n\nEntryState\x12\x1b\n\x17\x45NTRY_STATE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x45NTRY_STATE_OPEN\x10\x01\x12\x14\n\x10\x45NTRY_STATE_DONE\x10\x02\x12\x19\n\x15\x45NTRY_STATE_TIMED_OUT\x10\x03\x12\x16\n\x12\x45NTRY_STATE_FAILED\x10\x04*9\n\x04\x46\x65\x65\x64\x12\x14\n\x10\x46\x45\x45\x44_UNSPECIFIED\x10\x00\x12\x0c\n\x08\x46\x45\x45\x44_LOG\x10\x01\x12\r\n\tFEED_LIVE\x10\x02*z\n\x08LogLevel\x12\x19\n\x15LOG_LEVEL_UNSPECIFIED\x10\x00\x12\x13\n\x0fLOG_LEVEL_DEBUG\x10\x01\x12\x12\n\x0eLOG_LEVEL_INFO\x10\x02\x12\x15\n\x11LOG_LEVEL_WARNING\x10\x03\x12\x13\n\x0fLOG_LEVEL_ERROR\x10\x04\x42<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "cronoq_server._proto.task_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'cronoq_server._proto.task_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals[
-        "DESCRIPTOR"
-    ]._serialized_options = b"Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb"
-    _globals["_TASKSPEC_RESOURCESENTRY"]._loaded_options = None
-    _globals["_TASKSPEC_RESOURCESENTRY"]._serialized_options = b"8\001"
-    _globals["_TASKSPEC_TAGSENTRY"]._loaded_options = None
-    _globals["_TASKSPEC_TAGSENTRY"]._serialized_options = b"8\001"
-    _globals["_TASKSPEC_LABELSENTRY"]._loaded_options = None
-    _globals["_TASKSPEC_LABELSENTRY"]._serialized_options = b"8\001"
-    _globals["_TASKSPEC_TRACECONTEXTENTRY"]._loaded_options = None
-    _globals["_TASKSPEC_TRACECONTEXTENTRY"]._serialized_options = b"8\001"
-    _globals["_TASKINFO_TAGSENTRY"]._loaded_options = None
-    _globals["_TASKINFO_TAGSENTRY"]._serialized_options = b"8\001"
-    _globals["_TASKINFO_LABELSENTRY"]._loaded_options = None
-    _globals["_TASKINFO_LABELSENTRY"]._serialized_options = b"8\001"
-    _globals["_PRIORITY"]._serialized_start = 3667
-    _globals["_PRIORITY"]._serialized_end = 3784
-    _globals["_TASKSTATUS"]._serialized_start = 3787
-    _globals["_TASKSTATUS"]._serialized_end = 4134
-    _globals["_EDGECOND"]._serialized_start = 4136
-    _globals["_EDGECOND"]._serialized_end = 4252
-    _globals["_MISSPOLICY"]._serialized_start = 4254
-    _globals["_MISSPOLICY"]._serialized_end = 4365
-    _globals["_ENTRYKIND"]._serialized_start = 4368
-    _globals["_ENTRYKIND"]._serialized_end = 4521
-    _globals["_ENTRYSTATE"]._serialized_start = 4524
-    _globals["_ENTRYSTATE"]._serialized_end = 4660
-    _globals["_FEED"]._serialized_start = 4662
-    _globals["_FEED"]._serialized_end = 4719
-    _globals["_LOGLEVEL"]._serialized_start = 4721
-    _globals["_LOGLEVEL"]._serialized_end = 4843
-    _globals["_TASKREF"]._serialized_start = 35
-    _globals["_TASKREF"]._serialized_end = 80
-    _globals["_DEP"]._serialized_start = 82
-    _globals["_DEP"]._serialized_end = 158
-    _globals["_RETRYPOLICY"]._serialized_start = 161
-    _globals["_RETRYPOLICY"]._serialized_end = 306
-    _globals["_TASKSPEC"]._serialized_start = 309
-    _globals["_TASKSPEC"]._serialized_end = 1417
-    _globals["_TASKSPEC_RESOURCESENTRY"]._serialized_start = 1050
-    _globals["_TASKSPEC_RESOURCESENTRY"]._serialized_end = 1098
-    _globals["_TASKSPEC_TAGSENTRY"]._serialized_start = 1100
-    _globals["_TASKSPEC_TAGSENTRY"]._serialized_end = 1143
-    _globals["_TASKSPEC_LABELSENTRY"]._serialized_start = 1145
-    _globals["_TASKSPEC_LABELSENTRY"]._serialized_end = 1190
-    _globals["_TASKSPEC_TRACECONTEXTENTRY"]._serialized_start = 1192
-    _globals["_TASKSPEC_TRACECONTEXTENTRY"]._serialized_end = 1243
-    _globals["_PROGRESS"]._serialized_start = 1419
-    _globals["_PROGRESS"]._serialized_end = 1479
-    _globals["_TASKINFO"]._serialized_start = 1482
-    _globals["_TASKINFO"]._serialized_end = 2223
-    _globals["_TASKINFO_TAGSENTRY"]._serialized_start = 1100
-    _globals["_TASKINFO_TAGSENTRY"]._serialized_end = 1143
-    _globals["_TASKINFO_LABELSENTRY"]._serialized_start = 1145
-    _globals["_TASKINFO_LABELSENTRY"]._serialized_end = 1190
-    _globals["_TASKRESULT"]._serialized_start = 2226
-    _globals["_TASKRESULT"]._serialized_end = 2386
-    _globals["_STATUSEVENT"]._serialized_start = 2389
-    _globals["_STATUSEVENT"]._serialized_end = 2589
-    _globals["_ATTEMPT"]._serialized_start = 2592
-    _globals["_ATTEMPT"]._serialized_end = 2738
-    _globals["_PARENT"]._serialized_start = 2740
-    _globals["_PARENT"]._serialized_end = 2856
-    _globals["_TASKDETAIL"]._serialized_start = 2859
-    _globals["_TASKDETAIL"]._serialized_end = 3100
-    _globals["_EMPTY"]._serialized_start = 3102
-    _globals["_EMPTY"]._serialized_end = 3109
-    _globals["_JOURNALENTRY"]._serialized_start = 3112
-    _globals["_JOURNALENTRY"]._serialized_end = 3450
-    _globals["_JOURNAL"]._serialized_start = 3452
-    _globals["_JOURNAL"]._serialized_end = 3503
-    _globals["_FEEDENTRY"]._serialized_start = 3505
-    _globals["_FEEDENTRY"]._serialized_end = 3611
-    _globals["_FEEDENTRIES"]._serialized_start = 3613
-    _globals["_FEEDENTRIES"]._serialized_end = 3665
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb'
+  _globals['_TASKSPEC_RESOURCESENTRY']._loaded_options = None
+  _globals['_TASKSPEC_RESOURCESENTRY']._serialized_options = b'8\001'
+  _globals['_TASKSPEC_TAGSENTRY']._loaded_options = None
+  _globals['_TASKSPEC_TAGSENTRY']._serialized_options = b'8\001'
+  _globals['_TASKSPEC_LABELSENTRY']._loaded_options = None
+  _globals['_TASKSPEC_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_TASKSPEC_TRACECONTEXTENTRY']._loaded_options = None
+  _globals['_TASKSPEC_TRACECONTEXTENTRY']._serialized_options = b'8\001'
+  _globals['_TASKINFO_TAGSENTRY']._loaded_options = None
+  _globals['_TASKINFO_TAGSENTRY']._serialized_options = b'8\001'
+  _globals['_TASKINFO_LABELSENTRY']._loaded_options = None
+  _globals['_TASKINFO_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_PRIORITY']._serialized_start=3667
+  _globals['_PRIORITY']._serialized_end=3784
+  _globals['_TASKSTATUS']._serialized_start=3787
+  _globals['_TASKSTATUS']._serialized_end=4134
+  _globals['_EDGECOND']._serialized_start=4136
+  _globals['_EDGECOND']._serialized_end=4252
+  _globals['_MISSPOLICY']._serialized_start=4254
+  _globals['_MISSPOLICY']._serialized_end=4365
+  _globals['_ENTRYKIND']._serialized_start=4368
+  _globals['_ENTRYKIND']._serialized_end=4521
+  _globals['_ENTRYSTATE']._serialized_start=4524
+  _globals['_ENTRYSTATE']._serialized_end=4660
+  _globals['_FEED']._serialized_start=4662
+  _globals['_FEED']._serialized_end=4719
+  _globals['_LOGLEVEL']._serialized_start=4721
+  _globals['_LOGLEVEL']._serialized_end=4843
+  _globals['_TASKREF']._serialized_start=35
+  _globals['_TASKREF']._serialized_end=80
+  _globals['_DEP']._serialized_start=82
+  _globals['_DEP']._serialized_end=158
+  _globals['_RETRYPOLICY']._serialized_start=161
+  _globals['_RETRYPOLICY']._serialized_end=306
+  _globals['_TASKSPEC']._serialized_start=309
+  _globals['_TASKSPEC']._serialized_end=1417
+  _globals['_TASKSPEC_RESOURCESENTRY']._serialized_start=1050
+  _globals['_TASKSPEC_RESOURCESENTRY']._serialized_end=1098
+  _globals['_TASKSPEC_TAGSENTRY']._serialized_start=1100
+  _globals['_TASKSPEC_TAGSENTRY']._serialized_end=1143
+  _globals['_TASKSPEC_LABELSENTRY']._serialized_start=1145
+  _globals['_TASKSPEC_LABELSENTRY']._serialized_end=1190
+  _globals['_TASKSPEC_TRACECONTEXTENTRY']._serialized_start=1192
+  _globals['_TASKSPEC_TRACECONTEXTENTRY']._serialized_end=1243
+  _globals['_PROGRESS']._serialized_start=1419
+  _globals['_PROGRESS']._serialized_end=1479
+  _globals['_TASKINFO']._serialized_start=1482
+  _globals['_TASKINFO']._serialized_end=2223
+  _globals['_TASKINFO_TAGSENTRY']._serialized_start=1100
+  _globals['_TASKINFO_TAGSENTRY']._serialized_end=1143
+  _globals['_TASKINFO_LABELSENTRY']._serialized_start=1145
+  _globals['_TASKINFO_LABELSENTRY']._serialized_end=1190
+  _globals['_TASKRESULT']._serialized_start=2226
+  _globals['_TASKRESULT']._serialized_end=2386
+  _globals['_STATUSEVENT']._serialized_start=2389
+  _globals['_STATUSEVENT']._serialized_end=2589
+  _globals['_ATTEMPT']._serialized_start=2592
+  _globals['_ATTEMPT']._serialized_end=2738
+  _globals['_PARENT']._serialized_start=2740
+  _globals['_PARENT']._serialized_end=2856
+  _globals['_TASKDETAIL']._serialized_start=2859
+  _globals['_TASKDETAIL']._serialized_end=3100
+  _globals['_EMPTY']._serialized_start=3102
+  _globals['_EMPTY']._serialized_end=3109
+  _globals['_JOURNALENTRY']._serialized_start=3112
+  _globals['_JOURNALENTRY']._serialized_end=3450
+  _globals['_JOURNAL']._serialized_start=3452
+  _globals['_JOURNAL']._serialized_end=3503
+  _globals['_FEEDENTRY']._serialized_start=3505
+  _globals['_FEEDENTRY']._serialized_end=3611
+  _globals['_FEEDENTRIES']._serialized_start=3613
+  _globals['_FEEDENTRIES']._serialized_end=3665
 # @@protoc_insertion_point(module_scope)

@@ -5,109 +5,112 @@
 # source: cronoq/v1/tasks.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "cronoq/v1/tasks.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'cronoq/v1/tasks.proto'
 )
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x15\x63ronoq/v1/tasks.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto\x1a\x17google/rpc/status.proto"p\n\rSubmitRequest\x12!\n\x04task\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.TaskSpec\x12\x0c\n\x04wait\x18\x02 \x01(\x08\x12\x1b\n\x0ewait_timeout_s\x18\x03 \x01(\x01H\x00\x88\x01\x01\x42\x11\n\x0f_wait_timeout_s"V\n\x0eSubmitResponse\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x11\n\tduplicate\x18\x02 \x01(\x08\x12%\n\x06result\x18\x03 \x01(\x0b\x32\x15.cronoq.v1.TaskResult"8\n\x12SubmitBatchRequest\x12"\n\x05tasks\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.TaskSpec"?\n\x13SubmitBatchResponse\x12(\n\x05tasks\x18\x01 \x03(\x0b\x32\x19.cronoq.v1.SubmitResponse"7\n\x11SubmitManyRequest\x12"\n\x05tasks\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.TaskSpec"@\n\x12SubmitManyResponse\x12*\n\x08outcomes\x18\x01 \x03(\x0b\x32\x18.cronoq.v1.SubmitOutcome"n\n\rSubmitOutcome\x12-\n\x08response\x18\x01 \x01(\x0b\x32\x19.cronoq.v1.SubmitResponseH\x00\x12#\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x42\t\n\x07outcome"1\n\rCancelRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef"#\n\x0e\x43\x61ncelResponse\x12\x11\n\tcancelled\x18\x01 \x01(\x08"0\n\x0cRetryRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef" \n\rRetryResponse\x12\x0f\n\x07retried\x18\x01 \x01(\x08"\xe0\x01\n\nTaskFilter\x12\r\n\x05pools\x18\x01 \x03(\t\x12\'\n\x08statuses\x18\x02 \x03(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\r\n\x05kinds\x18\x05 \x03(\t\x12\x0c\n\x04keys\x18\x06 \x03(\t\x12-\n\x04tags\x18\x07 \x03(\x0b\x32\x1f.cronoq.v1.TaskFilter.TagsEntry\x12\x0f\n\x07tenants\x18\x08 \x03(\t\x12\x10\n\x08schedule\x18\t \x01(\t\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01"\x8a\x01\n\x0b\x42ulkRequest\x12%\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x15.cronoq.v1.TaskFilter\x12%\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x15.cronoq.v1.BulkAction\x12\r\n\x05limit\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x04\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08"`\n\x0c\x42ulkResponse\x12\x0f\n\x07matched\x18\x01 \x01(\x04\x12\x0f\n\x07\x63hanged\x18\x02 \x01(\x04\x12\x12\n\nnext_after\x18\x03 \x01(\x04\x12\x1a\n\x12unavailable_shards\x18\x04 \x03(\t"1\n\rDeleteRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef"!\n\x0e\x44\x65leteResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08".\n\nGetRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef"\xa0\x02\n\x10ListTasksRequest\x12\r\n\x05pools\x18\x01 \x03(\t\x12\'\n\x08statuses\x18\x02 \x03(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x04\x12\r\n\x05limit\x18\x04 \x01(\r\x12\r\n\x05kinds\x18\x05 \x03(\t\x12\x0c\n\x04keys\x18\x06 \x03(\t\x12\x33\n\x04tags\x18\x07 \x03(\x0b\x32%.cronoq.v1.ListTasksRequest.TagsEntry\x12\x0f\n\x07tenants\x18\x08 \x03(\t\x12\x10\n\x08schedule\x18\t \x01(\t\x12\x14\n\x0cnewest_first\x18\n \x01(\x08\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01"g\n\x11ListTasksResponse\x12"\n\x05tasks\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.TaskInfo\x12\x12\n\nnext_after\x18\x02 \x01(\x04\x12\x1a\n\x12unavailable_shards\x18\x03 \x03(\t"U\n\x0bWaitRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12\x16\n\ttimeout_s\x18\x02 \x01(\x01H\x00\x88\x01\x01\x42\x0c\n\n_timeout_s"{\n\x0fWaitManyRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x16\n\ttimeout_s\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x16\n\x0ewithout_output\x18\x04 \x01(\x08\x12\x0f\n\x07\x63olumns\x18\x05 \x01(\x08\x42\x0c\n\n_timeout_s"\x88\x01\n\x0bTaskResults\x12&\n\x07results\x18\x01 \x03(\x0b\x32\x15.cronoq.v1.TaskResult\x12$\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x14.cronoq.v1.WaitError\x12+\n\tsucceeded\x18\x03 \x03(\x0b\x32\x18.cronoq.v1.ResultColumns"Q\n\tWaitError\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12"\n\x06status\x18\x02 \x01(\x0b\x32\x12.google.rpc.Status"z\n\x0cWatchRequest\x12\r\n\x05pools\x18\x01 \x03(\t\x12\x0b\n\x03ids\x18\x02 \x03(\x04\x12\x0c\n\x04keys\x18\x03 \x03(\t\x12\x17\n\x0f\x61ll_transitions\x18\x04 \x01(\x08\x12\x14\n\x0c\x61\x66ter_cursor\x18\x05 \x01(\x0c\x12\x11\n\tbookmarks\x18\x06 \x01(\x08"F\n\x0cStatusEvents\x12&\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x16.cronoq.v1.StatusEvent\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c"\x80\x01\n\x14SubmitColumnsRequest\x12"\n\x05specs\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.TaskSpec\x12\x14\n\x0cspec_indexes\x18\x02 \x03(\r\x12\x10\n\x08payloads\x18\x03 \x03(\x0c\x12\x0c\n\x04keys\x18\x04 \x03(\t\x12\x0e\n\x06\x61tomic\x18\x05 \x01(\x08"`\n\x15SubmitColumnsResponse\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x12\x12\n\nduplicates\x18\x02 \x03(\r\x12&\n\x06\x65rrors\x18\x03 \x03(\x0b\x32\x16.cronoq.v1.SubmitError"@\n\x0bSubmitError\x12\r\n\x05index\x18\x01 \x01(\r\x12"\n\x06status\x18\x02 \x01(\x0b\x32\x12.google.rpc.Status"C\n\rResultColumns\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x12\x0f\n\x07outputs\x18\x02 \x03(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x03 \x01(\t"r\n\rSignalRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\x12\n\n\x02id\x18\x05 \x01(\t"#\n\x0eSignalResponse\x12\x11\n\tduplicate\x18\x01 \x01(\x08"\xa5\x01\n\x0fReadFeedRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12\x1d\n\x04\x66\x65\x65\x64\x18\x02 \x01(\x0e\x32\x0f.cronoq.v1.Feed\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x04\x12\x13\n\x06wait_s\x18\x05 \x01(\x01H\x00\x88\x01\x01\x12\x11\n\tmax_bytes\x18\x06 \x01(\rB\t\n\x07_wait_s"\x93\x01\n\x08\x46\x65\x65\x64Part\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\r\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\r\n\x05\x63ount\x18\x03 \x01(\r\x12\x0f\n\x07\x65ntries\x18\x04 \x01(\x0c\x12\x0e\n\x06missed\x18\x05 \x01(\x04\x12$\n\x05\x65nded\x18\x06 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x11\n\tcontinues\x18\x07 \x01(\x08*X\n\nBulkAction\x12\x1b\n\x17\x42ULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n\x12\x42ULK_ACTION_CANCEL\x10\x01\x12\x15\n\x11\x42ULK_ACTION_RETRY\x10\x02\x32\xd0\x08\n\x05Tasks\x12=\n\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n\x0bSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n\x06\x43\x61ncel\x12\x18.cronoq.v1.CancelRequest\x1a\x19.cronoq.v1.CancelResponse\x12\x31\n\x03Get\x12\x15.cronoq.v1.GetRequest\x1a\x13.cronoq.v1.TaskInfo\x12\x46\n\tListTasks\x12\x1b.cronoq.v1.ListTasksRequest\x1a\x1c.cronoq.v1.ListTasksResponse\x12\x35\n\x04Wait\x12\x16.cronoq.v1.WaitRequest\x1a\x15.cronoq.v1.TaskResult\x12:\n\x05Watch\x12\x17.cronoq.v1.WatchRequest\x1a\x16.cronoq.v1.StatusEvent0\x01\x12I\n\nSubmitMany\x12\x1c.cronoq.v1.SubmitManyRequest\x1a\x1d.cronoq.v1.SubmitManyResponse\x12@\n\x08WaitMany\x12\x1a.cronoq.v1.WaitManyRequest\x1a\x16.cronoq.v1.TaskResults0\x01\x12\x42\n\x0cWatchBatches\x12\x17.cronoq.v1.WatchRequest\x1a\x17.cronoq.v1.StatusEvents0\x01\x12:\n\x05Retry\x12\x17.cronoq.v1.RetryRequest\x1a\x18.cronoq.v1.RetryResponse\x12\x37\n\x04\x42ulk\x12\x16.cronoq.v1.BulkRequest\x1a\x17.cronoq.v1.BulkResponse\x12\x38\n\x08\x44\x65scribe\x12\x15.cronoq.v1.GetRequest\x1a\x15.cronoq.v1.TaskDetail\x12=\n\x06\x44\x65lete\x12\x18.cronoq.v1.DeleteRequest\x1a\x19.cronoq.v1.DeleteResponse\x12R\n\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12=\n\x06Signal\x12\x18.cronoq.v1.SignalRequest\x1a\x19.cronoq.v1.SignalResponse\x12;\n\x08ReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPartB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3'
-)
+from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
+from google.rpc import status_pb2 as google_dot_rpc_dot_status__pb2
+
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x63ronoq/v1/tasks.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto\x1a\x17google/rpc/status.proto\"p\n\rSubmitRequest\x12!\n\x04task\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.TaskSpec\x12\x0c\n\x04wait\x18\x02 \x01(\x08\x12\x1b\n\x0ewait_timeout_s\x18\x03 \x01(\x01H\x00\x88\x01\x01\x42\x11\n\x0f_wait_timeout_s\"V\n\x0eSubmitResponse\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x11\n\tduplicate\x18\x02 \x01(\x08\x12%\n\x06result\x18\x03 \x01(\x0b\x32\x15.cronoq.v1.TaskResult\"8\n\x12SubmitBatchRequest\x12\"\n\x05tasks\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.TaskSpec\"?\n\x13SubmitBatchResponse\x12(\n\x05tasks\x18\x01 \x03(\x0b\x32\x19.cronoq.v1.SubmitResponse\"7\n\x11SubmitManyRequest\x12\"\n\x05tasks\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.TaskSpec\"@\n\x12SubmitManyResponse\x12*\n\x08outcomes\x18\x01 \x03(\x0b\x32\x18.cronoq.v1.SubmitOutcome\"n\n\rSubmitOutcome\x12-\n\x08response\x18\x01 \x01(\x0b\x32\x19.cronoq.v1.SubmitResponseH\x00\x12#\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x42\t\n\x07outcome\"1\n\rCancelRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\"#\n\x0e\x43\x61ncelResponse\x12\x11\n\tcancelled\x18\x01 \x01(\x08\"0\n\x0cRetryRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\" \n\rRetryResponse\x12\x0f\n\x07retried\x18\x01 \x01(\x08\"\xe0\x01\n\nTaskFilter\x12\r\n\x05pools\x18\x01 \x03(\t\x12\'\n\x08statuses\x18\x02 \x03(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\r\n\x05kinds\x18\x05 \x03(\t\x12\x0c\n\x04keys\x18\x06 \x03(\t\x12-\n\x04tags\x18\x07 \x03(\x0b\x32\x1f.cronoq.v1.TaskFilter.TagsEntry\x12\x0f\n\x07tenants\x18\x08 \x03(\t\x12\x10\n\x08schedule\x18\t \x01(\t\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8a\x01\n\x0b\x42ulkRequest\x12%\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x15.cronoq.v1.TaskFilter\x12%\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x15.cronoq.v1.BulkAction\x12\r\n\x05limit\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x04\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\"`\n\x0c\x42ulkResponse\x12\x0f\n\x07matched\x18\x01 \x01(\x04\x12\x0f\n\x07\x63hanged\x18\x02 \x01(\x04\x12\x12\n\nnext_after\x18\x03 \x01(\x04\x12\x1a\n\x12unavailable_shards\x18\x04 \x03(\t\"1\n\rDeleteRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\"!\n\x0e\x44\x65leteResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\".\n\nGetRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\"\xa0\x02\n\x10ListTasksRequest\x12\r\n\x05pools\x18\x01 \x03(\t\x12\'\n\x08statuses\x18\x02 \x03(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x04\x12\r\n\x05limit\x18\x04 \x01(\r\x12\r\n\x05kinds\x18\x05 \x03(\t\x12\x0c\n\x04keys\x18\x06 \x03(\t\x12\x33\n\x04tags\x18\x07 \x03(\x0b\x32%.cronoq.v1.ListTasksRequest.TagsEntry\x12\x0f\n\x07tenants\x18\x08 \x03(\t\x12\x10\n\x08schedule\x18\t \x01(\t\x12\x14\n\x0cnewest_first\x18\n \x01(\x08\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"g\n\x11ListTasksResponse\x12\"\n\x05tasks\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.TaskInfo\x12\x12\n\nnext_after\x18\x02 \x01(\x04\x12\x1a\n\x12unavailable_shards\x18\x03 \x03(\t\"U\n\x0bWaitRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12\x16\n\ttimeout_s\x18\x02 \x01(\x01H\x00\x88\x01\x01\x42\x0c\n\n_timeout_s\"{\n\x0fWaitManyRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x16\n\ttimeout_s\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x16\n\x0ewithout_output\x18\x04 \x01(\x08\x12\x0f\n\x07\x63olumns\x18\x05 \x01(\x08\x42\x0c\n\n_timeout_s\"\x88\x01\n\x0bTaskResults\x12&\n\x07results\x18\x01 \x03(\x0b\x32\x15.cronoq.v1.TaskResult\x12$\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x14.cronoq.v1.WaitError\x12+\n\tsucceeded\x18\x03 \x03(\x0b\x32\x18.cronoq.v1.ResultColumns\"Q\n\tWaitError\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12\"\n\x06status\x18\x02 \x01(\x0b\x32\x12.google.rpc.Status\"z\n\x0cWatchRequest\x12\r\n\x05pools\x18\x01 \x03(\t\x12\x0b\n\x03ids\x18\x02 \x03(\x04\x12\x0c\n\x04keys\x18\x03 \x03(\t\x12\x17\n\x0f\x61ll_transitions\x18\x04 \x01(\x08\x12\x14\n\x0c\x61\x66ter_cursor\x18\x05 \x01(\x0c\x12\x11\n\tbookmarks\x18\x06 \x01(\x08\"F\n\x0cStatusEvents\x12&\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x16.cronoq.v1.StatusEvent\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\"\x80\x01\n\x14SubmitColumnsRequest\x12\"\n\x05specs\x18\x01 \x03(\x0b\x32\x13.cronoq.v1.TaskSpec\x12\x14\n\x0cspec_indexes\x18\x02 \x03(\r\x12\x10\n\x08payloads\x18\x03 \x03(\x0c\x12\x0c\n\x04keys\x18\x04 \x03(\t\x12\x0e\n\x06\x61tomic\x18\x05 \x01(\x08\"`\n\x15SubmitColumnsResponse\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x12\x12\n\nduplicates\x18\x02 \x03(\r\x12&\n\x06\x65rrors\x18\x03 \x03(\x0b\x32\x16.cronoq.v1.SubmitError\"@\n\x0bSubmitError\x12\r\n\x05index\x18\x01 \x01(\r\x12\"\n\x06status\x18\x02 \x01(\x0b\x32\x12.google.rpc.Status\"C\n\rResultColumns\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x12\x0f\n\x07outputs\x18\x02 \x03(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x03 \x01(\t\"r\n\rSignalRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\x12\n\n\x02id\x18\x05 \x01(\t\"#\n\x0eSignalResponse\x12\x11\n\tduplicate\x18\x01 \x01(\x08\"\xb3\x01\n\x0fReadFeedRequest\x12 \n\x04task\x18\x01 \x01(\x0b\x32\x12.cronoq.v1.TaskRef\x12\x1d\n\x04\x66\x65\x65\x64\x18\x02 \x01(\x0e\x32\x0f.cronoq.v1.Feed\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x04\x12\x13\n\x06wait_s\x18\x05 \x01(\x01H\x00\x88\x01\x01\x12\x11\n\tmax_bytes\x18\x06 \x01(\r\x12\x0c\n\x04last\x18\x07 \x01(\rB\t\n\x07_wait_s\"\xa4\x01\n\x08\x46\x65\x65\x64Part\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\r\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\r\n\x05\x63ount\x18\x03 \x01(\r\x12\x0f\n\x07\x65ntries\x18\x04 \x01(\x0c\x12\x0e\n\x06missed\x18\x05 \x01(\x04\x12$\n\x05\x65nded\x18\x06 \x01(\x0e\x32\x15.cronoq.v1.TaskStatus\x12\x11\n\tcontinues\x18\x07 \x01(\x08\x12\x0f\n\x07task_id\x18\x08 \x01(\x04*X\n\nBulkAction\x12\x1b\n\x17\x42ULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n\x12\x42ULK_ACTION_CANCEL\x10\x01\x12\x15\n\x11\x42ULK_ACTION_RETRY\x10\x02\x32\xd0\x08\n\x05Tasks\x12=\n\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n\x0bSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n\x06\x43\x61ncel\x12\x18.cronoq.v1.CancelRequest\x1a\x19.cronoq.v1.CancelResponse\x12\x31\n\x03Get\x12\x15.cronoq.v1.GetRequest\x1a\x13.cronoq.v1.TaskInfo\x12\x46\n\tListTasks\x12\x1b.cronoq.v1.ListTasksRequest\x1a\x1c.cronoq.v1.ListTasksResponse\x12\x35\n\x04Wait\x12\x16.cronoq.v1.WaitRequest\x1a\x15.cronoq.v1.TaskResult\x12:\n\x05Watch\x12\x17.cronoq.v1.WatchRequest\x1a\x16.cronoq.v1.StatusEvent0\x01\x12I\n\nSubmitMany\x12\x1c.cronoq.v1.SubmitManyRequest\x1a\x1d.cronoq.v1.SubmitManyResponse\x12@\n\x08WaitMany\x12\x1a.cronoq.v1.WaitManyRequest\x1a\x16.cronoq.v1.TaskResults0\x01\x12\x42\n\x0cWatchBatches\x12\x17.cronoq.v1.WatchRequest\x1a\x17.cronoq.v1.StatusEvents0\x01\x12:\n\x05Retry\x12\x17.cronoq.v1.RetryRequest\x1a\x18.cronoq.v1.RetryResponse\x12\x37\n\x04\x42ulk\x12\x16.cronoq.v1.BulkRequest\x1a\x17.cronoq.v1.BulkResponse\x12\x38\n\x08\x44\x65scribe\x12\x15.cronoq.v1.GetRequest\x1a\x15.cronoq.v1.TaskDetail\x12=\n\x06\x44\x65lete\x12\x18.cronoq.v1.DeleteRequest\x1a\x19.cronoq.v1.DeleteResponse\x12R\n\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12=\n\x06Signal\x12\x18.cronoq.v1.SignalRequest\x1a\x19.cronoq.v1.SignalResponse\x12;\n\x08ReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPartB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "cronoq_server._proto.tasks_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'cronoq_server._proto.tasks_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals[
-        "DESCRIPTOR"
-    ]._serialized_options = b"Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb"
-    _globals["_TASKFILTER_TAGSENTRY"]._loaded_options = None
-    _globals["_TASKFILTER_TAGSENTRY"]._serialized_options = b"8\001"
-    _globals["_LISTTASKSREQUEST_TAGSENTRY"]._loaded_options = None
-    _globals["_LISTTASKSREQUEST_TAGSENTRY"]._serialized_options = b"8\001"
-    _globals["_BULKACTION"]._serialized_start = 3276
-    _globals["_BULKACTION"]._serialized_end = 3364
-    _globals["_SUBMITREQUEST"]._serialized_start = 83
-    _globals["_SUBMITREQUEST"]._serialized_end = 195
-    _globals["_SUBMITRESPONSE"]._serialized_start = 197
-    _globals["_SUBMITRESPONSE"]._serialized_end = 283
-    _globals["_SUBMITBATCHREQUEST"]._serialized_start = 285
-    _globals["_SUBMITBATCHREQUEST"]._serialized_end = 341
-    _globals["_SUBMITBATCHRESPONSE"]._serialized_start = 343
-    _globals["_SUBMITBATCHRESPONSE"]._serialized_end = 406
-    _globals["_SUBMITMANYREQUEST"]._serialized_start = 408
-    _globals["_SUBMITMANYREQUEST"]._serialized_end = 463
-    _globals["_SUBMITMANYRESPONSE"]._serialized_start = 465
-    _globals["_SUBMITMANYRESPONSE"]._serialized_end = 529
-    _globals["_SUBMITOUTCOME"]._serialized_start = 531
-    _globals["_SUBMITOUTCOME"]._serialized_end = 641
-    _globals["_CANCELREQUEST"]._serialized_start = 643
-    _globals["_CANCELREQUEST"]._serialized_end = 692
-    _globals["_CANCELRESPONSE"]._serialized_start = 694
-    _globals["_CANCELRESPONSE"]._serialized_end = 729
-    _globals["_RETRYREQUEST"]._serialized_start = 731
-    _globals["_RETRYREQUEST"]._serialized_end = 779
-    _globals["_RETRYRESPONSE"]._serialized_start = 781
-    _globals["_RETRYRESPONSE"]._serialized_end = 813
-    _globals["_TASKFILTER"]._serialized_start = 816
-    _globals["_TASKFILTER"]._serialized_end = 1040
-    _globals["_TASKFILTER_TAGSENTRY"]._serialized_start = 997
-    _globals["_TASKFILTER_TAGSENTRY"]._serialized_end = 1040
-    _globals["_BULKREQUEST"]._serialized_start = 1043
-    _globals["_BULKREQUEST"]._serialized_end = 1181
-    _globals["_BULKRESPONSE"]._serialized_start = 1183
-    _globals["_BULKRESPONSE"]._serialized_end = 1279
-    _globals["_DELETEREQUEST"]._serialized_start = 1281
-    _globals["_DELETEREQUEST"]._serialized_end = 1330
-    _globals["_DELETERESPONSE"]._serialized_start = 1332
-    _globals["_DELETERESPONSE"]._serialized_end = 1365
-    _globals["_GETREQUEST"]._serialized_start = 1367
-    _globals["_GETREQUEST"]._serialized_end = 1413
-    _globals["_LISTTASKSREQUEST"]._serialized_start = 1416
-    _globals["_LISTTASKSREQUEST"]._serialized_end = 1704
-    _globals["_LISTTASKSREQUEST_TAGSENTRY"]._serialized_start = 997
-    _globals["_LISTTASKSREQUEST_TAGSENTRY"]._serialized_end = 1040
-    _globals["_LISTTASKSRESPONSE"]._serialized_start = 1706
-    _globals["_LISTTASKSRESPONSE"]._serialized_end = 1809
-    _globals["_WAITREQUEST"]._serialized_start = 1811
-    _globals["_WAITREQUEST"]._serialized_end = 1896
-    _globals["_WAITMANYREQUEST"]._serialized_start = 1898
-    _globals["_WAITMANYREQUEST"]._serialized_end = 2021
-    _globals["_TASKRESULTS"]._serialized_start = 2024
-    _globals["_TASKRESULTS"]._serialized_end = 2160
-    _globals["_WAITERROR"]._serialized_start = 2162
-    _globals["_WAITERROR"]._serialized_end = 2243
-    _globals["_WATCHREQUEST"]._serialized_start = 2245
-    _globals["_WATCHREQUEST"]._serialized_end = 2367
-    _globals["_STATUSEVENTS"]._serialized_start = 2369
-    _globals["_STATUSEVENTS"]._serialized_end = 2439
-    _globals["_SUBMITCOLUMNSREQUEST"]._serialized_start = 2442
-    _globals["_SUBMITCOLUMNSREQUEST"]._serialized_end = 2570
-    _globals["_SUBMITCOLUMNSRESPONSE"]._serialized_start = 2572
-    _globals["_SUBMITCOLUMNSRESPONSE"]._serialized_end = 2668
-    _globals["_SUBMITERROR"]._serialized_start = 2670
-    _globals["_SUBMITERROR"]._serialized_end = 2734
-    _globals["_RESULTCOLUMNS"]._serialized_start = 2736
-    _globals["_RESULTCOLUMNS"]._serialized_end = 2803
-    _globals["_SIGNALREQUEST"]._serialized_start = 2805
-    _globals["_SIGNALREQUEST"]._serialized_end = 2919
-    _globals["_SIGNALRESPONSE"]._serialized_start = 2921
-    _globals["_SIGNALRESPONSE"]._serialized_end = 2956
-    _globals["_READFEEDREQUEST"]._serialized_start = 2959
-    _globals["_READFEEDREQUEST"]._serialized_end = 3124
-    _globals["_FEEDPART"]._serialized_start = 3127
-    _globals["_FEEDPART"]._serialized_end = 3274
-    _globals["_TASKS"]._serialized_start = 3367
-    _globals["_TASKS"]._serialized_end = 4471
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb'
+  _globals['_TASKFILTER_TAGSENTRY']._loaded_options = None
+  _globals['_TASKFILTER_TAGSENTRY']._serialized_options = b'8\001'
+  _globals['_LISTTASKSREQUEST_TAGSENTRY']._loaded_options = None
+  _globals['_LISTTASKSREQUEST_TAGSENTRY']._serialized_options = b'8\001'
+  _globals['_BULKACTION']._serialized_start=3307
+  _globals['_BULKACTION']._serialized_end=3395
+  _globals['_SUBMITREQUEST']._serialized_start=83
+  _globals['_SUBMITREQUEST']._serialized_end=195
+  _globals['_SUBMITRESPONSE']._serialized_start=197
+  _globals['_SUBMITRESPONSE']._serialized_end=283
+  _globals['_SUBMITBATCHREQUEST']._serialized_start=285
+  _globals['_SUBMITBATCHREQUEST']._serialized_end=341
+  _globals['_SUBMITBATCHRESPONSE']._serialized_start=343
+  _globals['_SUBMITBATCHRESPONSE']._serialized_end=406
+  _globals['_SUBMITMANYREQUEST']._serialized_start=408
+  _globals['_SUBMITMANYREQUEST']._serialized_end=463
+  _globals['_SUBMITMANYRESPONSE']._serialized_start=465
+  _globals['_SUBMITMANYRESPONSE']._serialized_end=529
+  _globals['_SUBMITOUTCOME']._serialized_start=531
+  _globals['_SUBMITOUTCOME']._serialized_end=641
+  _globals['_CANCELREQUEST']._serialized_start=643
+  _globals['_CANCELREQUEST']._serialized_end=692
+  _globals['_CANCELRESPONSE']._serialized_start=694
+  _globals['_CANCELRESPONSE']._serialized_end=729
+  _globals['_RETRYREQUEST']._serialized_start=731
+  _globals['_RETRYREQUEST']._serialized_end=779
+  _globals['_RETRYRESPONSE']._serialized_start=781
+  _globals['_RETRYRESPONSE']._serialized_end=813
+  _globals['_TASKFILTER']._serialized_start=816
+  _globals['_TASKFILTER']._serialized_end=1040
+  _globals['_TASKFILTER_TAGSENTRY']._serialized_start=997
+  _globals['_TASKFILTER_TAGSENTRY']._serialized_end=1040
+  _globals['_BULKREQUEST']._serialized_start=1043
+  _globals['_BULKREQUEST']._serialized_end=1181
+  _globals['_BULKRESPONSE']._serialized_start=1183
+  _globals['_BULKRESPONSE']._serialized_end=1279
+  _globals['_DELETEREQUEST']._serialized_start=1281
+  _globals['_DELETEREQUEST']._serialized_end=1330
+  _globals['_DELETERESPONSE']._serialized_start=1332
+  _globals['_DELETERESPONSE']._serialized_end=1365
+  _globals['_GETREQUEST']._serialized_start=1367
+  _globals['_GETREQUEST']._serialized_end=1413
+  _globals['_LISTTASKSREQUEST']._serialized_start=1416
+  _globals['_LISTTASKSREQUEST']._serialized_end=1704
+  _globals['_LISTTASKSREQUEST_TAGSENTRY']._serialized_start=997
+  _globals['_LISTTASKSREQUEST_TAGSENTRY']._serialized_end=1040
+  _globals['_LISTTASKSRESPONSE']._serialized_start=1706
+  _globals['_LISTTASKSRESPONSE']._serialized_end=1809
+  _globals['_WAITREQUEST']._serialized_start=1811
+  _globals['_WAITREQUEST']._serialized_end=1896
+  _globals['_WAITMANYREQUEST']._serialized_start=1898
+  _globals['_WAITMANYREQUEST']._serialized_end=2021
+  _globals['_TASKRESULTS']._serialized_start=2024
+  _globals['_TASKRESULTS']._serialized_end=2160
+  _globals['_WAITERROR']._serialized_start=2162
+  _globals['_WAITERROR']._serialized_end=2243
+  _globals['_WATCHREQUEST']._serialized_start=2245
+  _globals['_WATCHREQUEST']._serialized_end=2367
+  _globals['_STATUSEVENTS']._serialized_start=2369
+  _globals['_STATUSEVENTS']._serialized_end=2439
+  _globals['_SUBMITCOLUMNSREQUEST']._serialized_start=2442
+  _globals['_SUBMITCOLUMNSREQUEST']._serialized_end=2570
+  _globals['_SUBMITCOLUMNSRESPONSE']._serialized_start=2572
+  _globals['_SUBMITCOLUMNSRESPONSE']._serialized_end=2668
+  _globals['_SUBMITERROR']._serialized_start=2670
+  _globals['_SUBMITERROR']._serialized_end=2734
+  _globals['_RESULTCOLUMNS']._serialized_start=2736
+  _globals['_RESULTCOLUMNS']._serialized_end=2803
+  _globals['_SIGNALREQUEST']._serialized_start=2805
+  _globals['_SIGNALREQUEST']._serialized_end=2919
+  _globals['_SIGNALRESPONSE']._serialized_start=2921
+  _globals['_SIGNALRESPONSE']._serialized_end=2956
+  _globals['_READFEEDREQUEST']._serialized_start=2959
+  _globals['_READFEEDREQUEST']._serialized_end=3138
+  _globals['_FEEDPART']._serialized_start=3141
+  _globals['_FEEDPART']._serialized_end=3305
+  _globals['_TASKS']._serialized_start=3398
+  _globals['_TASKS']._serialized_end=4502
 # @@protoc_insertion_point(module_scope)

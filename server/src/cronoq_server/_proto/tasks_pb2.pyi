@@ -1140,6 +1140,7 @@ class ReadFeedRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     WAIT_S_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
     feed: _task_pb2.Feed.ValueType
     """Which feed. Required."""
     attempt: _builtins.int
@@ -1150,6 +1151,8 @@ class ReadFeedRequest(_message.Message):
     """Longest wait for an entry in seconds, cut to the server's limit. Absent: that limit."""
     max_bytes: _builtins.int
     """About the most bytes of entries to return. 0: the server's choice."""
+    last: _builtins.int
+    """Skip to the last so many entries; of `attempt` if that is set. 0: skip none."""
     @_builtins.property
     def task(self) -> _task_pb2.TaskRef:
         """Which task. Required."""
@@ -1163,10 +1166,11 @@ class ReadFeedRequest(_message.Message):
         after: _builtins.int = ...,
         wait_s: _builtins.float | None = ...,
         max_bytes: _builtins.int = ...,
+        last: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_wait_s", b"_wait_s", "task", b"task", "wait_s", b"wait_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_s", b"_wait_s", "after", b"after", "attempt", b"attempt", "feed", b"feed", "max_bytes", b"max_bytes", "task", b"task", "wait_s", b"wait_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_s", b"_wait_s", "after", b"after", "attempt", b"attempt", "feed", b"feed", "last", b"last", "max_bytes", b"max_bytes", "task", b"task", "wait_s", b"wait_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__wait_s: _TypeAlias = _typing.Literal["wait_s"]  # noqa: Y015
     _WhichOneofArgType__wait_s: _TypeAlias = _typing.Literal["_wait_s", b"_wait_s"]  # noqa: Y015
@@ -1187,6 +1191,7 @@ class FeedPart(_message.Message):
     MISSED_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
     CONTINUES_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
     attempt: _builtins.int
     """The attempt; may be later than the one asked for."""
     first: _builtins.int
@@ -1201,6 +1206,8 @@ class FeedPart(_message.Message):
     """How the task ended, once nothing is left to read. Unspecified: more may come."""
     continues: _builtins.bool
     """Whether the attempt began with a journal, so that it continues the output of the one before."""
+    task_id: _builtins.int
+    """The task, for going on by id after a read by key."""
     def __init__(
         self,
         *,
@@ -1211,10 +1218,11 @@ class FeedPart(_message.Message):
         missed: _builtins.int = ...,
         ended: _task_pb2.TaskStatus.ValueType = ...,
         continues: _builtins.bool = ...,
+        task_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "continues", b"continues", "count", b"count", "ended", b"ended", "entries", b"entries", "first", b"first", "missed", b"missed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "continues", b"continues", "count", b"count", "ended", b"ended", "entries", b"entries", "first", b"first", "missed", b"missed", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,107 +5,109 @@
 # source: cronoq/v1/workers.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "cronoq/v1/workers.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'cronoq/v1/workers.proto'
 )
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x17\x63ronoq/v1/workers.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto"\xa5\x03\n\rWorkerMessage\x12\'\n\x08register\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.RegisterH\x00\x12)\n\theartbeat\x18\x02 \x01(\x0b\x32\x14.cronoq.v1.HeartbeatH\x00\x12\'\n\x08\x63omplete\x18\x03 \x01(\x0b\x32\x13.cronoq.v1.CompleteH\x00\x12\x1f\n\x04\x66\x61il\x18\x04 \x01(\x0b\x32\x0f.cronoq.v1.FailH\x00\x12(\n\tset_slots\x18\x05 \x01(\x0b\x32\x13.cronoq.v1.SetSlotsH\x00\x12\x1f\n\x04nack\x18\x06 \x01(\x0b\x32\x0f.cronoq.v1.NackH\x00\x12)\n\tcancelled\x18\x07 \x01(\x0b\x32\x14.cronoq.v1.CancelledH\x00\x12%\n\x07reports\x18\x08 \x01(\x0b\x32\x12.cronoq.v1.ReportsH\x00\x12+\n\nheartbeats\x18\t \x01(\x0b\x32\x15.cronoq.v1.HeartbeatsH\x00\x12!\n\x05\x66\x65\x65\x64s\x18\n \x01(\x0b\x32\x10.cronoq.v1.FeedsH\x00\x42\t\n\x07message"\x86\x02\n\x08Register\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\r\n\x05slots\x18\x02 \x01(\r\x12\x13\n\x0bworker_name\x18\x03 \x01(\t\x12\x18\n\x10protocol_version\x18\x04 \x01(\r\x12/\n\x06labels\x18\x05 \x03(\x0b\x32\x1f.cronoq.v1.Register.LabelsEntry\x12!\n\x06resume\x18\x06 \x01(\x0b\x32\x11.cronoq.v1.Resume\x12\x0b\n\x03sdk\x18\x07 \x01(\t\x12\r\n\x05kinds\x18\x08 \x03(\t\x12\x0f\n\x07\x63olumns\x18\t \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01"/\n\x06Resume\x12\x15\n\rsession_token\x18\x01 \x01(\x0c\x12\x0e\n\x06leases\x18\x02 \x03(\x04"\x1a\n\tHeartbeat\x12\r\n\x05lease\x18\x01 \x01(\x04"?\n\x08\x43omplete\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06output\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x03 \x01(\t"|\n\x04\x46\x61il\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x11\n\tpermanent\x18\x03 \x01(\x08\x12\x1a\n\rretry_after_s\x18\x04 \x01(\x01H\x00\x88\x01\x01\x12\x13\n\x0binterrupted\x18\x05 \x01(\x08\x42\x10\n\x0e_retry_after_s"\x19\n\x08SetSlots\x12\r\n\x05slots\x18\x01 \x01(\r"%\n\x04Nack\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t"\x1a\n\tCancelled\x12\r\n\x05lease\x18\x01 \x01(\x04"=\n\x07Reports\x12"\n\x07reports\x18\x01 \x03(\x0b\x32\x11.cronoq.v1.Report\x12\x0e\n\x06number\x18\x02 \x01(\x04"\xa9\x02\n\x06Report\x12\'\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.CompleteH\x00\x12\x1f\n\x04\x66\x61il\x18\x02 \x01(\x0b\x32\x0f.cronoq.v1.FailH\x00\x12\x1f\n\x04nack\x18\x03 \x01(\x0b\x32\x0f.cronoq.v1.NackH\x00\x12)\n\tcancelled\x18\x04 \x01(\x0b\x32\x14.cronoq.v1.CancelledH\x00\x12\'\n\x06record\x18\x05 \x01(\x0b\x32\x15.cronoq.v1.StepRecordH\x00\x12%\n\x07suspend\x18\x06 \x01(\x0b\x32\x12.cronoq.v1.SuspendH\x00\x12/\n\tcompletes\x18\x07 \x01(\x0b\x32\x1a.cronoq.v1.CompleteColumnsH\x00\x42\x08\n\x06report"l\n\nHeartbeats\x12\x0e\n\x06leases\x18\x01 \x03(\x04\x12*\n\x08progress\x18\x02 \x03(\x0b\x32\x18.cronoq.v1.LeaseProgress\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\nlast_lease\x18\x04 \x01(\x04"E\n\rLeaseProgress\x12\r\n\x05lease\x18\x01 \x01(\x04\x12%\n\x08progress\x18\x02 \x01(\x0b\x32\x13.cronoq.v1.Progress"\xe1\x02\n\rServerMessage\x12+\n\nregistered\x18\x01 \x01(\x0b\x32\x15.cronoq.v1.RegisteredH\x00\x12!\n\x05lease\x18\x02 \x01(\x0b\x32\x10.cronoq.v1.LeaseH\x00\x12!\n\x05\x61\x62ort\x18\x03 \x01(\x0b\x32\x10.cronoq.v1.AbortH\x00\x12\'\n\x08shutdown\x18\x04 \x01(\x0b\x32\x13.cronoq.v1.ShutdownH\x00\x12\'\n\x06leases\x18\x05 \x01(\x0b\x32\x15.cronoq.v1.LeaseBatchH\x00\x12\'\n\x06\x61\x62orts\x18\x06 \x01(\x0b\x32\x15.cronoq.v1.AbortBatchH\x00\x12%\n\x07receipt\x18\x07 \x01(\x0b\x32\x12.cronoq.v1.ReceiptH\x00\x12\x30\n\rlease_columns\x18\x08 \x01(\x0b\x32\x17.cronoq.v1.LeaseColumnsH\x00\x42\t\n\x07message"\xeb\x01\n\nRegistered\x12\x11\n\tworker_id\x18\x01 \x01(\x04\x12\x18\n\x0blease_ttl_s\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05slots\x18\x03 \x01(\r\x12\x18\n\x10protocol_version\x18\x04 \x01(\r\x12\x19\n\x11max_message_bytes\x18\x05 \x01(\r\x12\x15\n\rsession_token\x18\x06 \x01(\x0c\x12\x0f\n\x07\x61\x64opted\x18\x07 \x03(\x04\x12\x14\n\x0creports_seen\x18\x08 \x01(\x04\x12\r\n\x05\x66\x65\x65\x64s\x18\t \x01(\x08\x12\x0f\n\x07\x63olumns\x18\n \x01(\x08\x42\x0e\n\x0c_lease_ttl_s"\xc8\x04\n\x05Lease\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x04\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12\x0c\n\x04kind\x18\x06 \x01(\t\x12\x0b\n\x03key\x18\x07 \x01(\t\x12(\n\x04tags\x18\x08 \x03(\x0b\x32\x1a.cronoq.v1.Lease.TagsEntry\x12\x16\n\ttimeout_s\x18\t \x01(\x01H\x00\x88\x01\x01\x12\x1d\n\x10\x64\x65\x61\x64line_unix_ns\x18\n \x01(\x03H\x01\x88\x01\x01\x12\x0c\n\x04pool\x18\x0b \x01(\t\x12%\n\x08priority\x18\x0c \x01(\x0e\x32\x13.cronoq.v1.Priority\x12\x18\n\x0blease_ttl_s\x18\r \x01(\x01H\x02\x88\x01\x01\x12\x39\n\rtrace_context\x18\x0e \x03(\x0b\x32".cronoq.v1.Lease.TraceContextEntry\x12*\n\rlast_progress\x18\x0f \x01(\x0b\x32\x13.cronoq.v1.Progress\x12\x0f\n\x07parents\x18\x10 \x03(\x04\x12\x0f\n\x07journal\x18\x11 \x01(\r\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0c\n\n_timeout_sB\x13\n\x11_deadline_unix_nsB\x0e\n\x0c_lease_ttl_s".\n\nLeaseBatch\x12 \n\x06leases\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Lease"&\n\x05\x41\x62ort\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t".\n\nAbortBatch\x12 \n\x06\x61\x62orts\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Abort"Q\n\x07Receipt\x12\x0f\n\x07reports\x18\x01 \x01(\x04\x12\x12\n\nheartbeats\x18\x02 \x01(\x04\x12\r\n\x05\x66\x65\x65\x64s\x18\x03 \x01(\x04\x12\x12\n\nfeeds_read\x18\x04 \x01(\x04".\n\x08Shutdown\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x12\n\nnot_leader\x18\x02 \x01(\x08"2\n\x10GetOutputRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x04"e\n\x06Output\x12\x13\n\x06output\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x12\x14\n\x0c\x63ontent_type\x18\x02 \x01(\t\x12%\n\x06status\x18\x03 \x01(\x0e\x32\x15.cronoq.v1.TaskStatusB\t\n\x07_output"\x8a\x01\n\x0cLeaseColumns\x12 \n\x06shared\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Lease\x12\x16\n\x0eshared_indexes\x18\x02 \x03(\r\x12\x0e\n\x06leases\x18\x03 \x03(\x04\x12\x10\n\x08task_ids\x18\x04 \x03(\x04\x12\x10\n\x08payloads\x18\x05 \x03(\x0c\x12\x0c\n\x04keys\x18\x06 \x03(\t"H\n\x0f\x43ompleteColumns\x12\x0e\n\x06leases\x18\x01 \x03(\x04\x12\x0f\n\x07outputs\x18\x02 \x03(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x03 \x01(\t"q\n\nStepRecord\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06output\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\x12\x14\n\x07\x66\x61ilure\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\n\n\x08_failure"?\n\x07Suspend\x12\r\n\x05lease\x18\x01 \x01(\x04\x12%\n\x05waits\x18\x02 \x03(\x0b\x32\x16.cronoq.v1.JournalWait"\xad\x01\n\x0bJournalWait\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x06signal\x18\x02 \x01(\tH\x00\x12&\n\x07subtask\x18\x03 \x01(\x0b\x32\x13.cronoq.v1.TaskSpecH\x00\x12\x14\n\x07limit_s\x18\x05 \x01(\x01H\x01\x88\x01\x01\x12\x1a\n\rlimit_unix_ns\x18\x06 \x01(\x03H\x02\x88\x01\x01\x42\x06\n\x04whatB\n\n\x08_limit_sB\x10\n\x0e_limit_unix_ns""\n\x11GetJournalRequest\x12\r\n\x05lease\x18\x01 \x01(\x04"=\n\x05\x46\x65\x65\x64s\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12$\n\x06\x62locks\x18\x02 \x03(\x0b\x32\x14.cronoq.v1.FeedBlock"\x8e\x01\n\tFeedBlock\x12\x0f\n\x07task_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x1d\n\x04\x66\x65\x65\x64\x18\x03 \x01(\x0e\x32\x0f.cronoq.v1.Feed\x12\r\n\x05\x66irst\x18\x04 \x01(\x04\x12\r\n\x05\x63ount\x18\x05 \x01(\r\x12\x0f\n\x07\x65ntries\x18\x06 \x01(\x0c\x12\x11\n\tcontinues\x18\x07 \x01(\x08\x32\xc8\x01\n\x07Workers\x12>\n\x04Work\x12\x18.cronoq.v1.WorkerMessage\x1a\x18.cronoq.v1.ServerMessage(\x01\x30\x01\x12;\n\tGetOutput\x12\x1b.cronoq.v1.GetOutputRequest\x1a\x11.cronoq.v1.Output\x12@\n\nGetJournal\x12\x1c.cronoq.v1.GetJournalRequest\x1a\x12.cronoq.v1.Journal0\x01\x42<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3'
-)
+from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
+
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x63ronoq/v1/workers.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto\"\xa5\x03\n\rWorkerMessage\x12\'\n\x08register\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.RegisterH\x00\x12)\n\theartbeat\x18\x02 \x01(\x0b\x32\x14.cronoq.v1.HeartbeatH\x00\x12\'\n\x08\x63omplete\x18\x03 \x01(\x0b\x32\x13.cronoq.v1.CompleteH\x00\x12\x1f\n\x04\x66\x61il\x18\x04 \x01(\x0b\x32\x0f.cronoq.v1.FailH\x00\x12(\n\tset_slots\x18\x05 \x01(\x0b\x32\x13.cronoq.v1.SetSlotsH\x00\x12\x1f\n\x04nack\x18\x06 \x01(\x0b\x32\x0f.cronoq.v1.NackH\x00\x12)\n\tcancelled\x18\x07 \x01(\x0b\x32\x14.cronoq.v1.CancelledH\x00\x12%\n\x07reports\x18\x08 \x01(\x0b\x32\x12.cronoq.v1.ReportsH\x00\x12+\n\nheartbeats\x18\t \x01(\x0b\x32\x15.cronoq.v1.HeartbeatsH\x00\x12!\n\x05\x66\x65\x65\x64s\x18\n \x01(\x0b\x32\x10.cronoq.v1.FeedsH\x00\x42\t\n\x07message\"\x86\x02\n\x08Register\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\r\n\x05slots\x18\x02 \x01(\r\x12\x13\n\x0bworker_name\x18\x03 \x01(\t\x12\x18\n\x10protocol_version\x18\x04 \x01(\r\x12/\n\x06labels\x18\x05 \x03(\x0b\x32\x1f.cronoq.v1.Register.LabelsEntry\x12!\n\x06resume\x18\x06 \x01(\x0b\x32\x11.cronoq.v1.Resume\x12\x0b\n\x03sdk\x18\x07 \x01(\t\x12\r\n\x05kinds\x18\x08 \x03(\t\x12\x0f\n\x07\x63olumns\x18\t \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"/\n\x06Resume\x12\x15\n\rsession_token\x18\x01 \x01(\x0c\x12\x0e\n\x06leases\x18\x02 \x03(\x04\"\x1a\n\tHeartbeat\x12\r\n\x05lease\x18\x01 \x01(\x04\"?\n\x08\x43omplete\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06output\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x03 \x01(\t\"|\n\x04\x46\x61il\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x11\n\tpermanent\x18\x03 \x01(\x08\x12\x1a\n\rretry_after_s\x18\x04 \x01(\x01H\x00\x88\x01\x01\x12\x13\n\x0binterrupted\x18\x05 \x01(\x08\x42\x10\n\x0e_retry_after_s\"\x19\n\x08SetSlots\x12\r\n\x05slots\x18\x01 \x01(\r\"%\n\x04Nack\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\"\x1a\n\tCancelled\x12\r\n\x05lease\x18\x01 \x01(\x04\"=\n\x07Reports\x12\"\n\x07reports\x18\x01 \x03(\x0b\x32\x11.cronoq.v1.Report\x12\x0e\n\x06number\x18\x02 \x01(\x04\"\xa9\x02\n\x06Report\x12\'\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x13.cronoq.v1.CompleteH\x00\x12\x1f\n\x04\x66\x61il\x18\x02 \x01(\x0b\x32\x0f.cronoq.v1.FailH\x00\x12\x1f\n\x04nack\x18\x03 \x01(\x0b\x32\x0f.cronoq.v1.NackH\x00\x12)\n\tcancelled\x18\x04 \x01(\x0b\x32\x14.cronoq.v1.CancelledH\x00\x12\'\n\x06record\x18\x05 \x01(\x0b\x32\x15.cronoq.v1.StepRecordH\x00\x12%\n\x07suspend\x18\x06 \x01(\x0b\x32\x12.cronoq.v1.SuspendH\x00\x12/\n\tcompletes\x18\x07 \x01(\x0b\x32\x1a.cronoq.v1.CompleteColumnsH\x00\x42\x08\n\x06report\"l\n\nHeartbeats\x12\x0e\n\x06leases\x18\x01 \x03(\x04\x12*\n\x08progress\x18\x02 \x03(\x0b\x32\x18.cronoq.v1.LeaseProgress\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\nlast_lease\x18\x04 \x01(\x04\"E\n\rLeaseProgress\x12\r\n\x05lease\x18\x01 \x01(\x04\x12%\n\x08progress\x18\x02 \x01(\x0b\x32\x13.cronoq.v1.Progress\"\xe1\x02\n\rServerMessage\x12+\n\nregistered\x18\x01 \x01(\x0b\x32\x15.cronoq.v1.RegisteredH\x00\x12!\n\x05lease\x18\x02 \x01(\x0b\x32\x10.cronoq.v1.LeaseH\x00\x12!\n\x05\x61\x62ort\x18\x03 \x01(\x0b\x32\x10.cronoq.v1.AbortH\x00\x12\'\n\x08shutdown\x18\x04 \x01(\x0b\x32\x13.cronoq.v1.ShutdownH\x00\x12\'\n\x06leases\x18\x05 \x01(\x0b\x32\x15.cronoq.v1.LeaseBatchH\x00\x12\'\n\x06\x61\x62orts\x18\x06 \x01(\x0b\x32\x15.cronoq.v1.AbortBatchH\x00\x12%\n\x07receipt\x18\x07 \x01(\x0b\x32\x12.cronoq.v1.ReceiptH\x00\x12\x30\n\rlease_columns\x18\x08 \x01(\x0b\x32\x17.cronoq.v1.LeaseColumnsH\x00\x42\t\n\x07message\"\xeb\x01\n\nRegistered\x12\x11\n\tworker_id\x18\x01 \x01(\x04\x12\x18\n\x0blease_ttl_s\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05slots\x18\x03 \x01(\r\x12\x18\n\x10protocol_version\x18\x04 \x01(\r\x12\x19\n\x11max_message_bytes\x18\x05 \x01(\r\x12\x15\n\rsession_token\x18\x06 \x01(\x0c\x12\x0f\n\x07\x61\x64opted\x18\x07 \x03(\x04\x12\x14\n\x0creports_seen\x18\x08 \x01(\x04\x12\r\n\x05\x66\x65\x65\x64s\x18\t \x01(\x08\x12\x0f\n\x07\x63olumns\x18\n \x01(\x08\x42\x0e\n\x0c_lease_ttl_s\"\xc8\x04\n\x05Lease\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x04\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12\x0c\n\x04kind\x18\x06 \x01(\t\x12\x0b\n\x03key\x18\x07 \x01(\t\x12(\n\x04tags\x18\x08 \x03(\x0b\x32\x1a.cronoq.v1.Lease.TagsEntry\x12\x16\n\ttimeout_s\x18\t \x01(\x01H\x00\x88\x01\x01\x12\x1d\n\x10\x64\x65\x61\x64line_unix_ns\x18\n \x01(\x03H\x01\x88\x01\x01\x12\x0c\n\x04pool\x18\x0b \x01(\t\x12%\n\x08priority\x18\x0c \x01(\x0e\x32\x13.cronoq.v1.Priority\x12\x18\n\x0blease_ttl_s\x18\r \x01(\x01H\x02\x88\x01\x01\x12\x39\n\rtrace_context\x18\x0e \x03(\x0b\x32\".cronoq.v1.Lease.TraceContextEntry\x12*\n\rlast_progress\x18\x0f \x01(\x0b\x32\x13.cronoq.v1.Progress\x12\x0f\n\x07parents\x18\x10 \x03(\x04\x12\x0f\n\x07journal\x18\x11 \x01(\r\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0c\n\n_timeout_sB\x13\n\x11_deadline_unix_nsB\x0e\n\x0c_lease_ttl_s\".\n\nLeaseBatch\x12 \n\x06leases\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Lease\"&\n\x05\x41\x62ort\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\".\n\nAbortBatch\x12 \n\x06\x61\x62orts\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Abort\"Q\n\x07Receipt\x12\x0f\n\x07reports\x18\x01 \x01(\x04\x12\x12\n\nheartbeats\x18\x02 \x01(\x04\x12\r\n\x05\x66\x65\x65\x64s\x18\x03 \x01(\x04\x12\x12\n\nfeeds_read\x18\x04 \x01(\x04\".\n\x08Shutdown\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x12\n\nnot_leader\x18\x02 \x01(\x08\"2\n\x10GetOutputRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x04\"e\n\x06Output\x12\x13\n\x06output\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x12\x14\n\x0c\x63ontent_type\x18\x02 \x01(\t\x12%\n\x06status\x18\x03 \x01(\x0e\x32\x15.cronoq.v1.TaskStatusB\t\n\x07_output\"\x8a\x01\n\x0cLeaseColumns\x12 \n\x06shared\x18\x01 \x03(\x0b\x32\x10.cronoq.v1.Lease\x12\x16\n\x0eshared_indexes\x18\x02 \x03(\r\x12\x0e\n\x06leases\x18\x03 \x03(\x04\x12\x10\n\x08task_ids\x18\x04 \x03(\x04\x12\x10\n\x08payloads\x18\x05 \x03(\x0c\x12\x0c\n\x04keys\x18\x06 \x03(\t\"H\n\x0f\x43ompleteColumns\x12\x0e\n\x06leases\x18\x01 \x03(\x04\x12\x0f\n\x07outputs\x18\x02 \x03(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x03 \x01(\t\"q\n\nStepRecord\x12\r\n\x05lease\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06output\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\x12\x14\n\x07\x66\x61ilure\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\n\n\x08_failure\"?\n\x07Suspend\x12\r\n\x05lease\x18\x01 \x01(\x04\x12%\n\x05waits\x18\x02 \x03(\x0b\x32\x16.cronoq.v1.JournalWait\"\xad\x01\n\x0bJournalWait\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x06signal\x18\x02 \x01(\tH\x00\x12&\n\x07subtask\x18\x03 \x01(\x0b\x32\x13.cronoq.v1.TaskSpecH\x00\x12\x14\n\x07limit_s\x18\x05 \x01(\x01H\x01\x88\x01\x01\x12\x1a\n\rlimit_unix_ns\x18\x06 \x01(\x03H\x02\x88\x01\x01\x42\x06\n\x04whatB\n\n\x08_limit_sB\x10\n\x0e_limit_unix_ns\"\"\n\x11GetJournalRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\"=\n\x05\x46\x65\x65\x64s\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12$\n\x06\x62locks\x18\x02 \x03(\x0b\x32\x14.cronoq.v1.FeedBlock\"\x8e\x01\n\tFeedBlock\x12\x0f\n\x07task_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x1d\n\x04\x66\x65\x65\x64\x18\x03 \x01(\x0e\x32\x0f.cronoq.v1.Feed\x12\r\n\x05\x66irst\x18\x04 \x01(\x04\x12\r\n\x05\x63ount\x18\x05 \x01(\r\x12\x0f\n\x07\x65ntries\x18\x06 \x01(\x0c\x12\x11\n\tcontinues\x18\x07 \x01(\x08\x32\xc8\x01\n\x07Workers\x12>\n\x04Work\x12\x18.cronoq.v1.WorkerMessage\x1a\x18.cronoq.v1.ServerMessage(\x01\x30\x01\x12;\n\tGetOutput\x12\x1b.cronoq.v1.GetOutputRequest\x1a\x11.cronoq.v1.Output\x12@\n\nGetJournal\x12\x1c.cronoq.v1.GetJournalRequest\x1a\x12.cronoq.v1.Journal0\x01\x42<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "cronoq_server._proto.workers_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'cronoq_server._proto.workers_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals[
-        "DESCRIPTOR"
-    ]._serialized_options = b"Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb"
-    _globals["_REGISTER_LABELSENTRY"]._loaded_options = None
-    _globals["_REGISTER_LABELSENTRY"]._serialized_options = b"8\001"
-    _globals["_LEASE_TAGSENTRY"]._loaded_options = None
-    _globals["_LEASE_TAGSENTRY"]._serialized_options = b"8\001"
-    _globals["_LEASE_TRACECONTEXTENTRY"]._loaded_options = None
-    _globals["_LEASE_TRACECONTEXTENTRY"]._serialized_options = b"8\001"
-    _globals["_WORKERMESSAGE"]._serialized_start = 61
-    _globals["_WORKERMESSAGE"]._serialized_end = 482
-    _globals["_REGISTER"]._serialized_start = 485
-    _globals["_REGISTER"]._serialized_end = 747
-    _globals["_REGISTER_LABELSENTRY"]._serialized_start = 702
-    _globals["_REGISTER_LABELSENTRY"]._serialized_end = 747
-    _globals["_RESUME"]._serialized_start = 749
-    _globals["_RESUME"]._serialized_end = 796
-    _globals["_HEARTBEAT"]._serialized_start = 798
-    _globals["_HEARTBEAT"]._serialized_end = 824
-    _globals["_COMPLETE"]._serialized_start = 826
-    _globals["_COMPLETE"]._serialized_end = 889
-    _globals["_FAIL"]._serialized_start = 891
-    _globals["_FAIL"]._serialized_end = 1015
-    _globals["_SETSLOTS"]._serialized_start = 1017
-    _globals["_SETSLOTS"]._serialized_end = 1042
-    _globals["_NACK"]._serialized_start = 1044
-    _globals["_NACK"]._serialized_end = 1081
-    _globals["_CANCELLED"]._serialized_start = 1083
-    _globals["_CANCELLED"]._serialized_end = 1109
-    _globals["_REPORTS"]._serialized_start = 1111
-    _globals["_REPORTS"]._serialized_end = 1172
-    _globals["_REPORT"]._serialized_start = 1175
-    _globals["_REPORT"]._serialized_end = 1472
-    _globals["_HEARTBEATS"]._serialized_start = 1474
-    _globals["_HEARTBEATS"]._serialized_end = 1582
-    _globals["_LEASEPROGRESS"]._serialized_start = 1584
-    _globals["_LEASEPROGRESS"]._serialized_end = 1653
-    _globals["_SERVERMESSAGE"]._serialized_start = 1656
-    _globals["_SERVERMESSAGE"]._serialized_end = 2009
-    _globals["_REGISTERED"]._serialized_start = 2012
-    _globals["_REGISTERED"]._serialized_end = 2247
-    _globals["_LEASE"]._serialized_start = 2250
-    _globals["_LEASE"]._serialized_end = 2834
-    _globals["_LEASE_TAGSENTRY"]._serialized_start = 2687
-    _globals["_LEASE_TAGSENTRY"]._serialized_end = 2730
-    _globals["_LEASE_TRACECONTEXTENTRY"]._serialized_start = 2732
-    _globals["_LEASE_TRACECONTEXTENTRY"]._serialized_end = 2783
-    _globals["_LEASEBATCH"]._serialized_start = 2836
-    _globals["_LEASEBATCH"]._serialized_end = 2882
-    _globals["_ABORT"]._serialized_start = 2884
-    _globals["_ABORT"]._serialized_end = 2922
-    _globals["_ABORTBATCH"]._serialized_start = 2924
-    _globals["_ABORTBATCH"]._serialized_end = 2970
-    _globals["_RECEIPT"]._serialized_start = 2972
-    _globals["_RECEIPT"]._serialized_end = 3053
-    _globals["_SHUTDOWN"]._serialized_start = 3055
-    _globals["_SHUTDOWN"]._serialized_end = 3101
-    _globals["_GETOUTPUTREQUEST"]._serialized_start = 3103
-    _globals["_GETOUTPUTREQUEST"]._serialized_end = 3153
-    _globals["_OUTPUT"]._serialized_start = 3155
-    _globals["_OUTPUT"]._serialized_end = 3256
-    _globals["_LEASECOLUMNS"]._serialized_start = 3259
-    _globals["_LEASECOLUMNS"]._serialized_end = 3397
-    _globals["_COMPLETECOLUMNS"]._serialized_start = 3399
-    _globals["_COMPLETECOLUMNS"]._serialized_end = 3471
-    _globals["_STEPRECORD"]._serialized_start = 3473
-    _globals["_STEPRECORD"]._serialized_end = 3586
-    _globals["_SUSPEND"]._serialized_start = 3588
-    _globals["_SUSPEND"]._serialized_end = 3651
-    _globals["_JOURNALWAIT"]._serialized_start = 3654
-    _globals["_JOURNALWAIT"]._serialized_end = 3827
-    _globals["_GETJOURNALREQUEST"]._serialized_start = 3829
-    _globals["_GETJOURNALREQUEST"]._serialized_end = 3863
-    _globals["_FEEDS"]._serialized_start = 3865
-    _globals["_FEEDS"]._serialized_end = 3926
-    _globals["_FEEDBLOCK"]._serialized_start = 3929
-    _globals["_FEEDBLOCK"]._serialized_end = 4071
-    _globals["_WORKERS"]._serialized_start = 4074
-    _globals["_WORKERS"]._serialized_end = 4274
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb'
+  _globals['_REGISTER_LABELSENTRY']._loaded_options = None
+  _globals['_REGISTER_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_LEASE_TAGSENTRY']._loaded_options = None
+  _globals['_LEASE_TAGSENTRY']._serialized_options = b'8\001'
+  _globals['_LEASE_TRACECONTEXTENTRY']._loaded_options = None
+  _globals['_LEASE_TRACECONTEXTENTRY']._serialized_options = b'8\001'
+  _globals['_WORKERMESSAGE']._serialized_start=61
+  _globals['_WORKERMESSAGE']._serialized_end=482
+  _globals['_REGISTER']._serialized_start=485
+  _globals['_REGISTER']._serialized_end=747
+  _globals['_REGISTER_LABELSENTRY']._serialized_start=702
+  _globals['_REGISTER_LABELSENTRY']._serialized_end=747
+  _globals['_RESUME']._serialized_start=749
+  _globals['_RESUME']._serialized_end=796
+  _globals['_HEARTBEAT']._serialized_start=798
+  _globals['_HEARTBEAT']._serialized_end=824
+  _globals['_COMPLETE']._serialized_start=826
+  _globals['_COMPLETE']._serialized_end=889
+  _globals['_FAIL']._serialized_start=891
+  _globals['_FAIL']._serialized_end=1015
+  _globals['_SETSLOTS']._serialized_start=1017
+  _globals['_SETSLOTS']._serialized_end=1042
+  _globals['_NACK']._serialized_start=1044
+  _globals['_NACK']._serialized_end=1081
+  _globals['_CANCELLED']._serialized_start=1083
+  _globals['_CANCELLED']._serialized_end=1109
+  _globals['_REPORTS']._serialized_start=1111
+  _globals['_REPORTS']._serialized_end=1172
+  _globals['_REPORT']._serialized_start=1175
+  _globals['_REPORT']._serialized_end=1472
+  _globals['_HEARTBEATS']._serialized_start=1474
+  _globals['_HEARTBEATS']._serialized_end=1582
+  _globals['_LEASEPROGRESS']._serialized_start=1584
+  _globals['_LEASEPROGRESS']._serialized_end=1653
+  _globals['_SERVERMESSAGE']._serialized_start=1656
+  _globals['_SERVERMESSAGE']._serialized_end=2009
+  _globals['_REGISTERED']._serialized_start=2012
+  _globals['_REGISTERED']._serialized_end=2247
+  _globals['_LEASE']._serialized_start=2250
+  _globals['_LEASE']._serialized_end=2834
+  _globals['_LEASE_TAGSENTRY']._serialized_start=2687
+  _globals['_LEASE_TAGSENTRY']._serialized_end=2730
+  _globals['_LEASE_TRACECONTEXTENTRY']._serialized_start=2732
+  _globals['_LEASE_TRACECONTEXTENTRY']._serialized_end=2783
+  _globals['_LEASEBATCH']._serialized_start=2836
+  _globals['_LEASEBATCH']._serialized_end=2882
+  _globals['_ABORT']._serialized_start=2884
+  _globals['_ABORT']._serialized_end=2922
+  _globals['_ABORTBATCH']._serialized_start=2924
+  _globals['_ABORTBATCH']._serialized_end=2970
+  _globals['_RECEIPT']._serialized_start=2972
+  _globals['_RECEIPT']._serialized_end=3053
+  _globals['_SHUTDOWN']._serialized_start=3055
+  _globals['_SHUTDOWN']._serialized_end=3101
+  _globals['_GETOUTPUTREQUEST']._serialized_start=3103
+  _globals['_GETOUTPUTREQUEST']._serialized_end=3153
+  _globals['_OUTPUT']._serialized_start=3155
+  _globals['_OUTPUT']._serialized_end=3256
+  _globals['_LEASECOLUMNS']._serialized_start=3259
+  _globals['_LEASECOLUMNS']._serialized_end=3397
+  _globals['_COMPLETECOLUMNS']._serialized_start=3399
+  _globals['_COMPLETECOLUMNS']._serialized_end=3471
+  _globals['_STEPRECORD']._serialized_start=3473
+  _globals['_STEPRECORD']._serialized_end=3586
+  _globals['_SUSPEND']._serialized_start=3588
+  _globals['_SUSPEND']._serialized_end=3651
+  _globals['_JOURNALWAIT']._serialized_start=3654
+  _globals['_JOURNALWAIT']._serialized_end=3827
+  _globals['_GETJOURNALREQUEST']._serialized_start=3829
+  _globals['_GETJOURNALREQUEST']._serialized_end=3863
+  _globals['_FEEDS']._serialized_start=3865
+  _globals['_FEEDS']._serialized_end=3926
+  _globals['_FEEDBLOCK']._serialized_start=3929
+  _globals['_FEEDBLOCK']._serialized_end=4071
+  _globals['_WORKERS']._serialized_start=4074
+  _globals['_WORKERS']._serialized_end=4274
 # @@protoc_insertion_point(module_scope)

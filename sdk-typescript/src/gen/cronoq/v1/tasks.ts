@@ -420,6 +420,8 @@ export interface ReadFeedRequest {
     | undefined;
   /** About the most bytes of entries to return. 0: the server's choice. */
   maxBytes: number;
+  /** Skip to the last so many entries; of `attempt` if that is set. 0: skip none. */
+  last: number;
 }
 
 /** Consecutive entries of one attempt's feed. */
@@ -438,6 +440,8 @@ export interface FeedPart {
   ended: TaskStatus;
   /** Whether the attempt began with a journal, so that it continues the output of the one before. */
   continues: boolean;
+  /** The task, for going on by id after a read by key. */
+  taskId: bigint;
 }
 
 function createBaseSubmitRequest(): SubmitRequest {
@@ -3152,7 +3156,7 @@ export const SignalResponse: MessageFns<SignalResponse> = {
 };
 
 function createBaseReadFeedRequest(): ReadFeedRequest {
-  return { task: undefined, feed: 0, attempt: 0, after: 0n, waitS: undefined, maxBytes: 0 };
+  return { task: undefined, feed: 0, attempt: 0, after: 0n, waitS: undefined, maxBytes: 0, last: 0 };
 }
 
 export const ReadFeedRequest: MessageFns<ReadFeedRequest> = {
@@ -3177,6 +3181,9 @@ export const ReadFeedRequest: MessageFns<ReadFeedRequest> = {
     }
     if (message.maxBytes !== 0) {
       writer.uint32(48).uint32(message.maxBytes);
+    }
+    if (message.last !== 0) {
+      writer.uint32(56).uint32(message.last);
     }
     return writer;
   },
@@ -3242,6 +3249,14 @@ export const ReadFeedRequest: MessageFns<ReadFeedRequest> = {
             message.maxBytes = reader.uint32();
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.last = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3265,12 +3280,22 @@ export const ReadFeedRequest: MessageFns<ReadFeedRequest> = {
     message.after = (object.after !== undefined && object.after !== null) ? BigInt(object.after) : 0n;
     message.waitS = object.waitS ?? undefined;
     message.maxBytes = object.maxBytes ?? 0;
+    message.last = object.last ?? 0;
     return message;
   },
 };
 
 function createBaseFeedPart(): FeedPart {
-  return { attempt: 0, first: 0n, count: 0, entries: new Uint8Array(0), missed: 0n, ended: 0, continues: false };
+  return {
+    attempt: 0,
+    first: 0n,
+    count: 0,
+    entries: new Uint8Array(0),
+    missed: 0n,
+    ended: 0,
+    continues: false,
+    taskId: 0n,
+  };
 }
 
 export const FeedPart: MessageFns<FeedPart> = {
@@ -3301,6 +3326,12 @@ export const FeedPart: MessageFns<FeedPart> = {
     }
     if (message.continues !== false) {
       writer.uint32(56).bool(message.continues);
+    }
+    if (message.taskId !== 0n) {
+      if (BigInt.asUintN(64, message.taskId) !== message.taskId) {
+        throw new globalThis.Error("value provided for field message.taskId of type uint64 too large");
+      }
+      writer.uint32(64).uint64(message.taskId);
     }
     return writer;
   },
@@ -3374,6 +3405,14 @@ export const FeedPart: MessageFns<FeedPart> = {
             message.continues = reader.bool();
             continue;
           }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.taskId = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3398,6 +3437,7 @@ export const FeedPart: MessageFns<FeedPart> = {
     message.missed = (object.missed !== undefined && object.missed !== null) ? BigInt(object.missed) : 0n;
     message.ended = object.ended ?? 0;
     message.continues = object.continues ?? false;
+    message.taskId = (object.taskId !== undefined && object.taskId !== null) ? BigInt(object.taskId) : 0n;
     return message;
   },
 };
