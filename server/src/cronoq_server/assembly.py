@@ -227,6 +227,10 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         catch_up_max=limits.catch_up_max,
         catch_up_window=nanoseconds(limits.catch_up_window_s),
         backfill_max=limits.backfill_max,
+        max_journal_rows=limits.max_journal_rows,
+        max_journal_bytes=limits.max_journal_bytes,
+        max_waits=limits.max_waits,
+        max_unread_signals=limits.max_unread_signals,
     )
 
 

@@ -5,6 +5,7 @@
     cronoq-server shards      prints which shard owns what, and who leads it
     cronoq-server raise-epoch makes a store that was restored from a back-up fit to be served
     cronoq-server dev-certs   makes certificates for trying TLS out
+    cronoq-server outbox-sql  prints the SQL that installs an outbox in your database
 
 Exit codes:
 
@@ -42,6 +43,7 @@ from cronoq_server.config import (
     sharding_problems,
     to_toml,
 )
+from cronoq_server.outbox.schema import install_sql, remove_sql
 
 OK = 0
 FAILED = 1
@@ -62,6 +64,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         arguments: Without the program's name; those of the process if not given.
     """
     given = read_arguments(arguments)
+    if given.command == "outbox-sql":
+        print(remove_sql() if given.remove else install_sql(given.app, given.relay), end="")
+        return OK
     if given.command == "dev-certs":
         return _dev_certs(given.folder, given.name)
     try:
@@ -93,7 +98,7 @@ def read_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "command",
         nargs="?",
-        choices=["serve", "config", "shards", "raise-epoch", "dev-certs"],
+        choices=["serve", "config", "shards", "raise-epoch", "dev-certs", "outbox-sql"],
         default="serve",
     )
     parser.add_argument("folder", nargs="?", type=Path, help="dev-certs: where to write them")
@@ -107,6 +112,10 @@ def read_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         default=0,
         help="raise-epoch: the highest epoch that the log has shown since the back-up",
     )
+    for flag, who in ("--app", "submits tasks"), ("--relay", "the server connects as"):
+        text = f"outbox-sql: a database role that {who}"
+        parser.add_argument(flag, action="append", default=[], metavar="ROLE", help=text)
+    parser.add_argument("--remove", action="store_true", help="outbox-sql: uninstall instead")
     parser.add_argument("--config", type=Path, metavar="FILE", help="a cronoq.toml")
     parser.add_argument("--shard", metavar="NAME", help="which of [[shards]] this server is for")
     parser.add_argument("--check", action="store_true", help="check the configuration and exit")
@@ -133,6 +142,8 @@ def read_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("dev-certs, and nothing else, takes the folder to write to")
     if given.above and given.command != "raise-epoch":
         parser.error("raise-epoch, and nothing else, takes --above")
+    if (given.app or given.relay or given.remove) and given.command != "outbox-sql":
+        parser.error("outbox-sql, and nothing else, takes --app, --relay and --remove")
     return given
 
 

@@ -1,8 +1,8 @@
 """What of a configuration that was read again holds from now on, and what waits for a restart.
 
-Credentials, certificates, most limits and the figures of resources are taken live. For everything
-else the server goes on with what it was started with, and says so. A configuration with a mistake
-changes nothing at all.
+Credentials, certificates, outboxes, most limits and the figures of resources are taken live. For
+everything else the server goes on with what it was started with, and says so. A configuration with
+a mistake changes nothing at all.
 """
 
 from __future__ import annotations
@@ -67,6 +67,7 @@ def plan(now: Config, read: Config) -> Plan:
         auth=read.auth,
         limits=dataclasses.replace(read.limits, **limits),
         resources=resources,
+        outboxes=read.outboxes,
     )
     return Plan(taken, tuple(path for path in changed if path not in waiting), waiting)
 
@@ -92,7 +93,7 @@ def _is_live(path: str, now: Config, read: Config) -> bool:
         return not _asks_clients_otherwise(now, read)
     if path == "resources":
         return _same_kinds(now.resources, read.resources)
-    return section == "auth"
+    return section in ("auth", "outboxes")
 
 
 def _asks_clients_otherwise(now: Config, read: Config) -> bool:

@@ -19,6 +19,10 @@ from cronoq_server.config.sections import (
 from cronoq_server.config.sharding import sharding_problems
 from cronoq_server.config.values import Problem
 
+OUTBOXES_MAX = 16
+OUTBOX_KEY_LEN = 48
+OUTBOX_KEY_RETENTION_S = 60
+
 
 def contradictions(config: Config) -> list[Problem]:
     """All of them."""
@@ -48,6 +52,7 @@ def contradictions(config: Config) -> list[Problem]:
     for index, resource in enumerate(config.resources):
         problems += _resource_problems(f"resources[{index}]", resource)
     problems += sharding_problems(config)
+    problems += _outbox_problems(config)
     problems += tls_problems(config.server)
     problems += auth_problems(config.auth, [pool.name for pool in config.pools])
     if config.auth.certs and config.server.tls.client_ca is None:
@@ -114,6 +119,33 @@ def _resource_problems(path: str, resource: ResourceConfig) -> list[Problem]:
         elif not given and name in wanted[resource.kind]:
             problems.append(Problem(f"{path}.{name}", f"must be given for a {resource.kind}"))
     return problems
+
+
+def _outbox_problems(config: Config) -> Iterator[Problem]:
+    if not config.outboxes:
+        return
+    if len(config.outboxes) > OUTBOXES_MAX:
+        yield Problem("outboxes", f"there are {len(config.outboxes)}, the limit is {OUTBOXES_MAX}")
+    yield from _doubles("outboxes", [outbox.name for outbox in config.outboxes])
+    for key, least in ("max_key_len", OUTBOX_KEY_LEN), ("key_retention_s", OUTBOX_KEY_RETENTION_S):
+        if getattr(config.limits, key) < least:
+            message = f"must be at least {least} with [[outboxes]], whose rows are submitted by key"
+            yield Problem(f"limits.{key}", message)
+    first: dict[str, str] = {}
+    for index, outbox in enumerate(config.outboxes):
+        path = f"outboxes[{index}]"
+        for pool in sorted((outbox.pools or frozenset()) - {pool.name for pool in config.pools}):
+            yield Problem(f"{path}.pools", f"there is no pool {pool!r}")
+        if (outbox.url is None) == (outbox.url_env is None):
+            yield Problem(f"{path}.url", "give either url or url_env")
+            continue
+        try:
+            url = rules.database(outbox.database())
+        except ValueError as error:
+            yield Problem(f"{path}.url_env", f"the environment variable {outbox.url_env} {error}")
+            continue
+        if first.setdefault(url, path) != path:
+            yield Problem(f"{path}.url", f"is also that of {first[url]}; a database has one outbox")
 
 
 def auth_problems(auth: AuthConfig, pools: Sequence[str]) -> list[Problem]:

@@ -87,6 +87,7 @@ def ignored_variables(config: Config, environment: Mapping[str, str]) -> list[st
     """A warning for each `CRONOQ_` variable that has no effect, with the likely intended name."""
     used = {
         config.store.url_env,
+        *(outbox.url_env for outbox in config.outboxes),
         *(token.token_env for token in config.auth.tokens),
         *(pool.scaler.token_env for pool in config.pools),
     }

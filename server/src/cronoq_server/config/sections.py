@@ -162,6 +162,10 @@ class LimitsConfig:
     catch_up_window_s: float = rules.entry(rules.seconds(), 604_800.0)
     backfill_max: int = rules.entry(rules.whole(1, 100_000), 1000)
     max_batch_mutations: int = rules.entry(rules.whole(1, 1_000_000), 20_000)
+    max_journal_rows: int = rules.entry(rules.whole(1, 1_000_000), 10_000)
+    max_journal_bytes: int = rules.entry(rules.whole(1, 1024 * MIB), 16 * MIB)
+    max_waits: int = rules.entry(rules.whole(1, 100_000), 1000)
+    max_unread_signals: int = rules.entry(rules.whole(1, 100_000), 100)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -259,6 +263,22 @@ class ShardConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OutboxConfig:
+    """One of `[[outboxes]]`: a PostgreSQL database whose transactions submit tasks."""
+
+    name: str = rules.entry(rules.name)
+    url: str | None = rules.secret(rules.database)
+    url_env: str | None = rules.entry(rules.set_variable, None)
+    pools: frozenset[str] | None = rules.entry(rules.names, None)
+    tenant: str | None = rules.entry(rules.name, None)
+    poll_s: float = rules.entry(rules.number(0.01, 60), 0.1)
+
+    def database(self) -> str:
+        """`url`, or else what `url_env` names."""
+        return self.url or os.environ.get(self.url_env or "", "")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     """The whole configuration of one server."""
 
@@ -271,3 +291,4 @@ class Config:
     outputs: OutputsConfig = rules.table(OutputsConfig)
     sharding: ShardingConfig = rules.table(ShardingConfig)
     shards: tuple[ShardConfig, ...] = rules.tables(ShardConfig)
+    outboxes: tuple[OutboxConfig, ...] = rules.tables(OutboxConfig)

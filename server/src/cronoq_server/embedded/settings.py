@@ -82,6 +82,9 @@ def check_types(pools: Sequence[object], store: object) -> None:
 
 def document(pools: Sequence[Pool], store: object, settings: Mapping[str, Any]) -> dict[str, Any]:
     """The configuration that a server would have for the same."""
+    if "outboxes" in settings:
+        problem = configuration.Problem("outboxes", "are relayed only by cronoq-server")
+        raise configuration.ConfigError("scheduler", [problem])
     tables: dict[str, Any] = dict(settings)
     tables["pools"] = [{"name": pool.name, **pool.options} for pool in pools]
     own = dict(tables.get("store", {}))

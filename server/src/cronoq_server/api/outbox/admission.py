@@ -1,0 +1,109 @@
+"""Admits outbox rows by the rules of an HTTP submit; an outbox acts as a client credential."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from cronoq_server._proto import task_pb2
+from cronoq_server.api.access import tenancy
+from cronoq_server.api.access.auth import Principal, Role
+from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.http import parse
+from cronoq_server.api.http.requests import NewTask
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.config import OutboxConfig
+from cronoq_server.engine import (
+    SECOND,
+    Duration,
+    ErrorReason,
+    Instant,
+    Refusal,
+    SubmitMode,
+    TaskSpec,
+)
+from cronoq_server.outbox.database import Row
+from cronoq_server.outbox.relay import Rejection
+from cronoq_server.runtime.refusals import Refused
+from cronoq_server.sharding import Topology
+
+
+class RowAdmission:
+    """See `relay.Admission`."""
+
+    def __init__(
+        self,
+        engine: EngineClient,
+        reader: SpecReader,
+        pools: Sequence[str],
+        topology: Topology | None,
+    ) -> None:
+        self._engine = engine
+        self._reader = reader
+        self._pools = frozenset(pools)
+        self._topology = topology
+
+    def queue_of(self, pool: str) -> tuple[str, ...] | None:
+        """Rows of unknown pools belong to the shard with the lowest number."""
+        pool = pool or self._reader.default_pool
+        if (topology := self._topology) is not None:
+            first = min(topology.shards, key=lambda shard: shard.number)
+            if (topology.of_pool(pool) or first) is not topology.own:
+                return None
+        if pool not in self._pools:
+            return ()
+        return (pool, "") if pool == self._reader.default_pool else (pool,)
+
+    async def admit(self, config: OutboxConfig, rows: Sequence[Row]) -> dict[int, Rejection]:
+        """Submits each row on its own, in order."""
+        who = Principal(f"outbox {config.name}", Role.CLIENT, config.pools, tenant=config.tenant)
+        wall = self._engine.wall()
+        read = [read_row(self._reader, row, wall) for row in rows]
+        specs, refused = await tenancy.permitted(self._engine, who, read)
+        if specs:
+            indexes = [index for index in range(len(rows)) if index not in refused]
+            admitted = await self._engine.submit(specs, SubmitMode.MANY, who=who)
+            refused.update((indexes[index], refusal) for index, refusal in admitted.refusals)
+        return {index: _rejection(read[index], refusal) for index, refusal in refused.items()}
+
+
+def _rejection(spec: TaskSpec | Refusal, refusal: Refusal) -> Rejection:
+    if isinstance(spec, TaskSpec) and refusal.reason is ErrorReason.DEPENDENCY_UNKNOWN:
+        return Rejection(refusal, parent_keys(spec))
+    return Rejection(refusal)
+
+
+def parent_keys(spec: TaskSpec) -> tuple[str, ...]:
+    """The dependencies that a task names by key."""
+    return tuple(edge.target for edge in spec.dependencies if isinstance(edge.target, str))
+
+
+def read_row(reader: SpecReader, row: Row, wall: Instant) -> TaskSpec | Refusal:
+    """The task that a row asks for, if it is admitted at `wall`."""
+    message = task_pb2.TaskSpec()
+    try:
+        parse.fill_task(message, parse.body(row.text.encode(), NewTask))
+        message.key = row.key
+        return _backdated(reader.read(message), wall, row.age)
+    except Refused as refused:
+        return parse.renamed(refused.refusal)
+
+
+def _backdated(spec: TaskSpec, wall: Instant, age: Duration) -> TaskSpec:
+    """Makes relative times count from the call. Using its age cancels out clock differences."""
+    called = max(0, wall - age)
+    changes: dict[str, Any] = {}
+    if spec.deadline_in is not None:
+        changes |= {"deadline_in": None, "deadline_at": called + spec.deadline_in}
+    if spec.start_in is not None:
+        changes |= {"start_in": None, "start_at": called + spec.start_in}
+    if spec.delay is not None:
+        changes |= {"delay": None, "not_before": called + spec.delay}
+    if spec.expires_in is not None:
+        changes["expires_in"] = max(0, spec.expires_in - age)
+        if spec.expires_in < age:
+            # It expired in the outbox. Without a delay, a free slot would beat its timer.
+            changes |= {"delay": SECOND, "not_before": None, "start_at": None}
+    return msgspec.structs.replace(spec, **changes) if changes else spec

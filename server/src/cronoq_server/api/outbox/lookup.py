@@ -1,0 +1,128 @@
+"""Finds keys that are no tasks yet in the outboxes, and waits for their admission.
+
+The relay deletes a row after its task is durable. So whoever looks in the outbox first and asks the
+engine afterwards cannot miss a key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+from cronoq_server.api.access import tenancy
+from cronoq_server.api.call_context import call_context, caller
+from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.outbox.admission import parent_keys
+from cronoq_server.engine import ErrorReason, Refusal, TaskSpec
+from cronoq_server.outbox.database import Entry
+from cronoq_server.outbox.registry import Outbox, Outboxes
+
+HOLD_S: Final = 1.0
+"""How long a call that is no wait is held for the admission of a row that it names."""
+
+_POLL_MIN_S: Final = 0.005
+_POLL_MAX_S: Final = 0.2
+_GENERATED_KEY: Final = re.compile(r"ob-[0-9a-f]+-[0-9a-f]{13,14}-[0-9a-f]+")
+
+
+class Waiting(NamedTuple):
+    """A row that waits in an outbox."""
+
+    outbox: Outbox
+    entry: Entry
+
+    def refusal(self, reason: ErrorReason) -> Refusal:
+        """The answer to a call that needs its task."""
+        name = self.outbox.config.name
+        text = f"the task with key {self.entry.key!r} still waits in outbox {name!r}"
+        return Refusal(reason, text, (("outbox", name),))
+
+
+Found: TypeAlias = dict[str, Waiting | Refusal]
+
+
+class KeyLookup:
+    """Looks in all outboxes on behalf of the current caller."""
+
+    def __init__(self, outboxes: Outboxes, engine: EngineClient, reader: SpecReader) -> None:
+        self.outboxes = outboxes
+        self._engine = engine
+        self._reader = reader
+
+    async def find(self, keys: Collection[str]) -> Found:
+        """The rows that the caller may see.
+
+        While an outbox is down, only keys of the form that outboxes generate are in doubt.
+        """
+        self._engine.leader()
+        outboxes, who = list(self.outboxes.running.values()), caller()
+        answers = await asyncio.gather(*(outbox.find(keys) for outbox in outboxes))
+        found: Found = {}
+        for outbox, entries in zip(outboxes, answers, strict=True):
+            name = outbox.config.name
+            if entries is None:
+                for key in filter(_GENERATED_KEY.fullmatch, keys):
+                    found.setdefault(key, unreachable(name))
+            for entry in entries or ():
+                is_own = who.tenant in (None, outbox.config.tenant or entry.tenant)
+                if not (is_own and who.may_use(entry.pool or self._reader.default_pool)):
+                    continue
+                if not isinstance(found.get(entry.key), Waiting):
+                    row = _refusal(name, entry) if entry.reason else Waiting(outbox, entry)
+                    found[entry.key] = row
+        return found
+
+    async def settle(self, keys: Collection[str], timeout_s: float) -> Found:
+        """Waits until none of these keys' rows waits; returns those that are still there."""
+        loop, pause_s = asyncio.get_running_loop(), _POLL_MIN_S
+        within_s = call_context().answer_within_s()
+        until = loop.time() + (timeout_s if within_s is None else min(timeout_s, within_s))
+        found = await self.find(keys) if keys else {}
+        for row in found.values():
+            if isinstance(row, Waiting):
+                row.outbox.relay.wake()
+        while loop.time() < until and any(isinstance(row, Waiting) for row in found.values()):
+            with self._engine.limiter.waiter():
+                await asyncio.sleep(min(pause_s, until - loop.time()))
+            pause_s = min(2 * pause_s, _POLL_MAX_S)
+            found = await self.find(found)
+        return found
+
+    async def await_parents(
+        self, specs: Sequence[TaskSpec | Refusal]
+    ) -> Sequence[TaskSpec | Refusal]:
+        """Holds a submit for parents that are in an outbox.
+
+        A task whose parent stays there is refused with `queue_full`, which clients retry.
+        """
+        if not self.outboxes.running:
+            return specs
+        tasks = [spec for spec in specs if isinstance(spec, TaskSpec)]
+        parents = {key for spec in tasks if spec.dependencies for key in parent_keys(spec)}
+        if not parents:
+            return specs
+        parents -= {spec.key for spec in tasks}
+        ids = await tenancy.own_ids(self._engine, caller(), list(parents))
+        found = await self.settle([str(k) for k, id_ in ids if isinstance(id_, Refusal)], HOLD_S)
+        return [_unless_parent_in(found, spec) for spec in specs]
+
+
+def _unless_parent_in(found: Found, spec: TaskSpec | Refusal) -> TaskSpec | Refusal:
+    for key in parent_keys(spec) if isinstance(spec, TaskSpec) else ():
+        if (row := found.get(key)) is not None:
+            return row.refusal(ErrorReason.QUEUE_FULL) if isinstance(row, Waiting) else row
+    return spec
+
+
+def _refusal(name: str, entry: Entry) -> Refusal:
+    reason = ErrorReason.__members__.get(entry.reason.upper(), ErrorReason.INVALID_FIELD)
+    text = f"outbox {name!r} refused the task with key {entry.key!r}: {entry.message}"
+    return Refusal(reason, text, (("outbox", name),))
+
+
+def unreachable(name: str, cause: object = "see `cronoq outbox`") -> Refusal:
+    """The answer to a call that needs an outbox that is down."""
+    return Refusal(ErrorReason.STORE_UNAVAILABLE, f"outbox {name!r} is down: {cause}")

@@ -1,0 +1,91 @@
+"""The operators' calls about outboxes. Any shard's leader answers them from the database."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+from cronoq_server._proto import admin_pb2, task_pb2
+from cronoq_server.api.access import audit
+from cronoq_server.api.access.auth import Operation
+from cronoq_server.api.backend import Call
+from cronoq_server.api.call_context import caller
+from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.messages import validators
+from cronoq_server.api.outbox.lookup import unreachable
+from cronoq_server.engine import SECOND
+from cronoq_server.outbox.database import Database, OutboxError
+from cronoq_server.outbox.registry import Outbox, Outboxes
+from cronoq_server.runtime.refusals import Refused
+
+ROWS_SHOWN: Final = 20
+KEY_MAX: Final = 1024
+"""The limit of `cronoq_outbox.submit`: a row may have been refused for exceeding the server's."""
+
+
+class OutboxOperatorCalls:
+    """One call at a time, on a connection of its own, so that none delays the relay."""
+
+    def __init__(self, outboxes: Outboxes, engine: EngineClient) -> None:
+        self._outboxes = outboxes
+        self._engine = engine
+        self._lock = asyncio.Lock()
+
+    def calls(self) -> dict[str, Call]:
+        """The calls by their names in the contract."""
+        return {
+            "ListOutboxes": self.list_outboxes,
+            "RetryOutbox": partial(self.change_refused, action="retry"),
+            "DropOutbox": partial(self.change_refused, action="drop"),
+        }
+
+    async def list_outboxes(self, _request: task_pb2.Empty) -> admin_pb2.ListOutboxesResponse:
+        """Each outbox with its counts and its newest refused rows."""
+        self._engine.leader()
+        async with self._lock:
+            infos = await asyncio.gather(*map(self._info, self._outboxes.running.values()))
+        return admin_pb2.ListOutboxesResponse(outboxes=infos)
+
+    async def _info(self, outbox: Outbox) -> admin_pb2.OutboxInfo:
+        info = admin_pb2.OutboxInfo(name=outbox.config.name, error=outbox.relay.error)
+        if info.error:
+            return info
+        try:
+            with self._connect(outbox) as database:
+                info.waiting, age = await database.waiting()
+                info.oldest_s, info.refused = age / SECOND, await database.count_refused()
+                for row in await database.newest_refused(ROWS_SHOWN):
+                    info.refused_rows.add(
+                        key=row.key, pool=row.pool, reason=row.reason, message=row.message
+                    )
+        except OutboxError as error:
+            return admin_pb2.OutboxInfo(name=info.name, error=str(error))
+        return info
+
+    async def change_refused(
+        self, request: admin_pb2.RefusedRowsRequest, *, action: str
+    ) -> admin_pb2.RefusedRowsResponse:
+        """Puts refused rows back, or deletes them."""
+        self._engine.leader()
+        name = validators.name(request.name, "name")
+        if request.all == bool(request.keys):
+            raise validators.invalid("keys", "give either keys or all")
+        keys = [validators.key(key, "keys", KEY_MAX) for key in request.keys] or None
+        outbox = self._outboxes.running.get(name)
+        if outbox is None:
+            raise validators.invalid("name", f"there is no outbox {name!r}")
+        try:
+            async with self._lock:
+                with self._connect(outbox) as database:
+                    change = database.retry_refused if action == "retry" else database.drop_refused
+                    changed = await change(keys)
+        except OutboxError as error:
+            raise Refused(unreachable(name, error)) from error
+        outbox.relay.wake()
+        audit.record(caller(), Operation.OUTBOXES, outbox=name, action=action, changed=changed)
+        return admin_pb2.RefusedRowsResponse(changed=changed)
+
+    def _connect(self, outbox: Outbox) -> closing[Database]:
+        return closing(Database(outbox.config.database(), self._engine.limits.request_timeout_s))

@@ -1,0 +1,233 @@
+"""Makes the key that `cronoq_outbox.submit` returned work at once in the calls about tasks.
+
+This wraps the backend of all shards, since every leader can read every outbox. A call that names a
+waiting row is held briefly, which is usually enough for the row to become a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from typing import Any, Final
+
+from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server.api.backend import Backend, Messages
+from cronoq_server.api.call_context import call_context
+from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.messages import write
+from cronoq_server.api.messages.read import NAMES_MAX, SpecReader
+from cronoq_server.api.outbox.admission import read_row
+from cronoq_server.api.outbox.lookup import HOLD_S, Found, KeyLookup, Waiting, unreachable
+from cronoq_server.api.shards.client import ShardClient
+from cronoq_server.api.shards.merging import interleaved
+from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskView
+from cronoq_server.outbox.database import OutboxError
+from cronoq_server.runtime.refusals import Refused
+
+LOOKUPS_AT_ONCE: Final = 50
+
+_WHILE_WAITING: Final = {
+    "Wait": ErrorReason.WAIT_TIMEOUT,
+    "Retry": ErrorReason.NOT_TERMINAL,
+    "Delete": ErrorReason.NOT_TERMINAL,
+}
+"""Refusals of calls whose row still waits. Other calls get `store_unavailable`, to be retried."""
+
+
+class OutboxTaskCalls:
+    """The calls of a backend, extended to rows."""
+
+    def __init__(
+        self,
+        inner: Backend,
+        lookup: KeyLookup,
+        engine: EngineClient,
+        reader: SpecReader,
+        shards: ShardClient | None,
+    ) -> None:
+        self._inner = inner
+        self._lookup = lookup
+        self._engine = engine
+        self._reader = reader
+        self._shards = shards
+
+    def backend(self) -> Backend:
+        """The backend with every method wrapped that takes a key."""
+        calls, streams = dict(self._inner.calls), dict(self._inner.streams)
+        for method in filter(_names_a_task, calls):
+            calls[method] = partial(self._by_key, method)
+        for method in ("ListTasks", "Bulk"):
+            calls[method] = partial(self._by_filter, method)
+        for method in (*filter(_names_a_task, streams), "Watch", "WatchBatches", "WaitMany"):
+            streams[method] = partial(self._stream, method)
+        return self._inner._replace(calls=calls, streams=streams)
+
+    def _applies(self, method: str) -> bool:
+        """The server that forwards a call has looked already, but only the owner can cancel."""
+        if not self._lookup.outboxes.running:
+            return False
+        return method == "Cancel" or not call_context().forwarded
+
+    # One task
+
+    async def _by_key(self, method: str, request: Any) -> Any:
+        call, key = self._inner.calls[method], request.task.key
+        try:
+            return await call(request)
+        except Refused as refused:
+            is_unknown = refused.refusal.reason is ErrorReason.TASK_UNKNOWN
+            if not (is_unknown and key and self._applies(method)):
+                raise
+        if method == "Wait":
+            found = await self._settle_within(request, [key])
+        else:
+            found = await self._lookup.settle([key], HOLD_S)
+        row = found.get(key)
+        if isinstance(row, Refusal):
+            raise Refused(row)
+        try:
+            response = None if row is None else await self._answer(method, request, row)
+        except OutboxError as error:
+            assert row is not None
+            raise Refused(unreachable(row.outbox.config.name)) from error
+        return await call(request) if response is None else response
+
+    async def _answer(self, method: str, request: Any, row: Waiting) -> Any:
+        """Answers for a waiting row; None = it has become a task meanwhile."""
+        if method == "Cancel":
+            return await self._cancel(request, row)
+        if method in ("Get", "Describe"):
+            detail = await self._describe(row)
+            return detail.info if detail is not None and method == "Get" else detail
+        raise Refused(row.refusal(_WHILE_WAITING.get(method, ErrorReason.STORE_UNAVAILABLE)))
+
+    async def _describe(self, waiting: Waiting) -> task_pb2.TaskDetail | None:
+        outbox, entry = waiting
+        rows = await outbox.database.rows([entry.pool], (entry.tx, entry.id), 1)
+        if not rows or rows[0].id != entry.id:
+            return None
+        wall = self._engine.wall()
+        spec = read_row(self._reader, rows[0], wall)
+        if isinstance(spec, Refusal):
+            raise Refused(spec)
+        view = TaskView(0, spec, Status.BLOCKED, 0, 0, wall - rows[0].age, None, None, "", False)
+        detail = task_pb2.TaskDetail()
+        write.fill_info(detail.info, view)
+        write.fill_spec(detail.spec, spec)
+        detail.info.tenant = outbox.config.tenant or spec.tenant
+        detail.info.waiting_for.append(f"outbox {outbox.config.name}")
+        return detail
+
+    async def _cancel(self, request: tasks_pb2.CancelRequest, waiting: Waiting) -> Any:
+        """Deletes the row between two batches of the relay that could admit it."""
+        outbox, entry = waiting
+        if self._shards is not None:
+            owner = self._shards.pool_owner(entry.pool or self._reader.default_pool)
+            if owner is not self._shards.own:
+                return await self._shards.ask(owner, "Cancel", request)
+        async with outbox.relay.batch_lock:
+            is_deleted = await outbox.database.withdraw(entry)
+        # A row may have been admitted and not yet deleted.
+        if is_deleted and await self._is_unknown(entry.key):
+            return tasks_pb2.CancelResponse(cancelled=True)
+        return None
+
+    # Many tasks
+
+    async def _by_filter(self, method: str, request: Any) -> Any:
+        keys = (request.filter if method == "Bulk" else request).keys
+        if 0 < len(keys) <= NAMES_MAX and self._applies(method):
+            await self._lookup.settle(await self._only_in_outboxes(keys), HOLD_S)
+        return await self._inner.calls[method](request)
+
+    def _stream(self, method: str, request: Any) -> Messages:
+        keys: Sequence[str] = ()
+        if self._applies(method):
+            if _names_a_task(method):
+                keys = [request.task.key] if request.task.key else []
+            elif request.keys:
+                _, keys, _ = self._reader.references(request)
+        if not keys:
+            return self._inner.streams[method](request)
+        if method == "WaitMany":
+            return self._wait_many(request, keys)
+        return self._once_admitted(method, request, keys)
+
+    @asynccontextmanager
+    async def _once_admitted(
+        self, method: str, request: Any, keys: Sequence[str]
+    ) -> AsyncIterator[AsyncIterator[Any]]:
+        late = await self._only_in_outboxes(keys)
+        found = await self._lookup.settle(late, self._engine.limits.max_wait_s)
+        for _, refusal in _refusals(found, ErrorReason.STORE_UNAVAILABLE):
+            raise Refused(refusal)
+        async with self._inner.streams[method](request) as messages:
+            yield messages
+
+    @asynccontextmanager
+    async def _wait_many(
+        self, request: tasks_pb2.WaitManyRequest, keys: Sequence[str]
+    ) -> AsyncIterator[AsyncIterator[tasks_pb2.TaskResults]]:
+        """Rows that wait do not delay the results of the other tasks."""
+        late = await self._only_in_outboxes(keys)
+        self._reader.timeout(request)
+        later = tasks_pb2.WaitManyRequest()
+        later.CopyFrom(request)
+        later.ClearField("ids")
+        later.keys[:] = [key for key in request.keys if key in late]
+        request.keys[:] = [key for key in request.keys if key not in late]
+        parts = [self._results(request, []), self._results(later, list(late))]
+        async with aclosing(interleaved(parts)) as results:
+            yield results
+
+    async def _results(
+        self, request: tasks_pb2.WaitManyRequest, late: Sequence[str]
+    ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+        errors = dict(_refusals(await self._settle_within(request, late), ErrorReason.WAIT_TIMEOUT))
+        for message in write.error_messages([(k, errors[k]) for k in request.keys if k in errors]):
+            yield message
+        request.keys[:] = [key for key in request.keys if key not in errors]
+        async with self._inner.streams["WaitMany"](request) as messages:
+            async for message in messages:
+                yield message
+
+    async def _settle_within(self, request: Any, keys: Sequence[str]) -> Found:
+        """Waits for admission, and deducts that time from the request's timeout."""
+        timeout_s, began = self._reader.timeout(request) / SECOND, time.monotonic()
+        found = await self._lookup.settle(keys, timeout_s)
+        if keys:
+            request.timeout_s = max(0.0, timeout_s - (time.monotonic() - began))
+        return found
+
+    async def _only_in_outboxes(self, keys: Sequence[str]) -> set[str]:
+        """The keys that have a row but no task."""
+        found, late = list(await self._lookup.find(keys)), set[str]()
+        for start in range(0, len(found), LOOKUPS_AT_ONCE):
+            some = found[start : start + LOOKUPS_AT_ONCE]
+            answers = await asyncio.gather(*map(self._is_unknown, some))
+            late.update(key for key, is_unknown in zip(some, answers, strict=True) if is_unknown)
+        return late
+
+    async def _is_unknown(self, key: str) -> bool:
+        try:
+            await self._inner.calls["Get"](tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key)))
+        except Refused as refused:
+            return refused.refusal.reason is ErrorReason.TASK_UNKNOWN
+        return False
+
+
+def _names_a_task(method: str) -> bool:
+    """Whether a method of the `Tasks` service takes one task by id or key."""
+    described = tasks_pb2.DESCRIPTOR.services_by_name["Tasks"].methods_by_name.get(method)
+    field = described and described.input_type.fields_by_name.get("task")
+    return bool(field and field.message_type is task_pb2.TaskRef.DESCRIPTOR)
+
+
+def _refusals(found: Found, while_waiting: ErrorReason) -> list[tuple[str, Refusal]]:
+    return [
+        (key, row.refusal(while_waiting) if isinstance(row, Waiting) else row)
+        for key, row in found.items()
+    ]

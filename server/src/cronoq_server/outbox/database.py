@@ -1,0 +1,272 @@
+"""The server's queries on one outbox.
+
+Nothing depends on session state, so a pooler in transaction mode may stand in between. That is
+why statements are unnamed and all arrays are sent as `text[]`: for other array types asyncpg
+changes session settings while it looks them up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+
+import asyncpg
+
+from cronoq_server.engine import Duration, Refusal
+from cronoq_server.outbox.schema import VERSION
+from cronoq_server.stores.postgres.session import FAULTS, Connection
+from cronoq_server.stores.postgres.url import parse_url
+
+T = TypeVar("T")
+
+Position: TypeAlias = tuple[int, int]
+"""A row's place within its pool: transaction and id."""
+
+CONNECT_TIMEOUT_S: Final = 5
+BATCH_BYTES: Final = 4 << 20
+"""A batch ends with the row that exceeds this."""
+
+_AGE: Final = "greatest(0, extract(epoch FROM clock_timestamp() - at) * 1e9)::bigint"
+
+_CHECK: Final = """
+SELECT cronoq_outbox.version(), current_setting('transaction_read_only')::boolean,
+  (SELECT bool_and(has_table_privilege('cronoq_outbox.' || name, privilege))
+   FROM unnest('{tasks,refused}'::text[]) name, unnest('{SELECT,INSERT,DELETE}'::text[]) privilege)
+"""
+# A table that is mostly empty has statistics that mislead the planner when a backlog comes.
+_BEGIN_INDEXED: Final = """
+BEGIN ISOLATION LEVEL READ COMMITTED;
+SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off
+"""
+_HEADS: Final = f"""
+WITH RECURSIVE heads AS (
+  (SELECT pool, tx, id, at FROM cronoq_outbox.tasks ORDER BY pool, tx, id LIMIT 1)
+  UNION ALL
+  SELECT next.* FROM heads, LATERAL (
+    SELECT pool, tx, id, at FROM cronoq_outbox.tasks
+    WHERE pool > heads.pool ORDER BY pool, tx, id LIMIT 1
+  ) next
+)
+SELECT pool, tx, id, {_AGE} FROM heads
+UNION ALL SELECT NULL, 0, 0, {_AGE} FROM statement_timestamp() at
+"""
+_FETCH: Final = f"""
+SELECT tx, id, key, task, {_AGE}, ctid::text FROM (
+  SELECT *, sum(octet_length(task)) OVER (ORDER BY tx, id) - octet_length(task) AS bytes_before
+  FROM unnest($1::text[]) name, LATERAL (
+    SELECT ctid, tx, id, key, task, at FROM cronoq_outbox.tasks
+    WHERE pool = name AND (tx, id) >= ($2, $3) ORDER BY tx, id LIMIT $4
+  ) waiting ORDER BY tx, id LIMIT $4
+) batch WHERE bytes_before < {BATCH_BYTES} ORDER BY tx, id
+"""
+# The address finds a row at once. Id and key make sure that it is still the same row: addresses
+# are reused, and so are ids after a replica's promotion.
+_DELETE: Final = """
+DELETE FROM cronoq_outbox.tasks
+WHERE ctid = ANY($1::text[]::tid[]) AND concat(id, ' ', key) = ANY($2::text[])
+"""
+_REFUSE: Final = f"""
+WITH moved AS ({_DELETE} RETURNING *)
+INSERT INTO cronoq_outbox.refused
+SELECT moved.*, ($3::text[])[n], ($4::text[])[n]
+FROM moved, array_position($2::text[], concat(id, ' ', key)) n
+"""
+_FIND: Final = """
+SELECT found.* FROM unnest($1::text[]) wanted, LATERAL (
+  (SELECT key, tx, id, pool, tenant, '' AS reason, '' FROM cronoq_outbox.tasks
+   WHERE key = wanted ORDER BY id LIMIT 1)
+  UNION ALL
+  (SELECT key, tx, id, pool, tenant, reason, message FROM cronoq_outbox.refused
+   WHERE key = wanted ORDER BY id DESC LIMIT 1)
+  ORDER BY reason LIMIT 1
+) found
+"""
+_DROP: Final = "DELETE FROM cronoq_outbox.refused WHERE $1::text[] IS NULL OR key = ANY($1)"
+_RETRY: Final = f"""
+WITH moved AS ({_DROP} RETURNING tx, id, at, pool, key, tenant, task)
+INSERT INTO cronoq_outbox.tasks SELECT * FROM moved
+"""
+
+
+class OutboxError(Exception):
+    """The outbox cannot be used now; the message says why."""
+
+
+class Row(NamedTuple):
+    """A waiting row; its age is by the database's clock."""
+
+    tx: int
+    id: int
+    key: str
+    text: str
+    age: Duration
+    address: str
+
+
+class Head(NamedTuple):
+    """The first waiting row of a pool."""
+
+    pool: str
+    tx: int
+    id: int
+    age: Duration
+
+
+class Entry(NamedTuple):
+    """A row found by its key; reason and message are empty while it waits."""
+
+    key: str
+    tx: int
+    id: int
+    pool: str
+    tenant: str
+    reason: str
+    message: str
+
+
+class Database:
+    """One connection, opened on demand. Every query raises `OutboxError` if it fails."""
+
+    def __init__(self, url: str, timeout_s: float) -> None:
+        self._url = url
+        self._timeout_s = timeout_s
+        self._connection: Connection | None = None
+        self._lock = asyncio.Lock()
+
+    def close(self) -> None:
+        """Drops the connection."""
+        if self._connection is not None:
+            self._connection.terminate()
+            self._connection = None
+
+    async def heads(self) -> tuple[list[Head], Duration]:
+        """The first row of each pool, and how long the database searched."""
+        *heads, last = [Head(*record) for record in await self._fetch(_HEADS)]
+        return heads, last.age
+
+    async def rows(self, pools: Sequence[str], start: Position, limit: int) -> list[Row]:
+        """The rows of some pools from a position on, in order."""
+
+        async def read(connection: Connection) -> list[Row]:
+            await connection.execute(_BEGIN_INDEXED)
+            records = await connection.fetch(_FETCH, pools, *start, limit)
+            await connection.execute("COMMIT")
+            return [Row(*record) for record in records]
+
+        return await self._run(read)
+
+    async def delete(self, rows: Sequence[Row]) -> None:
+        """Deletes rows whose tasks are durable."""
+        await self._change(_DELETE, *_identities(rows))
+
+    async def refuse(self, refusals: Sequence[tuple[Row, Refusal]]) -> None:
+        """Moves rows to `refused`."""
+        await self._change(
+            _REFUSE,
+            *_identities([row for row, _ in refusals]),
+            [refusal.reason.name.lower() for _, refusal in refusals],
+            # Every database encoding holds ASCII.
+            [why.message.encode("ascii", "backslashreplace").decode() for _, why in refusals],
+        )
+
+    async def find(self, keys: Collection[str]) -> list[Entry]:
+        """For each key its first waiting row, or else its newest refused one."""
+        storable = [key for key in keys if "\0" not in key]
+        return [Entry(*record) for record in await self._fetch(_FIND, storable)]
+
+    async def withdraw(self, entry: Entry) -> bool:
+        """Deletes the waiting rows that would become this entry's task."""
+        query = "DELETE FROM cronoq_outbox.tasks WHERE (key, pool, tenant) = ($1, $2, $3)"
+        return await self._change(query, entry.key, entry.pool, entry.tenant) > 0
+
+    async def waiting(self) -> tuple[int, Duration]:
+        """How many rows wait, and the age of the oldest."""
+        totals = "SELECT count(*), min(at) AS at FROM cronoq_outbox.tasks"
+        [(count, age)] = await self._fetch(f"SELECT count, {_AGE} FROM ({totals}) totals")
+        return count, age
+
+    async def count_refused(self, limit: int | None = None) -> int:
+        """How many rows were refused, counted up to a limit."""
+        query = "SELECT count(*) FROM (SELECT FROM cronoq_outbox.refused LIMIT $1) counted"
+        return int((await self._fetch(query, limit))[0][0])
+
+    async def newest_refused(self, limit: int) -> list[Entry]:
+        """Refused rows, newest first."""
+        columns = ", ".join(Entry._fields)
+        query = f"SELECT {columns} FROM cronoq_outbox.refused ORDER BY id DESC LIMIT $1"
+        return [Entry(*record) for record in await self._fetch(query, limit)]
+
+    async def retry_refused(self, keys: Sequence[str] | None) -> int:
+        """Puts refused rows (None = all) back in their places; returns how many."""
+        return await self._change(_RETRY, keys)
+
+    async def drop_refused(self, keys: Sequence[str] | None) -> int:
+        """Deletes refused rows (None = all); returns how many."""
+        return await self._change(_DROP, keys)
+
+    async def _fetch(self, query: str, *arguments: object) -> list[Any]:
+        return list(await self._run(lambda connection: connection.fetch(query, *arguments)))
+
+    async def _change(self, query: str, *arguments: object) -> int:
+        status = await self._run(lambda connection: connection.execute(query, *arguments))
+        return int(status.split()[-1])
+
+    async def _run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+        """Tries again on a new connection if an old one fails: it may have died while idle."""
+        async with self._lock:
+            while True:
+                is_new = self._connection is None
+                try:
+                    if is_new:
+                        await self._connect()
+                    async with asyncio.timeout(self._timeout_s):
+                        return await work(self._connection)
+                except (*FAULTS, ValueError) as error:
+                    self.close()
+                    if is_new or isinstance(error, TimeoutError):
+                        raise OutboxError(_explained(error)) from error
+                except BaseException:
+                    self.close()
+                    raise
+
+    async def _connect(self) -> None:
+        """Takes the first host of the URL that has a usable outbox."""
+        target = parse_url(self._url)
+        for dsn in target.dsns:
+            try:
+                async with asyncio.timeout(target.connect_timeout_s or CONNECT_TIMEOUT_S):
+                    self._connection = await asyncpg.connect(
+                        dsn,
+                        statement_cache_size=0,
+                        server_settings={"application_name": "cronoq outbox"},
+                    )
+                    return await _check(self._connection)
+            except (*FAULTS, OutboxError):
+                self.close()
+                if dsn is target.dsns[-1]:
+                    raise
+        raise AssertionError("a URL has at least one host")
+
+
+async def _check(connection: Connection) -> None:
+    """Rows that cannot be deleted must not be admitted."""
+    version, is_read_only, has_rights = await connection.fetchrow(_CHECK)
+    if version != VERSION:
+        raise OutboxError(f"its schema has version {version}, this server needs {VERSION}")
+    if is_read_only:
+        raise OutboxError("the database is read-only or a replica")
+    if not has_rights:
+        raise OutboxError("the role lacks grants: see `cronoq-server outbox-sql --relay ROLE`")
+
+
+def _explained(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return "the database did not answer in time"
+    if isinstance(error, asyncpg.InvalidSchemaNameError | asyncpg.InsufficientPrivilegeError):
+        return f"{error}: see `cronoq-server outbox-sql --relay ROLE`"
+    return str(error) or type(error).__name__
+
+
+def _identities(rows: Sequence[Row]) -> tuple[list[str], list[str]]:
+    return [row.address for row in rows], [f"{row.id} {row.key}" for row in rows]

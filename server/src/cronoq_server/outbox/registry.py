@@ -1,0 +1,107 @@
+"""The outboxes of one server: they run while it leads, and follow its configuration."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+from cronoq_server.config import OutboxConfig
+from cronoq_server.outbox.database import Database, Entry, OutboxError
+from cronoq_server.outbox.relay import Admission, Relay
+
+LOOKUP_TIMEOUT_S: Final = 2.0
+
+
+class Outbox:
+    """A running relay, and a second connection for look-ups by key."""
+
+    def __init__(self, config: OutboxConfig, admission: Admission) -> None:
+        self.config = config
+        self.relay = Relay(config, admission)
+        self.database = Database(config.database(), LOOKUP_TIMEOUT_S)
+        self._tasks: set[asyncio.Task[Any]] = {asyncio.create_task(self.relay.run())}
+        self._wanted: set[str] = set()
+        self._next_lookup: asyncio.Task[dict[str, Entry] | None] | None = None
+        self._lookup_lock = asyncio.Lock()
+
+    async def find(self, keys: Collection[str]) -> list[Entry] | None:
+        """The rows with these keys; None = the outbox is down. Concurrent calls share a query."""
+        if self.relay.error:
+            return None
+        self._wanted.update(keys)
+        lookup = self._next_lookup
+        if lookup is None:
+            lookup = self._next_lookup = asyncio.create_task(self._look_up())
+            self._tasks.add(lookup)
+            lookup.add_done_callback(self._tasks.discard)
+        await asyncio.wait({lookup}, timeout=LOOKUP_TIMEOUT_S)
+        found = lookup.result() if lookup.done() and not lookup.cancelled() else None
+        return None if found is None else [found[key] for key in keys if key in found]
+
+    async def _look_up(self) -> dict[str, Entry] | None:
+        async with self._lookup_lock:
+            keys, self._wanted, self._next_lookup = self._wanted, set(), None
+            try:
+                return {entry.key: entry for entry in await self.database.find(keys)}
+            except OutboxError:
+                return None
+
+    def stop(self) -> set[asyncio.Task[Any]]:
+        """Cancels its tasks and returns them."""
+        self.relay.error = "stopped"
+        for task in self._tasks:
+            task.cancel()
+        self.database.close()
+        return self._tasks
+
+
+class Outboxes:
+    """All outboxes.
+
+    Attributes:
+        running: By name, in the order of the configuration; empty on a standby.
+    """
+
+    def __init__(self, admission: Admission) -> None:
+        self.running: dict[str, Outbox] = {}
+        self._admission = admission
+        self._configs: Sequence[OutboxConfig] = ()
+        self._is_leading = False
+        self._stopping: set[asyncio.Task[Any]] = set()
+
+    def configure(self, configs: Sequence[OutboxConfig]) -> None:
+        """Starts, stops and restarts relays to match; unchanged ones go on."""
+        self._configs = configs
+        before = {outbox.config: outbox for outbox in self.running.values()}
+        self.running = {
+            config.name: before.pop(config, None) or Outbox(config, self._admission)
+            for config in (configs if self._is_leading else ())
+        }
+        for outbox in before.values():
+            for task in outbox.stop():
+                self._stopping.add(task)
+                task.add_done_callback(self._stopping.discard)
+
+    @asynccontextmanager
+    async def leading(self) -> AsyncIterator[None]:
+        """Relays for as long as the block lasts."""
+        self._is_leading = True
+        self.configure(self._configs)
+        try:
+            yield
+        finally:
+            self._is_leading = False
+            self.configure(self._configs)
+            if self._stopping:
+                await asyncio.wait(self._stopping)
+
+    def gauges(self) -> dict[str, dict[str, float]]:
+        """Values by metric family and outbox."""
+        relays = [(name, outbox.relay) for name, outbox in self.running.items()]
+        return {
+            "outbox_up": {name: int(not relay.error) for name, relay in relays},
+            "outbox_oldest_seconds": {name: relay.oldest_s for name, relay in relays},
+            "outbox_refused_rows": {name: relay.refused for name, relay in relays},
+        }
