@@ -23,6 +23,7 @@ def check(engine: Engine) -> None:
     _check_resources(state)
     _check_waits(state)
     _check_starts(state)
+    _check_journals(state)
 
 
 def _check_counts(state: State) -> None:
@@ -112,7 +113,7 @@ def _check_edges(state: State) -> None:
     for task in state.tasks.values():
         if task.spec.dependencies:
             assert task.id in state.parents
-        if task.status == Status.BLOCKED:
+        if task.status == Status.BLOCKED and not _is_suspended(state, task):
             assert task.unmet == open_edges[task.id] > 0, task
             assert task.awaiting == awaiting[task.id]
         pinned.update(state.parents.get(task.id, ()))
@@ -210,3 +211,30 @@ def _check_starts(state: State) -> None:
     assert {name: sorted(ids) for name, ids in state.occurrences.items()} == {
         name: sorted(ids) for name, ids in kept.items()
     }
+
+
+def _is_suspended(state: State, task: Task) -> bool:
+    return task.id in state.journals and state.journals[task.id].suspended
+
+
+def _check_journals(state: State) -> None:
+    suspended: Counter[str] = Counter()
+    protected: Counter[tuple[str, int]] = Counter()
+    subtasks = {}
+    for task_id, journal in state.journals.items():
+        task, waits = state.tasks[task_id], journal.waits.values()
+        assert journal.suspended == bool(waits)
+        suspended[task.spec.pool] += journal.suspended
+        protected[task.spec.pool, task.priority] += journal.used and task.status in PENDING
+        if waits:
+            only_time = not any(wait.signal or wait.subtask for wait in waits)
+            assert task.status == (Status.SCHEDULED if only_time else Status.BLOCKED)
+            assert task.booked is None
+            assert not {wait.signal for wait in waits} & {name for _, name, _ in journal.unread}
+        subtasks |= {wait.subtask: (task, wait) for wait in waits if wait.subtask}
+    assert state.subtasks == subtasks
+    assert subtasks.keys() <= state.tasks.keys()
+    for name, pool in state.pools.items():
+        assert pool.suspended == suspended[name]
+        for priority in range(len(pool.by_class)):
+            assert pool.protected_by_class[priority] == protected[name, priority]

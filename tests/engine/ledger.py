@@ -11,6 +11,8 @@ from collections.abc import Iterable
 
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, Status, TaskRef
 from cronoq_server.engine.mutations import (
+    JournalAppended,
+    JournalEntry,
     Mutation,
     OutputStored,
     PoolPaused,
@@ -51,6 +53,7 @@ class Ledger:
         self.rows: dict[int, TaskInserted] = {}
         self.changes: dict[int, StatusChanged] = {}
         self.outputs: dict[int, OutputStored] = {}
+        self.journals: dict[int, tuple[JournalEntry, ...]] = {}
         self.ends: dict[int, int] = {}
         self.schedules: dict[str, StoredSchedule] = {}
         self.paused: dict[str, None] = {}
@@ -67,7 +70,13 @@ class Ledger:
     def commit(self, mutations: Iterable[Mutation]) -> None:
         """Writes one step as a batch of its own; an empty one is no batch."""
         batch = Batch(self.position + 1)
-        batch.add(tuple(mutations))
+        for mutation in mutations:
+            if isinstance(mutation, JournalAppended):
+                rows = self.journals.get(mutation.task_id, ())
+                assert mutation.row == len(rows) + 1, "journals are appended to"
+                self.journals[mutation.task_id] = (*rows, mutation.entry)
+            else:
+                batch.add((mutation,))
         if not len(batch):
             return
         for row in batch.inserted:
@@ -98,6 +107,7 @@ class Ledger:
             case TaskDeleted(task_id):
                 del self.ends[task_id], self.rows[task_id], self.changes[task_id]
                 self.outputs.pop(task_id, None)
+                self.journals.pop(task_id, None)
             case _:
                 raise AssertionError(mutation)
 
@@ -108,11 +118,12 @@ class Ledger:
             assert before is not None
             assert change.attempts_max > before.attempt, "a task put back has a budget"
             assert change.put_back > before.put_back, "each redrive has a number of its own"
-        else:
+        elif change.journal is None:
             assert change.status in WRITTEN, "derived statuses are never written"
         if before is not None:
             assert change.attempt >= before.attempt, "attempt numbers rise"
         assert change.attempt <= change.attempts_max, "a budget is kept"
+        assert len(self.journals.get(task_id, ())) == (change.journal.rows if change.journal else 0)
         self.changes[task_id] = change
         if change.status >= FIRST_TERMINAL:
             self.ends[task_id] = self.position + 1

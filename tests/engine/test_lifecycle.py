@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cronoq_server.engine import unit_of_work
-from cronoq_server.engine.events import CancelledByWorker, WorkerJoined
+from cronoq_server.engine.events import CancelledByWorker, Suspended, WaitSpec, WorkerJoined
 from cronoq_server.engine.lifecycle import TRANSITIONS, Cause, InvariantError, next_status
 from cronoq_server.engine.model import (
     SECOND,
@@ -103,6 +103,11 @@ def _started() -> None:
 def _given_back() -> None:
     world, session, _ = _running()
     world.nack(session)
+
+
+def _suspended(*waits: WaitSpec) -> None:
+    world, session, _ = _running()
+    world.report(session, Suspended(world.lease(session).lease, waits))
 
 
 def _completed() -> None:
@@ -218,6 +223,9 @@ STORIES: dict[Row, Callable[[], None]] = {
     (RET, Cause.BECAME_READY): _retrying_then_ready,
     (R, Cause.STARTED): _started,
     (RUN, Cause.GIVEN_BACK): _given_back,
+    (RUN, Cause.WAITS_FOR_EVENT): lambda: _suspended(WaitSpec("go", "go")),
+    (RUN, Cause.WAITS_FOR_TIME): lambda: _suspended(WaitSpec("nap", limit_in=SECOND)),
+    (RUN, Cause.BECAME_READY): _suspended,
     (RUN, Cause.COMPLETED): _completed,
     (RUN, Cause.WILL_RETRY): _will_retry,
     (RUN, Cause.ATTEMPTS_USED_UP): _used_up,

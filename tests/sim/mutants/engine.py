@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from cronoq_server.engine import admission, attempts, ids, recovery, schedules, workers
+from cronoq_server.engine import admission, attempts, ids, recovery, reports, schedules, workers
 from cronoq_server.engine.placement import Placement
 from cronoq_server.engine.placement.fifo_queue import FifoQueue
 from cronoq_server.engine.placement.resources import Resources
@@ -138,6 +138,7 @@ def retry_beyond_the_maximum(patch: Patch) -> None:
         task.attempts_max = allowed
 
     patch(attempts, "fail_retryable", fail_once_more)
+    patch(reports, "fail_retryable", fail_once_more)
 
 
 def attempts_ended_by_failover(patch: Patch) -> None:
@@ -183,7 +184,7 @@ def undelivered_lease_counted(patch: Patch) -> None:
 
 def interruption_counted(patch: Patch) -> None:
     """What the stop of an older SDK cuts off counts as a failure."""
-    patch(attempts, "WORKER_STOPPED", None)
+    patch(reports, "WORKER_STOPPED", None)
 
 
 def frozen_worker_gets_work(patch: Patch) -> None:

@@ -34,6 +34,7 @@ def renew_permits(unit: UnitOfWork, session: Session, lease: int) -> None:
 def handler_ended(unit: UnitOfWork, session: Session, lease: int) -> None:
     """Releases the slot and the permits of an aborted handler."""
     held = session.stuck.pop(lease)
+    session.unrecorded.pop(lease, None)
     if held is not None:
         _release(unit.state, held)
     if not session.stuck:

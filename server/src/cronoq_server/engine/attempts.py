@@ -1,12 +1,11 @@
-"""The life of an attempt: dispatch, reports, heartbeats, expiry, timeout, and being given back.
+"""The life of an attempt: dispatch, heartbeats, expiry, timeout, and being given back.
 
 Rules a change must keep:
 
-1. An attempt ends once, through `_end`, which gives slot and resources back; whatever comes for
-   its lease later is stale: ignored, counted, never an error.
+1. An attempt ends once, through `end_attempt`, which gives slot and resources back; whatever comes
+   for its lease later is stale: ignored, counted, never an error.
 2. A lease's clocks start when its dispatch has been released, not when it was decided.
-3. A report counts only from the session that holds the lease.
-4. A handler that was told to stop keeps its slot and permits until it has ended (`aborted`);
+3. A handler that was told to stop keeps its slot and permits until it has ended (`aborted`);
    protocol 3 can't report that, so there they are free at once.
 """
 
@@ -18,24 +17,17 @@ from cronoq_server.engine.aborted import handler_ended, hold_permits, permits_ex
 from cronoq_server.engine.effects import Lease
 from cronoq_server.engine.ending import finish
 from cronoq_server.engine.events import (
-    AttemptsReported,
-    CancelledByWorker,
-    Completed,
-    Failed,
     HeartbeatsRead,
-    Nacked,
     Released,
     Unsent,
 )
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import SECOND, Duration, Outcome, PastAttempt, Status
-from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.placement import score
 from cronoq_server.engine.policies import (
     RETRY_AFTER_MAX,
     backoff,
     effective_retry,
-    learned_mean,
 )
 from cronoq_server.engine.records import (
     HISTORY_MAX,
@@ -50,20 +42,13 @@ from cronoq_server.engine.records import (
 )
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
-NACKS_MAX = 5
-"""An attempt may be refused this often; the next refusal fails it."""
-
 AVOID_AFTER_ABORT = SECOND
 """How long a retry is kept for other workers than the one that may be frozen."""
 
 LEADER_LOST = "the server that led this attempt was lost"
 
-WORKER_STOPPED = "worker stopped"
-"""How SDKs that predate `Failed.interrupted` report an attempt that their stop cut off."""
-
 _STARTED = Cause.STARTED
 _GIVEN_BACK = Cause.GIVEN_BACK
-_COMPLETED = Cause.COMPLETED
 
 
 def dispatch(unit: UnitOfWork) -> None:
@@ -83,7 +68,7 @@ def dispatch(unit: UnitOfWork) -> None:
     _judge_order(unit, started)
     sessions, lease, wall, mono = state.sessions, state.lease, unit.now.wall, unit.now.mono
     pools, transition, changed = state.pools, unit.transition, unit.changed
-    dispatches, attempts = unit.dispatches, unit.attempts
+    dispatches, attempts, journals = unit.dispatches, unit.attempts, state.journals
     for task, number in started:
         if task.same_attempt:
             task.same_attempt = False
@@ -112,6 +97,12 @@ def dispatch(unit: UnitOfWork) -> None:
         pool.dispatched += 1
         waited = mono - task.since
         pool.quality.count_wait(waited)
+        journal_rows = 0
+        if journals and (journal := journals.get(task.id)) and journal.used:
+            journal_rows = journal.rows
+            if journal.woke:
+                journal.woke = False
+                pool.quality.woke.count(waited)
         offer = Lease(
             lease,
             task.id,
@@ -122,6 +113,7 @@ def dispatch(unit: UnitOfWork) -> None:
             task.progress,
             state.parents[task.id] if spec.dependencies else (),
             waited,
+            journal_rows,
         )
         offers = dispatches.get(number)
         if offers is None:
@@ -185,74 +177,6 @@ def unsent(unit: UnitOfWork, event: Unsent) -> None:
             handler_ended(unit, session, lease)
 
 
-def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
-    """Takes a message of reports; its receipt goes out when all of it is durable."""
-    session = unit.state.sessions.get(event.session)
-    if session is None:
-        unit.state.totals[Total.STALE_REPORTS] += len(event.reports)
-        return
-    if event.number:
-        if event.number <= session.reports_seen:
-            unit.receipts[session.number] = session
-            return
-        session.reports_seen = event.number
-        unit.receipts[session.number] = session
-    session.unresponsive = False
-    leases = session.leases
-    for report in event.reports:
-        attempt = leases.get(report.lease)
-        if attempt is None:
-            _stale(unit, session, report)
-        elif type(report) is Completed:
-            _completed(unit, session, attempt, report)
-        elif type(report) is Failed:
-            _failed(unit, session, attempt, report)
-        elif type(report) is Nacked:
-            _nacked(unit, session, attempt, report)
-        else:
-            message = "cancelled by its worker"
-            _end(unit, session, attempt)
-            record_attempt(unit, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
-            finish(unit, attempt.task, Cause.CANCELLED, message)
-    unit.touched[session.number] = session
-
-
-def _stale(unit: UnitOfWork, session: Session, report: object) -> None:
-    """A report for a lease that is not held: at most a slot becomes free."""
-    lease = report.lease  # type: ignore[attr-defined]
-    if lease in session.stuck:
-        handler_ended(unit, session, lease)
-        if type(report) is CancelledByWorker:
-            return
-    unit.state.totals[Total.STALE_REPORTS] += 1
-
-
-def _completed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Completed) -> None:
-    task = attempt.task
-    _end(unit, session, attempt)
-    spec = task.spec
-    pool = unit.state.pools[spec.pool]
-    kind = spec.kind
-    elapsed = unit.now.mono - attempt.began
-    pool.means[kind] = learned_mean(pool.means.get(kind), elapsed)
-    pool.mean = learned_mean(pool.mean, elapsed)
-    stored = OutputStored(task.id, report.output, report.content_type)
-    finish(unit, task, _COMPLETED, "", stored)
-
-
-def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
-    if report.permanent:
-        _end(unit, session, attempt)
-        record_attempt(unit, attempt.task, session.name, Outcome.FAILED_PERMANENTLY, report.message)
-        finish(unit, attempt.task, Cause.FAILED_PERMANENTLY, report.message)
-    elif report.interrupted or (session.is_draining and report.message == WORKER_STOPPED):
-        # Attempt numbers are fencing tokens and must rise, so the budget grows instead.
-        attempt.task.attempts_max += 1
-        fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, report.message, 0)
-    else:
-        fail_retryable(unit, session, attempt, Outcome.FAILED, report.message, report.retry_after)
-
-
 def fail_retryable(
     unit: UnitOfWork,
     session: Session,
@@ -271,7 +195,7 @@ def fail_retryable(
         message: Why, for people.
         retry_after: Wait asked for by the worker; replaces the backoff, up to 24 h.
     """
-    _end(unit, session, attempt)
+    end_attempt(unit, session, attempt)
     record_attempt(unit, attempt.task, session.name, outcome, message)
     retry_or_dead_letter(unit, attempt.task, message, retry_after)
 
@@ -301,25 +225,10 @@ def retry_or_dead_letter(
     state.mono_timers.arm(task.backoff_until, TimerKind.BACKOFF, task)
 
 
-def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked) -> None:
-    task = attempt.task
-    if not session.is_draining:  # a stopping worker's nack says nothing about the task
-        task.nacks += 1
-    if task.nacks > NACKS_MAX:
-        message = f"refused {task.nacks} times: {report.reason}"
-        fail_retryable(unit, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
-        return
-    policy = effective_retry(task.spec.retry, unit.state.pools[task.spec.pool].retry)
-    forgive_at = unit.now.mono + policy.initial_backoff
-    task.refused(session.number, forgive_at)
-    give_back(unit, session, attempt)
-    unit.state.mono_timers.arm(forgive_at, TimerKind.FORGIVE, task)
-
-
 def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     """An attempt that never ran: its task takes its old place, with the same attempt number."""
     task = attempt.task
-    _end(unit, session, attempt)
+    end_attempt(unit, session, attempt)
     task.same_attempt = True
     unit.transition(task, _GIVEN_BACK)
     unit.changed[task.id] = task  # or the next leader would take the attempt for running
@@ -331,7 +240,7 @@ def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     unit.state.placement.push_back(task, mono, latest, task.expected, task.avoids(mono))
 
 
-def _end(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
+def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     """The one way out of a lease: slot, resources and clocks go back."""
     state = unit.state
     task = attempt.task
@@ -379,7 +288,7 @@ def end_from_outside(
     if cause is None:
         fail_retryable(unit, session, attempt, outcome, message)
     else:
-        _end(unit, session, attempt)
+        end_attempt(unit, session, attempt)
         record_attempt(unit, attempt.task, session.name, outcome, message)
         finish(unit, task, cause, message)
     if session.connected:

@@ -92,6 +92,7 @@ def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
         epoch=settings.epoch,
         high_water=settings.high_water,
         store_remembers=settings.store_remembers,
+        store_journals=settings.store_journals,
     )
     before = {rules.name: rules for rules in state.resource_rules}
     wanted = {rules.name: rules for rules in map(resource_rules, event.settings.resources)}

@@ -448,6 +448,14 @@ class Scaled(msgspec.Struct, frozen=True, gc=False):
     desired: int
 
 
+class JournalNearlyFull(msgspec.Struct, frozen=True, gc=False):
+    """A task's journal is near one of its limits."""
+
+    task_id: int
+    rows: int
+    size: int
+
+
 class Publish(msgspec.Struct, frozen=True, gc=False):
     """Transitions of this step in order, for whoever watches."""
 
@@ -479,5 +487,6 @@ Effect: TypeAlias = (
     | Dropped
     | Publish
     | Scaled
+    | JournalNearlyFull
     | Watching
 )

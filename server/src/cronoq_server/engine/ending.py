@@ -18,6 +18,7 @@ from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.records import Finished, Task
 from cronoq_server.engine.state import State
 from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.waits import close_journal, subtask_ended
 
 _READY = Status.READY
 _RUNNING = Status.RUNNING
@@ -101,6 +102,11 @@ def _end_one(
         spec.tenant,
     )
     state.retention.append((now.mono, task_id))
+    if state.journals:
+        if task_id in state.journals:
+            close_journal(unit, task)
+        if task_id in state.subtasks:
+            subtask_ended(unit, task_id, status, message, output)
     if task_id in state.waiters:
         _tell_waiters(unit, task, output)
     if spec.dependencies:

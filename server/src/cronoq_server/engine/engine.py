@@ -24,7 +24,10 @@ from cronoq_server.engine import (
     readiness,
     recovery,
     redrive,
+    reports,
     schedules,
+    signals,
+    suspension,
     validation,
     views,
     workers,
@@ -79,7 +82,7 @@ class Engine:
         self._offset: int | None = None
         self._handlers: dict[type, Callable[[UnitOfWork, Any], None]] = {
             events.Submit: admission.submit,
-            events.AttemptsReported: attempts.reported,
+            events.AttemptsReported: reports.reported,
             events.HeartbeatsRead: attempts.heartbeats,
             events.Released: attempts.released,
             events.Unsent: attempts.unsent,
@@ -97,6 +100,9 @@ class Engine:
             events.SnapshotQuery: queries.take_snapshot,
             events.ListWorkers: queries.list_workers,
             events.GetOutput: queries.get_output,
+            events.Signal: signals.signal,
+            events.GetJournal: suspension.get_journal,
+            events.JournalUnreadable: suspension.journal_unreadable,
             events.Redrive: redrive.redrive,
             events.Delete: redrive.delete,
             events.Bulk: redrive.bulk,
@@ -206,6 +212,7 @@ class Engine:
         workers.top_up(unit)
         while True:
             admission.unpark(unit)
+            suspension.settle_waits(unit)
             readiness.settle_unblocked(unit)
             readiness.line_up(unit)
             attempts.dispatch(unit)

@@ -18,7 +18,7 @@ class Cause(IntEnum):
     WAITS_FOR_PARENTS = 0
     """It was admitted, or put back, with parents that have not ended."""
     WAITS_FOR_TIME = 1
-    """Its parents allow it, its time has not come."""
+    """Its parents allow it, its time has not come; or its handler sleeps."""
     BECAME_READY = 2
     """Nothing but a free slot is missing."""
     STARTED = 3
@@ -41,6 +41,8 @@ class Cause(IntEnum):
     """It expired, or its fixed start passed unserved."""
     SHED = 12
     """It was pushed out of a full queue."""
+    WAITS_FOR_EVENT = 13
+    """Its handler waits for a signal or a subtask."""
 
 
 class InvariantError(AssertionError):
@@ -60,6 +62,9 @@ def _table() -> dict[tuple[Status | None, Cause], Status]:
         (Status.RETRYING, Cause.BECAME_READY): Status.READY,
         (Status.READY, Cause.STARTED): Status.RUNNING,
         (Status.RUNNING, Cause.GIVEN_BACK): Status.READY,
+        (Status.RUNNING, Cause.WAITS_FOR_EVENT): Status.BLOCKED,
+        (Status.RUNNING, Cause.WAITS_FOR_TIME): Status.SCHEDULED,
+        (Status.RUNNING, Cause.BECAME_READY): Status.READY,
         (Status.RUNNING, Cause.COMPLETED): Status.SUCCEEDED,
         (Status.RUNNING, Cause.WILL_RETRY): Status.RETRYING,
         (Status.RUNNING, Cause.ATTEMPTS_USED_UP): Status.DEAD_LETTERED,

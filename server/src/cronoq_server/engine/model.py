@@ -450,7 +450,7 @@ class EngineSettings(msgspec.Struct, frozen=True):
         backfill_max: Most occurrences that one backfill creates.
         store_journals: Whether the store keeps journals.
         max_journal_rows: Most rows in one journal; a step or a signal is one, a wait two.
-        max_journal_bytes: Most bytes of names, contents and messages in one journal.
+        max_journal_bytes: Most bytes of contents and messages in one journal.
         max_waits: Most waits of one suspension.
         max_unread_signals: Most signals that one task has not received yet.
     """

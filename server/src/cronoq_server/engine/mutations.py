@@ -87,18 +87,18 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
         rows: How many rows it has.
         size: Their bytes, as counted against the limit.
         used: Whether a handler has written to it; signals alone don't count.
-        was_suspended: Whether an attempt was suspended since submission or the last redrive.
+        started: Whether the task has had an attempt and waits for no dependency.
         waits: The open waits.
-        unread: Row and name of each signal not yet received, oldest first.
+        unread: Row, name and id digest of each signal not yet received, oldest first.
         signal_ids: Digests of the last signal ids.
     """
 
     rows: int
     size: int
     used: bool = False
-    was_suspended: bool = False
+    started: bool = False
     waits: tuple[OpenWait, ...] = ()
-    unread: tuple[tuple[int, str], ...] = ()
+    unread: tuple[tuple[int, str, bytes], ...] = ()
     signal_ids: tuple[bytes, ...] = ()
 
 

@@ -86,9 +86,9 @@ def _has_parked(state: State, pool: Pool) -> bool:
 def _sheddable(pool: Pool, lowest: int) -> int:
     """How many tasks the pool's policy would push out for new tasks down to class `lowest`."""
     if pool.settings.overflow == Overflow.SHED_LOWEST:
-        return sum(pool.pending_by_class[lowest + 1 :])
+        return sum(pool.pending_by_class[lowest + 1 :]) - sum(pool.protected_by_class[lowest + 1 :])
     if pool.settings.overflow == Overflow.SHED_OLDEST:
-        return pool.pending_by_class[Priority.LOW]
+        return pool.pending_by_class[Priority.LOW] - pool.protected_by_class[Priority.LOW]
     return 0
 
 
@@ -100,7 +100,7 @@ def _victim(unit: UnitOfWork, pool: Pool, lowest: int) -> Task:
         return next(task for p in classes for task in _pending(state, pool, p, newest_first=True))
     line_up(unit)
     longest = state.placement.longest_waiting(pool.settings.name, Priority.LOW)
-    if longest is not None:
+    if longest is not None and longest.id in state.sheddable:
         assert isinstance(longest, Task)
         return longest
     return next(_pending(state, pool, Priority.LOW, newest_first=False))
@@ -110,5 +110,5 @@ def _pending(state: State, pool: Pool, priority: int, newest_first: bool) -> Ite
     """Pending tasks of one class in order of arrival."""
     for task_id in pool.by_class[priority].walk(0, newest_first):
         task = state.tasks.get(task_id)
-        if task is not None and task.status in PENDING:
+        if task is not None and task.status in PENDING and task_id in state.sheddable:
             yield task

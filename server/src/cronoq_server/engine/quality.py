@@ -101,9 +101,10 @@ class Quality:
         waited: The same of all dispatches, by size.
         ran: How long leases were out, by size, nanoseconds.
         lagged: How long after their instants occurrences were created, by size, nanoseconds.
+        woke: Times from the end of a suspension to the next start, by size, nanoseconds.
     """
 
-    __slots__ = ("adherence", "lagged", "ran", "starts", "used", "waited", "waits")
+    __slots__ = ("adherence", "lagged", "ran", "starts", "used", "waited", "waits", "woke")
 
     def __init__(self) -> None:
         self.adherence = Share()
@@ -113,6 +114,7 @@ class Quality:
         self.waited = Histogram()
         self.ran = Histogram()
         self.lagged = Histogram()
+        self.woke = Histogram()
 
     def count_wait(self, wait: Duration) -> None:
         """Adds a dispatch that came so long after its task was ready."""

@@ -113,9 +113,8 @@ def cancel(unit: UnitOfWork, event: Cancel) -> None:
         unit.reply(event.call, FromStore(event.target, Wanted.CANCELLED, event.scope))
 
 
-def cancel_task(unit: UnitOfWork, task: Task) -> None:
+def cancel_task(unit: UnitOfWork, task: Task, message: str = "cancelled by a client") -> None:
     """Cancels a live task; a running handler is told to stop."""
-    message = "cancelled by a client"
     if task.status == Status.RUNNING:
         attempt = unit.state.sessions[task.session].leases[task.lease]
         end_from_outside(unit, attempt, Outcome.CANCELLED_BY_CLIENT, message, Cause.CANCELLED)
@@ -232,8 +231,7 @@ def get_output(unit: UnitOfWork, event: GetOutput) -> None:
     """A parent's output, for the worker that holds a lease of its child."""
     state = unit.state
     session = state.sessions.get(event.session) if event.session is not None else None
-    sessions = [session] if session is not None else state.sessions.values()
-    attempt = next((s.leases[event.lease] for s in sessions if event.lease in s.leases), None)
+    attempt = state.attempt_of(event.lease) if session is None else session.leases.get(event.lease)
     if attempt is None or event.task_id not in state.parents.get(attempt.task.id, ()):
         message = f"lease {event.lease} does not run a task that depends on {event.task_id}"
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)

@@ -19,6 +19,7 @@ from cronoq_server.engine.records import Task, TimerKind
 from cronoq_server.engine.starts import hold, start_missed, watch_start
 from cronoq_server.engine.state import State
 from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.waits import expire_waits
 
 STEP_TIMERS_MAX = 2000
 """Timers of each clock that one step handles; the rest wait for the next."""
@@ -113,6 +114,8 @@ def wake(unit: UnitOfWork) -> bool:
             # The due instant counts, not the step's; but nobody joins a line in its past.
             since = now.mono - min(now.wall - at, now.mono - state.last_mono)
             became_ready(unit, task, since)
+        elif kind == TimerKind.WAIT_LIMIT:
+            expire_waits(unit, task)
         elif kind == TimerKind.MISS:
             start_missed(unit, task)
         elif kind == TimerKind.HOLD:

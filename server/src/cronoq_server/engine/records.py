@@ -179,6 +179,7 @@ class Session:
         leases: Attempts it holds, by lease, in order of dispatch.
         stuck: Leases that were aborted and whose handlers may still run: each takes a slot, and
             the permits noted with it.
+        unrecorded: Those of them for which a step was reported and not written.
         holder: Digest of its token, pool and credential; empty if it can't be resumed.
         last_lease: Highest lease that its worker is known to have read.
         unresponsive: Whether it let a lease expire and has sent nothing since; it gets no work.
@@ -208,6 +209,7 @@ class Session:
         "sdk",
         "stuck",
         "token",
+        "unrecorded",
         "unresponsive",
     )
 
@@ -239,6 +241,7 @@ class Session:
         self.beat_seen = 0
         self.leases: dict[int, Attempt] = {}
         self.stuck: dict[int, HeldPermits | None] = {}
+        self.unrecorded: dict[int, None] = {}
         self.holder = b""
         self.last_lease = 0
         self.unresponsive = False
@@ -272,9 +275,11 @@ class Pool:
         arrived: Tasks that have become ready under this leadership.
         autoscaler: The signal of how many slots it wants.
         bookings: Stretches of time booked for fixed starts.
-        by_class: Live tasks by priority, kept only where a full queue pushes tasks out.
+        by_class: Live tasks that may be shed, by priority; kept only where the pool sheds.
         pending: Tasks that count against the queue's bound.
         pending_by_class: The same by priority.
+        protected_by_class: Those of them with a used journal, kept together with `by_class`.
+        suspended: Tasks that are suspended.
         dispatched: Attempts started under this leadership.
         configured: Whether the configuration has it; of a pool that it no longer has, recovered
             tasks are kept and wait.
@@ -302,9 +307,11 @@ class Pool:
         "paused",
         "pending",
         "pending_by_class",
+        "protected_by_class",
         "quality",
         "retry",
         "settings",
+        "suspended",
     )
 
     def __init__(self, settings: PoolSettings, leases: ExpiryList) -> None:
@@ -319,6 +326,8 @@ class Pool:
         self.mean: int | None = None
         self.pending = 0
         self.pending_by_class = [0] * (len(Priority) + 1)
+        self.protected_by_class = [0] * (len(Priority) + 1)
+        self.suspended = 0
         self.dispatched = 0
         self.counts = [0] * (len(Status) + 1)
         self.granted = 0
@@ -383,3 +392,4 @@ class TimerKind(IntEnum):
     HOLD = 9
     SCHEDULE = 10
     TIMEOUT = 11
+    WAIT_LIMIT = 12

@@ -28,6 +28,7 @@ from cronoq_server.engine.records import Finished, Task, TimerKind
 from cronoq_server.engine.schedules import restore_schedules
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
+from cronoq_server.engine.suspension import restore_waits
 from cronoq_server.engine.takeover import take_over
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
@@ -38,12 +39,13 @@ class Restoration:
     Rows are not kept: while a million of them pass by, what is built from them is there once.
     """
 
-    __slots__ = ("_changes", "_ended", "_live", "_put_back", "_settings", "_state")
+    __slots__ = ("_changes", "_ended", "_live", "_put_back", "_settings", "_state", "_subtasks")
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._live: list[Task] = []
         self._changes: dict[int, StatusChanged] = {}
+        self._subtasks: list[int] = []
         self._ended: list[StoredTask] = []
         self._put_back: dict[int, int] = {}
         self._settings: list[RecoveredChunk] = []
@@ -53,7 +55,9 @@ class Restoration:
         state, changes = self._state, self._changes
         for stored in chunk.live:
             self._live.append(_live_task(state, stored))
-            if stored.change is not None:
+            if stored.spec.starter and not self._live[-1].put_back:
+                self._subtasks.append(stored.task_id)
+            if stored.change is not None and not _was_only_signalled(stored.change):
                 changes[stored.task_id] = stored.change
                 if stored.change.put_back:
                     self._was_put_back(stored.task_id, stored.change.put_back)
@@ -72,6 +76,8 @@ class Restoration:
 
     def settle(self, unit: UnitOfWork) -> None:
         """Decides where everything stands that was taken over."""
+        # Only a starter that the store could not read leaves subtasks behind.
+        unit.abandoned += [each for each in self._subtasks if each not in unit.state.subtasks]
         restore_capacity(unit, self._settings)
         restore_schedules(unit, self._settings)
         for stored in sorted(self._ended, key=_ended_at):
@@ -131,7 +137,14 @@ def _note_as_child(state: State, stored: StoredTask) -> None:
 
 def _has_started(change: StatusChanged | None) -> bool:
     """Whether a live task has an attempt behind it, since it was put back if it was."""
-    return change is not None and change.status != Status.READY
+    if change is None:
+        return False
+    return change.status != Status.READY or (change.journal is not None and change.journal.started)
+
+
+def _was_only_signalled(change: StatusChanged) -> bool:
+    """Whether a task stands as it was submitted, but for its journal."""
+    return change.journal is not None and not change.attempt and not change.put_back
 
 
 def _ended_at(stored: StoredTask) -> tuple[int, int]:
@@ -166,6 +179,8 @@ def _live_task(state: State, stored: StoredTask) -> Task:
         task.history = change.history
         task.put_back = change.put_back
     state.adopt(task)
+    if change is not None and change.journal is not None:
+        state.restore_journal(task, change.journal)
     return task
 
 
@@ -318,6 +333,12 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     task.due_at = task.miss_at = None
     unit.transition(task, Cause.BECAME_READY)
     unit.transition(task, Cause.STARTED)
+    if change.status == Status.READY:
+        if change.journal is not None and change.journal.waits:
+            restore_waits(unit, task)
+        else:
+            became_ready(unit, task, now.mono - max(0, now.wall - change.at))
+        return
     if change.status != Status.RETRYING:
         take_over(unit, task, change)
         return

@@ -17,16 +17,18 @@ from cronoq_server.engine.effects import Bulked, Done
 from cronoq_server.engine.ending import edge_holds, refuse_unknown
 from cronoq_server.engine.events import Bulk, Delete, Found, Redrive
 from cronoq_server.engine.filters import passes
+from cronoq_server.engine.journal import REDRIVE_MARKER
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     BulkAction,
+    EntryState,
     ErrorReason,
     Refusal,
     Status,
     TaskRef,
 )
-from cronoq_server.engine.mutations import StoredTask, TaskDeleted
+from cronoq_server.engine.mutations import JournalEntry, JournalState, StoredTask, TaskDeleted
 from cronoq_server.engine.policies import effective_retry
 from cronoq_server.engine.queries import cancel_task, is_hidden, within
 from cronoq_server.engine.readiness import settle
@@ -115,6 +117,9 @@ def put_back(unit: UnitOfWork, stored: StoredTask, found: Found) -> Refusal | No
     book_again(state, task)
     state.finished.pop(task.id, None)
     state.adopt(task)
+    unit.closed_journals.pop(task.id, None)
+    if change.journal is not None and change.journal.rows:
+        _reopen_journal(unit, task, change.journal)
     for child in change.children:
         state.note_child(task.id, child)
     for parent, condition in live_parents:
@@ -130,6 +135,16 @@ def put_back(unit: UnitOfWork, stored: StoredTask, found: Found) -> Refusal | No
     if spec.key:
         arrived(unit, task)
     return None
+
+
+def _reopen_journal(unit: UnitOfWork, task: Task, stored: JournalState) -> None:
+    """Keeps the entries that are done; failures, time-outs and unread signals are discarded."""
+    journal = unit.state.restore_journal(task, stored)
+    discarded = {digest for _, _, digest in journal.unread}  # these may be sent again
+    journal.signal_ids = tuple(each for each in journal.signal_ids if each not in discarded)
+    journal.unread = ()
+    marker = JournalEntry(REDRIVE_MARKER, "", EntryState.DONE, unit.now.wall, task.attempt)
+    unit.append(task, journal, marker)
 
 
 def _judge_edges(

@@ -12,16 +12,18 @@ Rules a change must keep:
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 
 from cronoq_server.engine import ids
 from cronoq_server.engine.events import Scope, Submit
 from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.index import IdIndex, Postings
+from cronoq_server.engine.journal import JOURNAL_LABEL, Journal
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     EngineSettings,
+    EntryKind,
     Instant,
     Overflow,
     PoolSettings,
@@ -31,7 +33,7 @@ from cronoq_server.engine.model import (
     TaskRef,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import ResourceResized
+from cronoq_server.engine.mutations import JournalState, OpenWait, ResourceResized
 from cronoq_server.engine.placement import (
     NANO,
     Demand,
@@ -65,6 +67,19 @@ DELETED_MAX = 1000
 """Deleted tasks remembered: more than can be deleted while a look-up is under way."""
 
 
+class _Sheddable:
+    """The live tasks that a full queue may push out: all but those with a used journal."""
+
+    def __init__(self, tasks: dict[int, Task], journals: dict[int, Journal]) -> None:
+        self._tasks = tasks
+        self._journals = journals
+
+    def __contains__(self, task_id: object) -> bool:
+        assert isinstance(task_id, int)
+        journal = self._journals.get(task_id)
+        return task_id in self._tasks and (journal is None or not journal.used)
+
+
 class State:
     """All tables of one leadership."""
 
@@ -81,11 +96,15 @@ class State:
         self.placement = Placement([_pool_rules(each) for each in settings.pools], self.resources)
         self.pending = 0
         self.tasks: dict[int, Task] = {}
+        # Beside the tasks, so that those without a journal take no memory for it.
+        self.journals: dict[int, Journal] = {}
+        self.subtasks: dict[int, tuple[Task, OpenWait]] = {}  # with the starter that waits
+        self.sheddable = _Sheddable(self.tasks, self.journals)
         self.index = IdIndex(self.tasks)
         self.postings = Postings(self.tasks)
         for pool in self.pools.values():
             if pool.settings.overflow in (Overflow.SHED_LOWEST, Overflow.SHED_OLDEST):
-                pool.by_class = tuple(IdIndex(self.tasks) for _ in range(len(Priority) + 1))
+                pool.by_class = tuple(IdIndex(self.sheddable) for _ in range(len(Priority) + 1))
         self.keys: dict[str, int] = {}
         self.finished: dict[int, Finished] = {}
         self.deleted: dict[int, None] = {}
@@ -113,6 +132,8 @@ class State:
         self.named: dict[TaskRef, int] = {}
         self.watches = 0
         self.totals = [0] * len(Total)
+        self.entries: Counter[EntryKind] = Counter()
+        self.signals: Counter[str] = Counter()
         self.wall_timers: TimerHeap[Task | str] = TimerHeap(self._wall_alive)
         self.mono_timers: TimerHeap[Task | int] = TimerHeap(self._mono_alive)
         # Attempts of an earlier leader have only a part of their timeout left.
@@ -167,11 +188,12 @@ class State:
 
     def retire(self, task: Task) -> None:
         """Takes an ended task out of the tables of live ones."""
+        by_class = self.pools[task.spec.pool].by_class
+        is_listed = by_class and task.id in self.sheddable
         del self.tasks[task.id]
         self.index.left(task.id)
         self.postings.left(task.id, task.spec)
-        by_class = self.pools[task.spec.pool].by_class
-        if by_class:
+        if is_listed:
             by_class[task.priority].left(task.id)
         if task.schedule:
             alive = self.occurrences[task.schedule]
@@ -180,10 +202,48 @@ class State:
                 del self.occurrences[task.schedule]
         self.placement.release(task.demand)
 
-    def demand(self, spec: TaskSpec) -> Demand:
+    def demand(self, spec: TaskSpec, labels: tuple[str, ...] = ()) -> Demand:
         """What a spec asks of its pool's slots and of resources, shared by all that ask alike."""
-        labels = tuple(f"{name}={value}" for name, value in spec.labels) if spec.labels else ()
+        if spec.labels:
+            labels += tuple(f"{name}={value}" for name, value in spec.labels)
         return self.placement.demand(spec.pool, labels, spec.kind, spec.resources, spec.tenant)
+
+    def use_journal(self, task: Task) -> Journal:
+        """The journal for a handler to write to; the task must not be pending.
+
+        From now on the task goes only to workers that read journals, and is never shed.
+        """
+        journal = self.journals.get(task.id)
+        if journal is None:
+            journal = self.journals[task.id] = Journal()
+        if not journal.used:
+            journal.used = True
+            before, task.demand = task.demand, self.demand(task.spec, (JOURNAL_LABEL,))
+            self.placement.release(before)
+            by_class = self.pools[task.spec.pool].by_class
+            if by_class:
+                by_class[task.priority].left(task.id)
+        return journal
+
+    def restore_journal(self, task: Task, stored: JournalState) -> Journal:
+        """Gives an adopted task its stored journal back, before its status is decided."""
+        journal = self.journals[task.id] = Journal(
+            stored.rows, stored.size, unread=stored.unread, signal_ids=stored.signal_ids
+        )
+        for wait in stored.waits:
+            journal.waits[wait.name] = wait
+            if wait.subtask:
+                self.subtasks[wait.subtask] = (task, wait)
+        return self.use_journal(task) if stored.used else journal
+
+    def journal_rows(self, task_id: int) -> int:
+        """How many rows the journal of a live task has."""
+        journal = self.journals.get(task_id)
+        return 0 if journal is None else journal.rows
+
+    def attempt_of(self, lease: int) -> Attempt | None:
+        """The attempt that holds a lease, in whichever session."""
+        return next((s.leases[lease] for s in self.sessions.values() if lease in s.leases), None)
 
     def set_parents(self, task: Task, parents: tuple[int, ...]) -> None:
         """Notes a task's parents and keeps those remembered."""
@@ -349,6 +409,8 @@ class State:
             return schedule is not None and schedule.due_at == at
         if kind == TimerKind.DUE:
             return owner.status == Status.SCHEDULED and owner.due_at == at
+        if kind == TimerKind.WAIT_LIMIT:
+            return owner.status < Status.READY and owner.due_at == at
         if kind == TimerKind.HOLD:
             return owner.status == Status.SCHEDULED and not owner.held
         if owner.attempt or owner.status not in _UNSTARTED:
@@ -377,6 +439,8 @@ class State:
             session.leases.clear()
         for mapping in (
             self.tasks,
+            self.journals,
+            self.subtasks,
             self.finished,
             self.children,
             self.child_ids,

@@ -33,7 +33,7 @@ def _keep(unit: UnitOfWork, session: Session, task: Task, change: StatusChanged)
     state, now, spec = unit.state, unit.now, task.spec
     pool = state.pools[spec.pool]
     # The clock of the leader before may have been ahead of this one.
-    began = now.mono - max(0, now.wall - change.at)
+    began = now.mono - max(0, now.wall - (change.started_at or change.at))
     attempt = Attempt(lease=change.lease, task=task, began=began, released=True)
     session.leases[attempt.lease] = attempt
     task.lease = attempt.lease

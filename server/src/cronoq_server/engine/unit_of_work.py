@@ -12,6 +12,7 @@ from cronoq_server.engine.effects import (
     CancelAttempt,
     Dispatch,
     Effect,
+    JournalNearlyFull,
     Lease,
     Publish,
     Receipt,
@@ -20,6 +21,7 @@ from cronoq_server.engine.effects import (
     Results,
     StatusEvent,
 )
+from cronoq_server.engine.journal import Journal, size_of
 from cronoq_server.engine.lifecycle import Cause, next_status
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -31,6 +33,8 @@ from cronoq_server.engine.model import (
     Status,
 )
 from cronoq_server.engine.mutations import (
+    JournalAppended,
+    JournalEntry,
     Mutation,
     OutputStored,
     ScheduleSaved,
@@ -61,12 +65,17 @@ class UnitOfWork:
         unblocked: Tasks whose last edge was satisfied in this step.
         regrant: Pools in which slots were given back.
         touched: Sessions whose free slots may have changed.
+        waits_changed: Suspended tasks of which a wait has ended, by id.
+        abandoned: Subtasks whose starter has ended.
+        closed_journals: The journals of tasks that ended in this step.
     """
 
     __slots__ = (
+        "abandoned",
         "aborts",
         "attempts",
         "changed",
+        "closed_journals",
         "dispatches",
         "due_schedules",
         "effects",
@@ -88,6 +97,7 @@ class UnitOfWork:
         "state",
         "touched",
         "unblocked",
+        "waits_changed",
     )
 
     def __init__(self, state: State, now: Now) -> None:
@@ -113,6 +123,9 @@ class UnitOfWork:
         self.due_schedules: list[str] = []
         self.overdue: list[int] = []
         self.regrant: dict[str, Pool] = {}
+        self.waits_changed: dict[int, Task] = {}
+        self.abandoned: list[int] = []
+        self.closed_journals: dict[int, Journal] = {}
         self.room_made = False
         self.may_dispatch = True
 
@@ -131,6 +144,8 @@ class UnitOfWork:
             pool.pending += change
             pool.pending_by_class[task.priority] += change
             self.state.pending += change
+            if pool.by_class and task.id not in self.state.sheddable:
+                pool.protected_by_class[task.priority] += change
         if self.state.watches:
             self.publish(task)
 
@@ -153,6 +168,16 @@ class UnitOfWork:
     def insert(self, task: Task) -> None:
         """Writes a new task."""
         self.inserted.append(TaskInserted(task.id, task.created_at, task.spec))
+
+    def append(self, task: Task, journal: Journal, entry: JournalEntry) -> None:
+        """Writes a journal row, and the journal's state with its task."""
+        journal.rows += 1
+        journal.size += size_of(entry)
+        self.others.append(JournalAppended(task.id, journal.rows, entry))
+        self.changed[task.id] = task
+        if not journal.warned and journal.is_nearly_full(self.state.settings):
+            journal.warned = True
+            self.effects.append(JournalNearlyFull(task.id, journal.rows, journal.size))
 
     def reply(self, call: int, answer: Answer) -> None:
         """Answers a call."""
@@ -184,8 +209,14 @@ class UnitOfWork:
             return tuple(rows)
         outputs = {row.task_id for row in self.outputs if isinstance(row, OutputStored)}
         sessions, child_ids = self.state.sessions, self.state.child_ids
+        journals, closed = self.state.journals, self.closed_journals
         for task in self.changed.values():
             status = task.status
+            at, stored = wall, None
+            if (journals or closed) and (journal := journals.get(task.id) or closed.get(task.id)):
+                stored = journal.stored(started=task.attempt > 0 and not task.unmet)
+                if status == Status.READY:
+                    at -= self.now.mono - task.since  # so that it keeps its place after a failover
             holder = b""
             children: tuple[int, ...] = ()
             if status == _RUNNING:
@@ -202,7 +233,7 @@ class UnitOfWork:
                     status,
                     task.attempt,
                     task.attempts_max,
-                    wall,
+                    at,
                     task.started_at,
                     task.retry_at,
                     task.message,
@@ -213,6 +244,7 @@ class UnitOfWork:
                     task.lease,
                     holder,
                     children,
+                    stored,
                 )
             )
         rows += self.outputs

@@ -11,7 +11,7 @@ import msgspec
 
 from cronoq_server.engine.ending import edge_holds, impossible
 from cronoq_server.engine.events import Found, Submit
-from cronoq_server.engine.model import ErrorReason, Refusal, Status, TaskRef, TaskSpec, no_task_with
+from cronoq_server.engine.model import ErrorReason, Refusal, TaskRef, TaskSpec, no_task_with
 from cronoq_server.engine.records import Finished
 from cronoq_server.engine.state import State
 
@@ -357,7 +357,7 @@ class _WaitsFor:
                 if edge.parent or edge.key in self._keys
             ]
         task = self._state.tasks.get(node) if self._comes else None
-        if task is None or task.status != Status.BLOCKED:
+        if task is None or not task.unmet:
             return []
         parents = []
         for edge in task.spec.dependencies:

@@ -27,6 +27,7 @@ from cronoq_server.engine.effects import (
 )
 from cronoq_server.engine.events import Scope
 from cronoq_server.engine.filters import passes
+from cronoq_server.engine.journal import JOURNAL_LABEL
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     SECOND,
@@ -37,13 +38,15 @@ from cronoq_server.engine.model import (
     TaskRef,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import StoredTask
+from cronoq_server.engine.mutations import OpenWait, StoredTask
 from cronoq_server.engine.quality import efficiency
 from cronoq_server.engine.records import CHILDREN_SHOWN, Pool, Session, Task, Total
 from cronoq_server.engine.state import State
 
 LOOKED_AT_MAX = 10_000
 """A page looks at no more than this many tasks; it may then be short."""
+
+_PLAIN_WORDS = {f"label {JOURNAL_LABEL}": f"a worker that reads journals ({JOURNAL_LABEL})"}
 
 
 def task_view(state: State, task: Task) -> TaskView:
@@ -62,6 +65,7 @@ def task_view(state: State, task: Task) -> TaskView:
         task.due_at if task.status == Status.SCHEDULED else task.retry_at,
         task.progress,
         waiting_for(state, task),
+        state.journal_rows(task.id),
     )
 
 
@@ -70,7 +74,10 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
     if task.status != Status.RUNNING and (missing := _unconfigured(state, task.spec)):
         return tuple(f"{name} is not in the configuration" for name in missing)
     if task.status == Status.READY:
-        return state.placement.waiting_for(task)
+        return tuple(_PLAIN_WORDS.get(lack, lack) for lack in state.placement.waiting_for(task))
+    journal = state.journals.get(task.id)
+    if journal is not None and journal.suspended:
+        return tuple(map(_describe, journal.waits.values()))
     if task.status == Status.BLOCKED:
         return tuple(
             f"dependency {parent.target}"
@@ -78,6 +85,12 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
             if 0 < parent.status < FIRST_TERMINAL or parent.target in state.awaited
         )
     return ()
+
+
+def _describe(wait: OpenWait) -> str:
+    if wait.subtask:
+        return f"subtask {wait.subtask}"
+    return f"signal {wait.signal}" if wait.signal else f"sleep {wait.name}"
 
 
 def _unconfigured(state: State, spec: TaskSpec) -> list[str]:
@@ -219,6 +232,8 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         quality.waited.spread(),
         quality.ran.spread(),
         quality.lagged.spread(),
+        pool.suspended,
+        quality.woke.spread(),
     )
 
 
@@ -243,6 +258,8 @@ def _totals(state: State, pools: Sequence[Pool], scope: Scope) -> TotalsView:
         totals[Total.TIMEOUTS],
         totals[Total.LEASE_EXPIRIES],
         totals[Total.STALE_REPORTS],
+        tuple((kind.name.lower(), count) for kind, count in state.entries.items() if scope is None),
+        tuple(state.signals.items()) if scope is None else (),
     )
 
 
@@ -266,6 +283,7 @@ def stored_view(stored: StoredTask) -> TaskView:
         change.has_output,
         None,
         change.progress,
+        journal_rows=0 if change.journal is None else change.journal.rows,
     )
 
 

@@ -15,6 +15,7 @@ from cronoq_server.engine.attempts import fail_retryable, give_back
 from cronoq_server.engine.effects import Dropped, Joined, NotJoined
 from cronoq_server.engine.events import SlotsSet, WorkerJoined, WorkerLost
 from cronoq_server.engine.ids import last_lease_after
+from cronoq_server.engine.journal import JOURNAL_LABEL, JOURNAL_PROTOCOL
 from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
 from cronoq_server.engine.records import RESUMABLE_PROTOCOL, Attempt, Pool, Session, TimerKind
 from cronoq_server.engine.state import State
@@ -52,6 +53,8 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
         session.holder = _holder(session.token, event)
         state.holders[session.holder] = session.number
     labels = [f"{name}={value}" for name, value in session.labels]
+    if event.protocol >= JOURNAL_PROTOCOL:
+        labels.append(JOURNAL_LABEL)
     state.placement.session_joined(
         session.number, session.pool, labels, session.kinds, session.free
     )
@@ -137,11 +140,12 @@ def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set
     """Moves aborted handlers that still run to the new session; returns their leases.
 
     A worker never reports the end of a lease that is not adopted, so these are adopted and
-    aborted again.
+    aborted again. Not so one with a dropped step: its worker would read `reports_seen` before the
+    abort, and take the step for durable.
     """
     adopted = []
     for lease, held in list(old.stuck.items()):
-        if lease not in named:
+        if lease not in named or lease in old.unrecorded:
             handler_ended(unit, old, lease)
             continue
         session.stuck[lease] = held

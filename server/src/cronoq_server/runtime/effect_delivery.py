@@ -6,6 +6,7 @@ wakes up once and finds them together. Performing an effect never waits for anyt
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -15,6 +16,7 @@ from cronoq_server.engine.effects import (
     Dropped,
     Effect,
     Joined,
+    JournalNearlyFull,
     NotJoined,
     Publish,
     Receipt,
@@ -26,6 +28,8 @@ from cronoq_server.engine.effects import (
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.sessions import Sessions
 from cronoq_server.runtime.watchers import Watchers
+
+log = logging.getLogger(__name__)
 
 
 class EffectDelivery:
@@ -50,6 +54,7 @@ class EffectDelivery:
             Dispatch: to_session,
             Dropped: to_session,
             Joined: to_session,
+            JournalNearlyFull: _warn_of_journal,
             NotJoined: to_session,
             Publish: watchers.publish,
             Receipt: to_session,
@@ -88,6 +93,17 @@ class EffectDelivery:
             if kind is Dispatch:
                 dispatched = True
         return dispatched
+
+
+def _warn_of_journal(effect: JournalNearlyFull) -> None:
+    log.warning(
+        "the journal of task %d has %d rows and %d bytes: the task fails when it passes "
+        "max_journal_rows or max_journal_bytes",
+        effect.task_id,
+        effect.rows,
+        effect.size,
+        extra={"action": "journal_nearly_full", "task_id": effect.task_id},
+    )
 
 
 def awaited_calls(effects: Iterable[Effect]) -> Iterable[int]:

@@ -201,6 +201,12 @@ class Session:
             self._receipt = Receipt(self.number, self._reports_durable, self._beat_seen)
             self._wake()
 
+    def repeat_receipt(self) -> None:
+        """Sends the current receipt again, for the transport to add its own numbers."""
+        if self._joined and not self._over:
+            self._receipt = Receipt(self.number, self._reports_durable, self._beat_seen)
+            self._wake()
+
     def _cancel_out(self, effect: CancelAttempt) -> CancelAttempt:
         """Takes the leases that end before they left out of the queue; returns the other aborts."""
         queued = {lease for each in self._queue for lease in leases_of(each)}

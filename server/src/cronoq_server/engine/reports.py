@@ -1,0 +1,129 @@
+"""What workers report on their attempts. Only the session that holds a lease is heard."""
+
+from __future__ import annotations
+
+from cronoq_server.engine.aborted import handler_ended
+from cronoq_server.engine.attempts import end_attempt, fail_retryable, give_back, record_attempt
+from cronoq_server.engine.ending import finish
+from cronoq_server.engine.events import (
+    AttemptsReported,
+    CancelledByWorker,
+    Completed,
+    Failed,
+    Nacked,
+    Recorded,
+    Report,
+    Suspended,
+)
+from cronoq_server.engine.lifecycle import Cause
+from cronoq_server.engine.model import Outcome
+from cronoq_server.engine.mutations import OutputStored
+from cronoq_server.engine.policies import (
+    effective_retry,
+    learned_mean,
+)
+from cronoq_server.engine.records import (
+    Attempt,
+    Session,
+    TimerKind,
+    Total,
+)
+from cronoq_server.engine.suspension import recorded, suspended
+from cronoq_server.engine.unit_of_work import UnitOfWork
+
+NACKS_MAX = 5
+"""An attempt may be refused this often; the next refusal fails it."""
+
+WORKER_STOPPED = "worker stopped"
+"""How SDKs that predate `Failed.interrupted` report an attempt that their stop cut off."""
+
+_COMPLETED = Cause.COMPLETED
+
+
+def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
+    """Takes a message of reports; its receipt goes out when all of it is durable."""
+    session = unit.state.sessions.get(event.session)
+    if session is None:
+        unit.state.totals[Total.STALE_REPORTS] += len(event.reports)
+        return
+    if event.number:
+        if event.number <= session.reports_seen:
+            unit.receipts[session.number] = session
+            return
+        session.reports_seen = event.number
+        unit.receipts[session.number] = session
+    session.unresponsive = False
+    leases = session.leases
+    for report in event.reports:
+        attempt = leases.get(report.lease)
+        if attempt is None:
+            _stale(unit, session, report)
+        elif type(report) is Completed:
+            _completed(unit, session, attempt, report)
+        elif type(report) is Failed:
+            _failed(unit, session, attempt, report)
+        elif type(report) is Recorded:
+            recorded(unit, session, attempt, report)
+        elif type(report) is Suspended:
+            suspended(unit, session, attempt, report)
+        elif type(report) is Nacked:
+            _nacked(unit, session, attempt, report)
+        else:
+            message = "cancelled by its worker"
+            end_attempt(unit, session, attempt)
+            record_attempt(unit, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
+            finish(unit, attempt.task, Cause.CANCELLED, message)
+    unit.touched[session.number] = session
+
+
+def _stale(unit: UnitOfWork, session: Session, report: Report) -> None:
+    """A report for a lease that is not held: at most a slot becomes free."""
+    lease = report.lease
+    if lease in session.stuck and type(report) is Recorded:
+        session.unrecorded[lease] = None  # its handler still runs
+    elif lease in session.stuck:
+        handler_ended(unit, session, lease)
+        if type(report) is CancelledByWorker:
+            return
+    unit.state.totals[Total.STALE_REPORTS] += 1
+
+
+def _completed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Completed) -> None:
+    task = attempt.task
+    end_attempt(unit, session, attempt)
+    spec = task.spec
+    pool = unit.state.pools[spec.pool]
+    kind = spec.kind
+    elapsed = unit.now.mono - attempt.began
+    pool.means[kind] = learned_mean(pool.means.get(kind), elapsed)
+    pool.mean = learned_mean(pool.mean, elapsed)
+    stored = OutputStored(task.id, report.output, report.content_type)
+    finish(unit, task, _COMPLETED, "", stored)
+
+
+def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
+    if report.permanent:
+        end_attempt(unit, session, attempt)
+        record_attempt(unit, attempt.task, session.name, Outcome.FAILED_PERMANENTLY, report.message)
+        finish(unit, attempt.task, Cause.FAILED_PERMANENTLY, report.message)
+    elif report.interrupted or (session.is_draining and report.message == WORKER_STOPPED):
+        # Attempt numbers are fencing tokens and must rise, so the budget grows instead.
+        attempt.task.attempts_max += 1
+        fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, report.message, 0)
+    else:
+        fail_retryable(unit, session, attempt, Outcome.FAILED, report.message, report.retry_after)
+
+
+def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked) -> None:
+    task = attempt.task
+    if not session.is_draining:  # a stopping worker's nack says nothing about the task
+        task.nacks += 1
+    if task.nacks > NACKS_MAX:
+        message = f"refused {task.nacks} times: {report.reason}"
+        fail_retryable(unit, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
+        return
+    policy = effective_retry(task.spec.retry, unit.state.pools[task.spec.pool].retry)
+    forgive_at = unit.now.mono + policy.initial_backoff
+    task.refused(session.number, forgive_at)
+    give_back(unit, session, attempt)
+    unit.state.mono_timers.arm(forgive_at, TimerKind.FORGIVE, task)

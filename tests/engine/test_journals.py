@@ -1,0 +1,416 @@
+"""Steps, waits, signals and subtasks. After every step a second leader recovers and must agree."""
+
+from __future__ import annotations
+
+import pytest
+
+from cronoq_server.engine import effects, events, parse_cron
+from cronoq_server.engine.effects import Done
+from cronoq_server.engine.events import AttemptsReported, Recorded, Suspended, WaitSpec
+from cronoq_server.engine.journal import fold
+from cronoq_server.engine.model import (
+    SECOND,
+    EntryKind,
+    EntryState,
+    ErrorReason,
+    Overflow,
+    PoolSettings,
+    ResourceSettings,
+    RetryPolicy,
+    ScheduleSpec,
+    Status,
+)
+from tests.engine.harness import World, after, spec
+
+DAY = 86_400 * SECOND
+OPEN, DONE, TIMED_OUT, FAILED = EntryState
+
+
+def sleep(name="nap", length=DAY):
+    """A wait for time."""
+    return WaitSpec(name, limit_in=length)
+
+
+def receive(name="go", timeout=None):
+    """A wait for the signal `go`."""
+    return WaitSpec(name, "go", limit_in=timeout)
+
+
+def subtask(name="sub", **fields):
+    """A wait for a subtask that inherits all it can."""
+    return WaitSpec(name, subtask=spec(name, **{"pool": "", "priority": 0, **fields}))
+
+
+def _summary(world):
+    state = world.engine._state
+    return {
+        task.id: (task.status, task.attempt, task.attempts_max, journal.stored(True))
+        for task in state.tasks.values()
+        if (journal := state.journals.get(task.id))
+    }
+
+
+class Journals(World):
+    """A world with one worker and one task under test."""
+
+    def step(self, *happened):
+        """One step, then the comparison with a new leader."""
+        step = super().step(*happened)
+        if self.checks:
+            assert _summary(self.heir()) == _summary(self)
+        return step
+
+    def start(self, slots=1, **fields):
+        """Adds the worker and the task."""
+        self.worker = self.join(slots, protocol=5)
+        self.task = self.add(spec(**fields))
+        return self
+
+    @property
+    def held(self):
+        """The task's last lease."""
+        return self.lease_of(self.task).lease
+
+    @property
+    def subtasks(self):
+        """Ids of all subtasks."""
+        return [i for i, row in self.ledger.rows.items() if row.spec.starter]
+
+    def record(self, name, output=b"", **fields):
+        """The handler reports a step."""
+        report = Recorded(self.held, name, output, **fields)
+        number = self.engine._state.sessions[self.worker].reports_seen + 1
+        return self.step(AttemptsReported(self.worker, [report], number))
+
+    def suspend(self, *waits):
+        """The handler waits."""
+        return self.report(self.worker, Suspended(self.held, waits))
+
+    def signal(self, payload=b"", name="go", **fields):
+        """Signals the task; returns the answer."""
+        return self.ask(events.Signal(self.call(), self.task, name, payload, **fields))
+
+    def redrive(self):
+        """Redrives the task."""
+        found = self.ledger.find([self.task], [])
+        assert self.ask(events.Redrive(self.call(), self.task, found=found)) == Done(True)
+
+    def fail_over(self, gap=0):
+        """Replaces leader and worker."""
+        self.crash(gap)
+        self.worker = self.join(protocol=5)
+
+    def entries(self):
+        """State and content of the committed steps and waits."""
+        folded = fold(self.ledger.journals.get(self.task, ()))
+        return {e.name: (e.state, e.content) for e in folded if e.kind != EntryKind.SIGNAL}
+
+
+def test_steps_outlast_a_failed_attempt_and_renew_no_budget():
+    """EN-160."""
+    world = Journals().start(retry=RetryPolicy(max_attempts=2))
+    assert world.lease(world.worker).journal_rows == 0
+    world.record("charge", b"paid")
+    world.record("mail", failure="")
+    world.fail(world.worker)
+    world.advance(SECOND)
+
+    assert world.lease(world.worker).journal_rows == 2
+    assert world.entries() == {"charge": (DONE, b"paid"), "mail": (FAILED, b"")}
+    world.record("pack")
+    world.fail(world.worker)
+    assert world.status(world.task) == Status.DEAD_LETTERED
+
+
+def test_step_reported_to_two_leaders_is_one_entry_and_extends_no_timeout():
+    """EN-160, EN-98."""
+    world = Journals().start(timeout=20 * SECOND)
+    world.advance(15 * SECOND)
+    world.record("charge", b"paid")
+    lease = world.held
+    world.crash()
+    session = world.resume(world.worker, lease, protocol=5)
+    world.report(session, Recorded(lease, "charge", b"paid"), number=1)
+
+    assert len(fold(world.ledger.journals[world.task])) == 1
+    world.advance(5 * SECOND)
+    assert world.status(world.task) == Status.RETRYING
+
+
+def test_step_of_an_aborted_handler_is_dropped_and_never_looks_durable():
+    """EN-161."""
+    world = Journals().start()
+    other = world.add(spec())
+    world.cancel(world.task)
+    world.record("late")
+
+    assert world.entries() == {}
+    assert world.status(other) == Status.READY
+    assert world.joined[world.resume(world.worker, world.held, protocol=5)].adopted == ()
+
+
+def test_suspended_task_holds_nothing_and_outlasts_its_timeout_and_expiry():
+    """EN-162."""
+    world = Journals(PoolSettings("default", max=2), resources=(ResourceSettings("db", permits=1),))
+    needs = (("db", 1),)
+    world.start(resources=needs, timeout=SECOND, expires_in=SECOND, start_in=0)
+    world.suspend(sleep(), receive())
+    other = world.add(spec(resources=needs))
+
+    assert world.lease(world.worker).task_id == other
+    assert world.view(world.task).waiting_for == ("sleep nap", "signal go")
+    assert world.snapshot().pools[0].suspended == 1
+    world.signal()
+    view = world.view(world.task)
+    assert (view.status, view.next_run_at) == (Status.SCHEDULED, world.wall + DAY)
+    world.complete(world.worker)
+    world.leap(DAY)
+    assert world.lease_of(world.task).attempt == 2
+    assert sum(world.snapshot().pools[0].woke.counts) == 1
+
+
+@pytest.mark.parametrize("budget", [1, 3])
+def test_full_budget_follows_three_sleeps(budget):
+    """EN-162."""
+    world = Journals().start(retry=RetryPolicy(max_attempts=budget))
+    for name in "abc":
+        world.suspend(sleep(name))
+        world.leap(DAY)
+    while not world.ended(world.task):
+        world.fail(world.worker)
+        world.leap(DAY)
+
+    assert world.view(world.task).attempt == 3 + budget
+
+
+def test_woken_task_queues_behind_others_but_one_that_yields_keeps_its_place():
+    """EN-163."""
+    world = Journals().start(retry=RetryPolicy(max_attempts=1))
+    world.leap(SECOND)
+    other = world.add(spec())
+    world.leap(SECOND)
+    world.step(events.SlotsSet(world.worker, 0))
+    world.suspend()
+    world.fail_over()
+    assert world.lease(world.worker).task_id == world.task
+
+    world.suspend(sleep(length=-1))
+    assert world.lease(world.worker).task_id == other
+    assert world.status(world.task) == Status.READY
+
+
+@pytest.mark.parametrize("off", [-DAY, 0, DAY])
+def test_sleep_follows_the_wall_clock_across_a_failover(off):
+    """EN-164."""
+    world = Journals().start()
+    world.suspend(sleep(length=2 * DAY))
+    world.fail_over(off)
+    world.leap(2 * DAY - off - 1)
+    assert world.status(world.task) == Status.SCHEDULED
+    world.leap(1)
+    assert world.status(world.task) == Status.RUNNING
+
+
+def test_signal_at_the_limit_is_late_and_kept_for_the_next_receive():
+    """EN-164."""
+    world = Journals().start()
+    world.suspend(receive("first", timeout=DAY))
+    world.wall += DAY
+    world.signal(b"yes")
+    world.suspend(receive("second", timeout=0))
+
+    assert world.entries() == {"first": (TIMED_OUT, b""), "second": (DONE, b"yes")}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_signal_and_suspension_in_one_step(order):
+    """EN-165."""
+    world = Journals().start()
+    both = [
+        events.Signal(world.call(), world.task, "go", b"yes"),
+        AttemptsReported(world.worker, [Suspended(world.held, (receive(),))]),
+    ]
+    world.step(*both[::order])
+
+    assert world.entries() == {"go": (DONE, b"yes")}
+    assert world.lease_of(world.task).attempt == 2
+
+
+def test_signals_are_taken_oldest_first_and_once_per_id():
+    """EN-165."""
+    world = Journals().start(delay=DAY)
+    world.signal(b"other", name="stop")
+    assert world.signal(b"1", signal_id="a") == Done(True)
+    world.fail_over(DAY)
+    assert world.signal(b"1", signal_id="a") == Done(False)
+    world.signal(b"2")
+    world.suspend(*map(receive, "xyz"))
+
+    assert world.entries() == {"x": (DONE, b"1"), "y": (DONE, b"2"), "z": (OPEN, b"")}
+    assert world.signal(scope=frozenset({"other"})).reason == ErrorReason.TASK_UNKNOWN
+
+
+def test_signal_leaves_an_unstarted_task_waiting_for_its_dependency():
+    """EN-165."""
+    world = Journals(PoolSettings("default", await_unknown_dependencies=DAY))
+    world.start(dependencies=after("parent")).signal()
+    world.fail_over()
+
+    assert world.view(world.task).waiting_for == ("dependency parent",)
+
+
+def test_full_mailbox_refuses_all_but_the_awaited_signal():
+    """EN-168."""
+    world = Journals(max_unread_signals=1, max_journal_bytes=4).start()
+    world.suspend(receive())
+    world.signal(name="noise")
+
+    assert world.signal(name="noise").reason == ErrorReason.MAILBOX_FULL
+    assert world.signal(b"12345").reason == ErrorReason.MAILBOX_FULL
+    assert world.signal(b"1234") == Done(True)
+    assert world.status(world.task) == Status.RUNNING
+
+
+def test_one_slot_and_a_full_pool_serve_a_starter_and_ten_subtasks():
+    """EN-166."""
+    world = Journals(PoolSettings("default", max_pending=1)).start(priority=2, tenant="acme")
+    world.suspend(*map(subtask, "0123456789"))
+    for _ in range(10):
+        given = world.lease(world.worker).spec
+        assert (given.priority, given.tenant, given.starter) == (2, "acme", world.task)
+        world.complete(world.worker, output=given.kind.encode())
+
+    assert world.entries() == {name: (DONE, name.encode()) for name in "0123456789"}
+    assert world.lease(world.worker).task_id == world.task
+
+
+def test_cancel_ends_subtasks_nested_deeper_than_the_call_stack():
+    """EN-167."""
+    world = Journals(checks=False).start()
+    for _ in range(1100):
+        world.report(world.worker, Suspended(world.lease(world.worker).lease, (subtask(),)))
+    world.cancel(world.task)
+
+    assert {change.status for change in world.ledger.changes.values()} == {Status.CANCELLED}
+    assert len(world.aborts[world.worker]) == 1
+    assert not world.engine._state.journals
+
+
+@pytest.mark.parametrize(("lost", "status"), [(0, Status.CANCELLED), (1, Status.READY)])
+def test_unreadable_starter_or_subtask_strands_nothing(lost, status):
+    """EN-167."""
+    world = Journals().start()
+    world.suspend(subtask())
+    tasks = [world.task, *world.subtasks]
+    del world.ledger.rows[tasks.pop(lost)]
+    world.crash()
+
+    assert world.status(tasks[0]) == status
+
+
+@pytest.mark.parametrize(
+    ("settings", "last", "cause"),
+    [
+        ({"max_waits": 1}, sleep(), "max_waits"),
+        ({"max_journal_rows": 3}, sleep(), "max_journal_rows"),
+        ({"store_journals": False}, sleep(), "keeps no journals"),
+        ({}, sleep("first"), "used twice"),
+        ({}, subtask(pool="gone"), "no pool"),
+        ({}, subtask(key="k"), "no key"),
+        ({}, subtask(resources=(("db", 1),)), "no resource"),
+    ],
+)
+def test_impossible_suspension_fails_the_task_and_submits_nothing(settings, last, cause):
+    """EN-168."""
+    world = Journals(**settings).start()
+    world.suspend(subtask("first"), last)
+
+    assert world.status(world.task) == Status.FAILED
+    assert cause in world.view(world.task).message
+    assert world.subtasks == []
+
+
+@pytest.mark.parametrize("limit", ["max_journal_rows", "max_journal_bytes"])
+def test_step_past_a_limit_is_aborted_before_its_receipt(limit):
+    """EN-168, EN-161."""
+    world = Journals(**{limit: 5}).start()
+    told = [[type(e) for e in world.record(name, b"x").effects] for name in "abcdef"]
+
+    assert [effects.JournalNearlyFull in each for each in told] == [0, 0, 0, 1, 0, 0]
+    assert told[-1] == [effects.CancelAttempt, effects.Receipt]
+    assert limit in world.view(world.task).message
+    assert len(world.entries()) == 5
+
+
+def test_result_past_the_limit_fails_the_starter_and_cancels_the_other_subtasks():
+    """EN-168."""
+    world = Journals(max_journal_bytes=2).start()
+    world.suspend(subtask("a"), subtask("b"))
+    world.complete(world.worker, output=b"123")
+
+    assert world.status(world.task) == Status.FAILED
+    assert world.status(world.subtasks[1]) == Status.CANCELLED
+
+
+def test_redrive_keeps_only_what_is_done():
+    """EN-169."""
+    world = Journals().start()
+    world.record("paid")
+    world.record("declined", failure="no")
+    world.signal(b"taken")
+    world.suspend(subtask("bad"), subtask("good"), receive(), receive("late", 0), sleep("slept", 0))
+    world.fail(world.worker, permanent=True)
+    assert world.status(world.task) == Status.BLOCKED
+    world.complete(world.worker)
+    world.suspend(sleep())
+    world.signal(b"unread", signal_id="a")
+    world.cancel(world.task)
+    world.redrive()
+
+    assert list(world.entries()) == ["paid", "good", "go", "slept"]
+    world.suspend(receive("late"))
+    world.leap(DAY)
+    assert world.signal(b"again", signal_id="a") == Done(True)
+    assert world.entries()["late"] == (DONE, b"again")
+
+
+def test_old_workers_get_signalled_tasks_but_none_with_steps():
+    """EN-170."""
+    world = Journals().start()
+    world.record("charge")
+    world.lose(world.worker, clean=True)
+    stepped, world.task = world.task, world.add(spec())
+    world.signal()
+    world.crash(DAY)
+
+    assert world.lease(world.join(5)).task_id == world.task
+    assert world.view(stepped).waiting_for == ("a worker that reads journals (protocol 5)",)
+    assert world.lease(world.join(protocol=5)).task_id == stepped
+
+
+@pytest.mark.parametrize("length", [0, DAY])
+@pytest.mark.parametrize("policy", [Overflow.SHED_LOWEST, Overflow.SHED_OLDEST])
+def test_full_pool_sheds_no_task_with_a_journal(policy, length):
+    """EN-170."""
+    world = Journals(PoolSettings("default", max_pending=2, overflow=policy)).start(priority=4)
+    world.step(events.SlotsSet(world.worker, 0))
+    world.suspend(sleep(length=length))
+    plain = world.add(spec(priority=4))
+    world.add(spec())
+
+    assert world.status(plain) == Status.SHED
+    assert world.submit(spec()).reason == ErrorReason.SHED_NONE
+    assert world.cancel(world.task) == Done(True)
+
+
+def test_sleeping_occurrence_counts_for_overlap():
+    """EN-162, EN-122."""
+    world = Journals()
+    worker = world.join(protocol=5)
+    schedule = ScheduleSpec("minutely", "* * * * *", spec())
+    world.ask(events.PutSchedule(world.call(), schedule, parse_cron(schedule.cron, "UTC")))
+    world.advance(45 * SECOND)
+    world.report(worker, Suspended(world.lease(worker).lease, (sleep(),)))
+    world.advance(120 * SECOND)
+
+    assert len(world.ledger.rows) == 1
