@@ -20,10 +20,12 @@ TARGETS = (MINE, OTHER, NOWHERE)
 NAMES_POOL = frozenset(
     {
         *("Submit", "SubmitBatch", "SubmitMany", "ListTasks", "Bulk", "Watch", "WatchBatches"),
-        *("Work", "AddRecurring", "PausePool", "ResumePool"),
+        *("SubmitColumns", "Work", "AddRecurring", "PausePool", "ResumePool"),
     }
 )
-NAMES_TASK = frozenset({"Cancel", "Retry", "Delete", "Get", "Describe", "Wait", "WaitMany"})
+NAMES_TASK = frozenset(
+    {"Cancel", "Retry", "Delete", "Get", "Describe", "Wait", "WaitMany", "Signal", "ReadFeed"}
+)
 NAMES_SCHEDULE = frozenset(
     {
         *("GetRecurring", "RemoveRecurring", "PauseRecurring", "TriggerRecurring"),
@@ -98,8 +100,8 @@ def expected(who: Credential, method: str, pool: str) -> str:
             return "POOL_NOT_ALLOWED"
         empty = method in UNKNOWN_POOL_IS_EMPTY
         return "POOL_UNKNOWN" if hidden and not empty else "OK"
-    if method in NAMES_TASK or method == "GetOutput":
-        return "TASK_UNKNOWN" if hidden or method == "GetOutput" else "OK"
+    if method in NAMES_TASK or operation is Operation.GET_OUTPUT:
+        return "TASK_UNKNOWN" if hidden or operation is Operation.GET_OUTPUT else "OK"
     if method == "RemoveRecurring":
         return "OK"  # it says that there was none
     if method in NAMES_SCHEDULE:

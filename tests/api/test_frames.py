@@ -213,7 +213,7 @@ def test_progress_is_bounded() -> None:
     )
 
 
-@pytest.mark.parametrize(("said", "spoken"), [(0, 3), (2, 2), (3, 3), (4, 4), (9, 4)])
+@pytest.mark.parametrize(("said", "spoken"), [(0, 3), (2, 2), (3, 3), (4, 4), (5, 5), (9, 5)])
 def test_lower_version_is_spoken(said: int, spoken: int) -> None:
     """A session speaks what both sides know; resume belongs to version 4."""
     message = workers_pb2.Register(slots=1, protocol_version=said)
@@ -221,7 +221,7 @@ def test_lower_version_is_spoken(said: int, spoken: int) -> None:
     message.resume.leases.append(1)
     registration = worker_frames.read_register(message, READER, 32)
     assert registration.version == spoken
-    assert (registration.resume is not None) == registration.batches == (spoken == 4)
+    assert (registration.resume is not None) == registration.batches == (spoken >= 4)
 
 
 def test_registration_is_checked() -> None:

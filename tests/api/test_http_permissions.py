@@ -17,8 +17,12 @@ from tests.api.permissions import ADMIN, CREDENTIALS, TARGETS, Credential, Targe
 from tests.api.test_permissions import bearer, furnish, guarded
 from tests.api.web import browsing
 
-OFFERED = tuple(method for method in methods() if method not in ("Work", "GetOutput"))
-"""Workers have no route."""
+OFFERED = tuple(
+    method
+    for method in methods()
+    if method not in ("Work", "GetOutput", "GetJournal", "SubmitColumns")
+)
+"""Workers and columns have no route."""
 
 LIMITED = {role: Credential(role, is_limited=True).token for role in Role}
 SECRET = Target("other", "secret", "secret-done", "secret-schedule")
@@ -46,6 +50,8 @@ def requests(target: Target) -> dict[str, Request]:
         "Submit": Request("POST", "/v1/tasks", spec),
         "SubmitBatch": Request("POST", "/v1/batches", {"tasks": [spec]}),
         "SubmitMany": Request("POST", "/v1/batches", {"tasks": [spec], "atomic": False}),
+        "Signal": Request("POST", f"{by_key}/signals?{live}", {"name": "go"}),
+        "ReadFeed": Request("GET", f"{by_key}/live?{done}&wait_s=0"),
         "Cancel": Request("POST", f"{by_key}/cancel?{live}"),
         "Retry": Request("POST", f"{by_key}/retry?{done}"),
         "Delete": Request("DELETE", f"{by_key}?{done}"),

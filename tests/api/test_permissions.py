@@ -50,6 +50,12 @@ def request(method: str, target: Target) -> Any:
         "Submit": lambda: tasks_pb2.SubmitRequest(task=spec),
         "SubmitBatch": lambda: tasks_pb2.SubmitBatchRequest(tasks=[spec]),
         "SubmitMany": lambda: tasks_pb2.SubmitManyRequest(tasks=[spec]),
+        "SubmitColumns": lambda: tasks_pb2.SubmitColumnsRequest(specs=[spec], payloads=[b""]),
+        "Signal": lambda: tasks_pb2.SignalRequest(task=key(target.live), name="go"),
+        "ReadFeed": lambda: tasks_pb2.ReadFeedRequest(
+            task=key(target.done), feed=task_pb2.FEED_LIVE, wait_s=0
+        ),
+        "GetJournal": lambda: workers_pb2.GetJournalRequest(lease=1),
         "Cancel": lambda: tasks_pb2.CancelRequest(task=key(target.live)),
         "Retry": lambda: tasks_pb2.RetryRequest(task=key(target.done)),
         "Delete": lambda: tasks_pb2.DeleteRequest(task=key(target.done)),
@@ -98,7 +104,7 @@ class Grpc:
             return reason_of(error)[0]
         if method == "SubmitMany" and answer.outcomes[0].HasField("error"):
             return _reason(answer.outcomes[0].error)
-        if method == "WaitMany" and answer.errors:
+        if method in ("WaitMany", "SubmitColumns") and answer.errors:
             return _reason(answer.errors[0].status)
         return "OK"
 
@@ -115,7 +121,7 @@ class Grpc:
             stream = await joining(stub, register, bearer(token))
             answer = await stream.read()
             await stream.done_writing()
-        elif method in ("Watch", "WatchBatches", "WaitMany"):
+        elif method in ("Watch", "WatchBatches", "WaitMany", "GetJournal"):
             stream = stub(request(method, target), metadata=bearer(token))
             answer = await stream.read()
             stream.cancel()

@@ -560,7 +560,7 @@ async def test_no_lease_is_written_after_a_half_close() -> None:
     async with real() as rig:
         session = rig.join()
         (task_id,) = (await done(rig.submit(task()))).ids
-        registration = frames.Registration("default", 1, "w", (), (), 4, "", None)
+        registration = worker_frames.Registration("default", 1, "w", (), (), 4, "", None)
         await WorkerStream(
             session, registration, HalfClosed(), ReportReader(1 << 22), 1 << 22
         ).run()

@@ -309,3 +309,20 @@ async def test_joined_pages_respect_the_message_limit(shards):
     second = await edge.tasks.ListTasks(tasks_pb2.ListTasksRequest(after=first.next_after))
     assert first.ByteSize() <= limit
     assert [task.id for task in (*first.tasks, *second.tasks)] == ids
+
+
+async def test_columns_reach_every_shard(cluster):
+    """Submits are split by pool, and results come back in columns."""
+    edge = cluster.edges["cpu"]
+    request = tasks_pb2.SubmitColumnsRequest(
+        specs=[spec("llm"), spec("default"), spec("nowhere")],
+        spec_indexes=[0, 1, 2],
+        payloads=[b""] * 3,
+    )
+    response = await edge.tasks.SubmitColumns(request)
+    assert [shard_of(task_id) for task_id in response.ids] == [2, 1, 0]
+    request.atomic = True
+    assert (await refused(edge.tasks.SubmitColumns(request)))[1] == "CROSS_SHARD_BATCH"
+    await finish_one(cluster, "llm", b"done")
+    results = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=response.ids[:1], columns=True))
+    assert [message.succeeded[0].outputs async for message in results] == [[b"done"]]

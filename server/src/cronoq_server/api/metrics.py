@@ -106,6 +106,10 @@ FAMILIES: Final = (
     _histogram("queue_wait_seconds", "From ready to handed to a worker.", "pool"),
     _histogram("run_seconds", "How long the lease of an attempt was out.", "pool"),
     _histogram("schedule_lag_seconds", "How late occurrences of schedules were created.", "pool"),
+    _gauge("tasks_suspended", "Tasks that wait for time, a signal or a subtask.", "pool"),
+    _counter("journal_entries", "Journal entries written, by kind.", "kind"),
+    _counter("signals", "Signals sent to tasks, by outcome.", "outcome"),
+    _histogram("wake_seconds", "From the end of a task's waits to its next start.", "pool"),
     _gauge("workers", "Connected workers.", "pool"),
     _gauge("slots", "Slots of connected workers.", "pool"),
     _gauge("slots_busy", "Slots with an attempt in them.", "pool"),
@@ -304,6 +308,8 @@ def _of_tasks(view: SnapshotView) -> Iterator[Metric]:
     yield _single("tasks_submitted", totals.submitted)
     ends = ("succeeded", "failed", "dead_lettered", "cancelled", "skipped", "missed", "shed")
     yield _many("tasks_finished", [((end,), getattr(totals, end)) for end in ends])
+    yield _many("journal_entries", [((kind,), count) for kind, count in totals.entries])
+    yield _many("signals", [((outcome,), count) for outcome, count in totals.signals])
     yield _single("retries", totals.retries)
     yield _single("timeouts", totals.timeouts)
     yield _single("lease_expiries", totals.lease_expiries)
@@ -328,6 +334,10 @@ def _of_pools(pools: tuple[PoolView, ...], at: Instant) -> Iterator[Metric]:
     yield _spreads("queue_wait_seconds", [((pool.name,), pool.waited) for pool in pools])
     yield _spreads("run_seconds", [((pool.name,), pool.ran) for pool in pools])
     yield _spreads("schedule_lag_seconds", [((pool.name,), pool.lagged) for pool in pools])
+    yield each("tasks_suspended", lambda pool: pool.suspended)
+    yield _spreads(
+        "wake_seconds", [((pool.name,), pool.woke) for pool in pools if pool.woke.counts]
+    )
     yield each("workers", lambda pool: pool.workers_connected)
     yield each("slots", lambda pool: pool.capacity)
     yield each("slots_busy", lambda pool: pool.busy)

@@ -131,8 +131,8 @@ def bodies_of(backend: Backend) -> dict[str, Body]:
 
     bodies = {name: unary(call) for name, call in backend.calls.items()}
     for name, stream in backend.streams.items():
-        # Headers tell a watcher that its stream is open; a wait saves that write.
-        bodies[name] = streaming(stream, headers_first=name != "WaitMany")
+        # Headers tell a watcher that its stream is open; other streams save that write.
+        bodies[name] = streaming(stream, headers_first=name.startswith("Watch"))
     return bodies
 
 
@@ -174,11 +174,12 @@ def parser(message: type[Message]) -> Parse:
     """Parses messages; bytes that are none become `Malformed`, so that the caller hears why."""
     from_string = message.FromString
     malformed = Malformed(message.DESCRIPTOR.full_name)
-    has_members = "tasks" in message.DESCRIPTOR.fields_by_name
+    fields = message.DESCRIPTOR.fields_by_name
+    fields_per_member = 4 if "payloads" in fields else 1 if "tasks" in fields else 0
 
     def parse(content: bytes) -> Message | Malformed:
-        if has_members and len(content) > LARGE_BYTES:
-            content = content[: end_of_fields(content, MEMBERS_MAX + 1)]
+        if fields_per_member and len(content) > LARGE_BYTES:
+            content = content[: end_of_fields(content, fields_per_member * (MEMBERS_MAX + 1))]
         try:
             return from_string(content)
         except DecodeError:

@@ -8,10 +8,10 @@ from contextlib import aclosing, asynccontextmanager
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access import audit, tenancy
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
-from cronoq_server.api.backend import Call, Stream
+from cronoq_server.api.backend import Call, Messages, Stream
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
-from cronoq_server.api.messages import validators, write
+from cronoq_server.api.messages import columns, journal, validators, write
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     SECOND,
@@ -25,8 +25,11 @@ from cronoq_server.engine import (
     Duration,
     ErrorReason,
     Get,
+    GetJournal,
+    JournalView,
     Redrive,
     Refusal,
+    Signal,
     SubmitMode,
     TaskDetail,
     TaskFilter,
@@ -38,7 +41,7 @@ from cronoq_server.runtime.watchers import WatchStream
 
 
 class TaskCalls:
-    """`cronoq.v1.Tasks`, and `GetOutput` of `cronoq.v1.Workers`."""
+    """`cronoq.v1.Tasks`, and the plain calls of `cronoq.v1.Workers`."""
 
     def __init__(self, engine: EngineClient, reader: SpecReader) -> None:
         self._engine = engine
@@ -51,6 +54,8 @@ class TaskCalls:
             "Submit": self.submit,
             "SubmitBatch": self.submit_batch,
             "SubmitMany": self.submit_many,
+            "SubmitColumns": self.submit_columns,
+            "Signal": self.signal,
             "Cancel": self.cancel,
             "Retry": self.retry,
             "Delete": self.delete,
@@ -66,6 +71,7 @@ class TaskCalls:
         """The streams by their names in the contract."""
         return {
             "WaitMany": self.wait_many,
+            "GetJournal": self.get_journal,
             "Watch": unbatched(self.watch_batches),
             "WatchBatches": self.watch_batches,
         }
@@ -108,7 +114,37 @@ class TaskCalls:
         admitted = await self._engine.submit(allowed, SubmitMode.MANY, who=who)
         return write.submit_many_response(admitted, refused)
 
+    async def submit_columns(
+        self, request: tasks_pb2.SubmitColumnsRequest
+    ) -> tasks_pb2.SubmitColumnsResponse:
+        """`submit_many` or `submit_batch` for tasks in columns."""
+        who, tasks = caller(), columns.TaskColumns(request, self._reader)
+        specs = tasks.specs()
+        if specs is not None:
+            if request.atomic:
+                return columns.response_of(await self._admit(specs, SubmitMode.BATCH))
+            allowed, refused = await tenancy.permitted(self._engine, who, specs)
+            if not refused:
+                admitted = await self._engine.submit(allowed, SubmitMode.MANY, who=who)
+                return columns.response_of(admitted)
+        submit = self.submit_batch if request.atomic else self.submit_many
+        return await submit_as_rows(tasks, submit, atomic=request.atomic)
+
     # Single tasks
+
+    async def signal(self, request: tasks_pb2.SignalRequest) -> tasks_pb2.SignalResponse:
+        """Sends a signal to a task."""
+        name, payload = validators.word(request.name, "name"), request.payload
+        if len(payload) > self._reader.task_bytes_max:
+            raise validators.too_large("payload", len(payload), self._reader.task_bytes_max)
+        content_type = validators.word(request.content_type, "content_type", empty=True)
+        signal_id = validators.word(request.id, "id", empty=True)
+        who, target = await self._own(request.task)
+        done = await self._engine.ask(
+            Done,
+            lambda call: Signal(call, target, name, payload, content_type, signal_id, who.pools),
+        )
+        return tasks_pb2.SignalResponse(duplicate=not done.changed)
 
     async def cancel(self, request: tasks_pb2.CancelRequest) -> tasks_pb2.CancelResponse:
         """Ends a task."""
@@ -139,12 +175,15 @@ class TaskCalls:
         return response
 
     async def describe(self, request: tasks_pb2.GetRequest) -> task_pb2.TaskDetail:
-        """Shows a task with its payload, attempts and dependencies."""
+        """Shows a task with its payload, attempts, dependencies and journal."""
         who, target = await self._own(request.task)
         detail = await self._engine.ask(
             TaskDetail, lambda call: Get(call, target, detail=True, scope=who.pools)
         )
-        return write.detail_response(detail, self._bytes_max)
+        response = write.detail_response(detail, self._bytes_max)
+        if detail.journal:
+            journal.add_entries(response, detail.journal, self._bytes_max)
+        return response
 
     async def wait(self, request: tasks_pb2.WaitRequest) -> task_pb2.TaskResult:
         """Waits for the end of a task."""
@@ -208,6 +247,19 @@ class TaskCalls:
 
     # Streams
 
+    def get_journal(self, request: workers_pb2.GetJournalRequest) -> Messages:
+        """The journal of a leased task."""
+
+        async def messages() -> AsyncGenerator[task_pb2.Journal, None]:
+            scope = caller().pools
+            view = await self._engine.ask(
+                JournalView, lambda call: GetJournal(call, request.lease, scope)
+            )
+            for message in journal.journal_messages(view.entries, self._bytes_max):
+                yield message
+
+        return aclosing(messages())
+
     @asynccontextmanager
     async def wait_many(
         self, request: tasks_pb2.WaitManyRequest
@@ -227,7 +279,7 @@ class TaskCalls:
                 errors.append((name, found))
             else:
                 waiting.setdefault(found, []).append(name)
-        results = self._results(who, waiting, errors, timeout, outputs=not request.without_output)
+        results = self._results(who, waiting, errors, timeout, request)
         async with aclosing(results):
             yield results
 
@@ -237,19 +289,20 @@ class TaskCalls:
         waiting: dict[int, list[TaskRef]],
         errors: list[tuple[TaskRef, Refusal]],
         timeout: Duration,
-        *,
-        outputs: bool,
+        request: tasks_pb2.WaitManyRequest,
     ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
         """`waiting` has, for each id, the names under which it was asked for."""
         for message in write.error_messages(errors):
             yield message
         if not waiting:
             return
+        outputs = not request.without_output
+        to_messages = columns.result_columns if request.columns else write.result_messages
         stream = self._engine.results(tuple(waiting), (), timeout, who.pools, outputs=outputs)
         async with aclosing(stream):
             async for batch in stream:
                 ended = [one for one in batch.results for _ in waiting.pop(one.task_id, ())]
-                for message in write.result_messages(ended, self._bytes_max, with_output=outputs):
+                for message in to_messages(ended, self._bytes_max, with_output=outputs):
                     yield message
                 errors = [
                     (name, refusal)
@@ -285,6 +338,20 @@ class TaskCalls:
                 batch, self._bytes_max, with_cursors=request.bookmarks
             ):
                 yield message
+
+
+async def submit_as_rows(
+    tasks: columns.TaskColumns, submit: Call, *, atomic: bool
+) -> tasks_pb2.SubmitColumnsResponse:
+    """Answers `SubmitColumns` through `submit`: `SubmitBatch` if atomic, else `SubmitMany`."""
+    request = tasks_pb2.SubmitBatchRequest() if atomic else tasks_pb2.SubmitManyRequest()
+    tasks.expand(request)
+    response = await submit(request)
+    if atomic:
+        return columns.response_of_rows(
+            tasks_pb2.SubmitOutcome(response=one) for one in response.tasks
+        )
+    return columns.response_of_rows(response.outcomes)
 
 
 async def add_result(response: tasks_pb2.SubmitResponse, timeout: Duration, wait: Call) -> None:

@@ -26,6 +26,7 @@ from cronoq_server.api.access.auth import Principal, require_labels
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.errors import PROTOCOL_METADATA
 from cronoq_server.api.messages import validators, worker_frames
+from cronoq_server.api.messages.journal import JournalReader
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.messages.worker_frames import Registration, ReportReader
 from cronoq_server.engine import (
@@ -64,7 +65,6 @@ class WorkApi:
         self._engine = engine
         self._check_pool = check_pool
         self._reader = reader
-        self._reports = ReportReader(engine.limits.max_message_bytes)
 
     async def serve(self, who: Principal, context: Context) -> None:
         """Serves one stream to its end.
@@ -85,10 +85,16 @@ class WorkApi:
                 session,
                 registration,
                 context,
-                self._reports,
+                self._report_reader(who, registration),
                 self._engine.limits.max_message_bytes,
             )
             await stream.run()
+
+    def _report_reader(self, who: Principal, registration: Registration) -> ReportReader:
+        journals = None
+        if registration.version >= worker_frames.JOURNALS_SINCE:
+            journals = JournalReader(self._reader, who, registration.pool)
+        return ReportReader(self._engine.limits.max_message_bytes, journals)
 
     def _join(self, who: Principal, registration: Registration) -> Session:
         """Opens a worker's session; the engine's answer comes by its outbound queue.
@@ -295,6 +301,8 @@ class WorkerStream:
             yield worker_frames.shutdown(effect.reason, effect.not_leader)
 
     def _leases(self, leases: Sequence[Lease]) -> Iterator[Message]:
+        if self._registration.columns:
+            return worker_frames.lease_columns(leases, self._session_ttl, self._bytes_max)
         if self._registration.batches:
             return worker_frames.lease_batches(leases, self._session_ttl, self._bytes_max)
         return worker_frames.single_leases(leases, self._session_ttl)
@@ -303,6 +311,8 @@ class WorkerStream:
 def _leases_in(message: Message) -> int:
     """How many leases a message hands over."""
     assert isinstance(message, workers_pb2.ServerMessage)
+    if message.HasField("lease_columns"):
+        return len(message.lease_columns.leases)
     if message.HasField("leases"):
         return len(message.leases.leases)
     return 1 if message.HasField("lease") else 0

@@ -43,6 +43,9 @@ def refusal_of(error: grpc.aio.AioRpcError, shard: Shard) -> Refusal:
         return found
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         message = f"shard {shard.name!r} did not answer in time; the outcome is unknown"
+    elif error.code() is grpc.StatusCode.UNIMPLEMENTED:
+        message = f"the servers of shard {shard.name!r} do not offer this call"
+        return Refusal(ErrorReason.UNSUPPORTED, message)
     elif error.code() is grpc.StatusCode.UNAUTHENTICATED:
         return Refusal(ErrorReason.UNAUTHENTICATED, "a shard did not accept the credential")
     elif error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in str(

@@ -122,6 +122,7 @@ class Principal(msgspec.Struct, frozen=True):
         labels: Labels that its workers may claim, each with its values; None = any.
         tenant: The tenant whose tasks it is limited to; None = none.
         by_certificate: Whether a certificate said so: such a caller has no token to pass on.
+        subtask_pools: Pools besides a task's own in which its workers may start subtasks.
     """
 
     name: str
@@ -130,10 +131,15 @@ class Principal(msgspec.Struct, frozen=True):
     labels: Mapping[str, frozenset[str]] | None = None
     tenant: str | None = None
     by_certificate: bool = False
+    subtask_pools: frozenset[str] = frozenset()
 
     def may_use(self, pool: str) -> bool:
         """Whether the credential covers a pool, existing or not."""
         return self.pools is None or pool in self.pools
+
+    def may_start_subtask_in(self, pool: str) -> bool:
+        """Whether its workers may start subtasks in a pool that they do not serve."""
+        return pool in self.subtask_pools or may(self, Operation.SUBMIT, pool)
 
 
 ANONYMOUS: Final = Principal("anonymous")

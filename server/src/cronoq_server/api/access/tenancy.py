@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -33,6 +33,8 @@ async def permitted(
     """The specs that a caller may submit, in order, and the refusals of the others by index."""
     if who.pools is not None or who.tenant is not None:
         specs = [one if isinstance(one, Refusal) else _own_spec(who, one) for one in specs]
+    if who.tenant is None and Refusal not in set(map(type, specs)):
+        return cast("list[TaskSpec]", list(specs)), {}
     refused = {index: one for index, one in enumerate(specs) if isinstance(one, Refusal)}
     allowed = {index: one for index, one in enumerate(specs) if isinstance(one, TaskSpec)}
     if who.tenant is not None:

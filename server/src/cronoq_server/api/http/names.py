@@ -18,6 +18,8 @@ from cronoq_server.engine import (
     BulkAction,
     CatchUp,
     EdgeCondition,
+    EntryKind,
+    EntryState,
     Fold,
     Gap,
     MissPolicy,
@@ -50,6 +52,8 @@ OverlapName: TypeAlias = Literal["skip", "allow", "queue", "queue_on_success"]
 GapName: TypeAlias = Literal["run_after", "skip"]
 FoldName: TypeAlias = Literal["first", "last", "both"]
 CatchUpName: TypeAlias = Literal["latest", "none", "all"]
+EntryKindName: TypeAlias = Literal["step", "sleep", "receive", "subtask", "signal"]
+EntryStateName: TypeAlias = Literal["open", "done", "timed_out", "failed"]
 ActionName: TypeAlias = Literal["cancel", "retry"]
 
 
@@ -80,6 +84,8 @@ OVERLAP_WORDS: Final = _words(OVERLAPS)
 GAP_WORDS: Final = _words(GAPS)
 FOLD_WORDS: Final = _words(FOLDS)
 CATCH_UP_WORDS: Final = _words(CATCH_UPS)
+ENTRY_KIND_WORDS: Final = _words(_numbers(EntryKind))
+ENTRY_STATE_WORDS: Final = _words(_numbers(EntryState))
 
 Digits: TypeAlias = Annotated[str, Meta(pattern="^[0-9]{1,20}$", examples=["72057594037927937"])]
 """An id or an instant as it is told."""

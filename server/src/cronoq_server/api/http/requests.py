@@ -107,6 +107,17 @@ class NewTask(TaskOptions, forbid_unknown_fields=True):
     not_before_unix_ns: Annotated[Whole | None, Meta(description="Not before.")] = None
 
 
+class NewSignal(Request, kw_only=True):
+    """A signal for a task. At most one of the three forms of its payload may be given."""
+
+    name: Annotated[str, Meta(description="The name that the handler receives it by.")]
+    payload: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
+    payload_text: Annotated[str | None, Meta(description="A text, kept as UTF-8.")] = None
+    payload_base64: Annotated[str | None, Meta(description="Any bytes, in base64.")] = None
+    content_type: Annotated[str, Meta(description="Media type of the payload.")] = ""
+    id: Annotated[str, Meta(description="Makes a repeat harmless, among the last 100.")] = ""
+
+
 class NewBatch(Request, kw_only=True):
     """Tasks to submit together."""
 

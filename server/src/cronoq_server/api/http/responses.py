@@ -14,6 +14,8 @@ from cronoq_server.api.http.names import (
     CatchUpName,
     ConditionName,
     Digits,
+    EntryKindName,
+    EntryStateName,
     FoldName,
     GapName,
     MissPolicyName,
@@ -85,6 +87,8 @@ class Task(Answer, kw_only=True):
     labels: dict[str, str] = {}
     progress: Progress | None = None
     waiting_for: Annotated[list[str], Meta(description="What it lacks, in words.")] = []
+    starter: Annotated[Digits | None, Meta(description="The task whose subtask it is.")] = None
+    journal: Annotated[Counted, Meta(description="Rows in its journal.")] = 0
     unavailable_shards: Shards = []
 
 
@@ -219,6 +223,32 @@ class Spec(TaskOptions):
     not_before_unix_ns: Digits | None = None
 
 
+class JournalEntry(Answer, kw_only=True):
+    """A step, a wait or an unread signal. Its content has one of three forms, by its type."""
+
+    name: str
+    kind: EntryKindName
+    state: EntryStateName
+    at_unix_ns: Annotated[Digits, Meta(description="When it reached this state.")]
+    attempt: Counted
+    content: Annotated[Raw | UnsetType, Meta(description="If it is JSON.")] = UNSET
+    content_text: Annotated[str | None, Meta(description="If it is a text.")] = None
+    content_base64: Annotated[str | None, Meta(description="If it is neither.")] = None
+    content_type: str | None = None
+    content_omitted: Annotated[bool, Meta(description="The content did not fit.")] = False
+    limit_unix_ns: Annotated[Digits | None, Meta(description="Latest end of the wait.")] = None
+    signal: Annotated[str | None, Meta(description="What a receive waits for.")] = None
+    task_id: Annotated[Digits | None, Meta(description="The subtask.")] = None
+    status: Annotated[StatusName | None, Meta(description="How the subtask ended.")] = None
+    message: str | None = None
+
+
+class Signalled(Answer, kw_only=True):
+    """Outcome of a signal."""
+
+    duplicate: Annotated[bool, Meta(description="Whether the task had one with this id already.")]
+
+
 class TaskDetail(Answer, kw_only=True):
     """Everything known of a task."""
 
@@ -227,6 +257,8 @@ class TaskDetail(Answer, kw_only=True):
     attempts: list[Attempt]
     parents: list[Parent]
     children: Annotated[list[Digits], Meta(description="The first 100.")]
+    entries: Annotated[list[JournalEntry], Meta(description="Its journal, oldest first.")] = []
+    entries_omitted: Annotated[Counted, Meta(description="Older entries that did not fit.")] = 0
     unavailable_shards: Shards = []
 
 

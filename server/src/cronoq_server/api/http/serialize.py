@@ -134,6 +134,7 @@ task: Final = _converter(
     task_pb2.TaskInfo,
     responses.Task,
     id=str,
+    starter=str,
     status=_status,
     priority=names.PRIORITY_WORDS.get,
     progress=_progress,
@@ -142,6 +143,14 @@ event: Final = _converter(
     task_pb2.StatusEvent, responses.Event, id=str, status=_status, progress=_progress
 )
 bulked: Final = _converter(tasks_pb2.BulkResponse, responses.Bulked, next_after=digits)
+_entry_fields: Final = _converter(
+    task_pb2.JournalEntry,
+    responses.JournalEntry,
+    kind=names.ENTRY_KIND_WORDS.get,
+    state=names.ENTRY_STATE_WORDS.get,
+    task_id=str,
+    status=_status,
+)
 _attempt: Final = _converter(task_pb2.Attempt, responses.Attempt)
 _retry_fields: Final = _converter(task_pb2.RetryPolicy, responses.RetryPolicy)
 _result_fields: Final = _converter(task_pb2.TaskResult, responses.Result, id=str, status=_status)
@@ -173,6 +182,14 @@ def result(message: task_pb2.TaskResult) -> responses.Result:
     return shown
 
 
+def _entry(message: task_pb2.JournalEntry) -> responses.JournalEntry:
+    shown = _entry_fields(message)
+    if content := message.content:
+        form = payload.write(content, message.content_type)
+        shown.content, shown.content_text, shown.content_base64 = form
+    return shown
+
+
 def detail(message: task_pb2.TaskDetail) -> responses.TaskDetail:
     """Everything known of a task."""
     return responses.TaskDetail(
@@ -186,6 +203,8 @@ def detail(message: task_pb2.TaskDetail) -> responses.TaskDetail:
             for parent in message.parents
         ],
         children=[str(child) for child in message.children],
+        entries=[_entry(entry) for entry in message.entries],
+        entries_omitted=message.entries_omitted,
     )
 
 

@@ -98,7 +98,7 @@ def _submitting(tasks: TaskRoutes) -> list[Route]:
                 )
             },
             refusals=(404, 409),
-            mirrors=("SubmitBatch", "SubmitMany"),
+            mirrors=("SubmitBatch", "SubmitMany", "SubmitColumns"),
             submits=True,
         ),
     ]
@@ -144,6 +144,22 @@ def _single(tasks: TaskRoutes) -> list[Route]:
                     mirrors=(mirror,),
                 )
             )
+        routes.append(
+            Route(
+                method="POST",
+                path=f"{where}/signals",
+                serve=tasks.signal(by),
+                summary=f"Send a signal to a task{suffix}",
+                group=TASKS,
+                query=query,
+                body=requests.NewSignal,
+                example={"name": "approved", "payload": True, "id": "event-812"},
+                headers={"Idempotency-Key": "The signal's id, if the body names none."},
+                answers=_SIGNALLED,
+                refusals=(404, 409),
+                mirrors=("Signal",),
+            )
+        )
     return [*routes, *_waits(tasks)]
 
 
@@ -164,6 +180,10 @@ _DETAIL: Final = answered(
         "children": [],
     },
 )
+_SIGNALLED: Final = {
+    201: Answers(shape=responses.Signalled, text="It is durable.", example={"duplicate": False}),
+    200: Answers(shape=responses.Signalled, text="It is a repeat.", example={"duplicate": True}),
+}
 _OUTPUT: Final = {
     200: Answers(text="The bytes, with the media type that the worker gave.", media="*/*"),
     204: Answers(text="It ended without an output, or the output is no longer kept."),

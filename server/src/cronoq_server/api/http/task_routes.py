@@ -13,7 +13,7 @@ from starlette.responses import Response
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import call_context, missing_shards
-from cronoq_server.api.http import answers, names, parse, responses, serialize
+from cronoq_server.api.http import answers, names, parse, payload, responses, serialize
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.requests import (
     BatchHead,
@@ -22,6 +22,7 @@ from cronoq_server.api.http.requests import (
     KeyQuery,
     KeyWaitQuery,
     ListQuery,
+    NewSignal,
     NewTask,
     NoQuery,
     SubmitQuery,
@@ -146,6 +147,22 @@ class TaskRoutes:
         call_context().parked_s = read_wait(timeout_s, "timeout_s", most_s) / SECOND
 
     # Single tasks
+
+    def signal(self, by: By) -> Handler:
+        """Sends a signal to a task."""
+
+        async def serve(call: Call) -> Response:
+            task, body = by(call), call.body(NewSignal)
+            request = tasks_pb2.SignalRequest(
+                task=task, name=body.name, id=_idempotency_key(call, body.id, "id")
+            )
+            request.payload, request.content_type = payload.read(
+                body.payload, body.payload_text, body.payload_base64, body.content_type
+            )
+            duplicate = (await self._calls["Signal"](request)).duplicate
+            return answers.json(responses.Signalled(duplicate=duplicate), 200 if duplicate else 201)
+
+        return serve
 
     def cancel(self, by: By) -> Handler:
         """Ends a task."""
@@ -295,20 +312,30 @@ class TaskRoutes:
             raise
 
 
+def _idempotency_key(call: Call, given: str, field: str) -> str:
+    """The header `Idempotency-Key`, or else what the body gave in `field`.
+
+    Raises:
+        Refused: The two differ.
+    """
+    header = call.headers.get("idempotency-key")
+    if header is None:
+        return given
+    key = header.encode("latin-1").decode(errors="replace")
+    if quoted := _QUOTED.fullmatch(key):
+        key = re.sub(r"\\(.)", r"\1", quoted[1])
+    if given and given != key:
+        raise validators.conflict(field, "another key in the header Idempotency-Key")
+    return key
+
+
 def _add_headers(message: task_pb2.TaskSpec, call: Call) -> None:
     """What the headers say of a task: its key, and the trace that it belongs to.
 
     Raises:
         Refused: The body says another key.
     """
-    key = call.headers.get("idempotency-key")
-    if key is not None:
-        text = key.encode("latin-1").decode(errors="replace")
-        if quoted := _QUOTED.fullmatch(text):
-            text = re.sub(r"\\(.)", r"\1", quoted[1])
-        if message.key and message.key != text:
-            raise validators.conflict("key", "another key in the header Idempotency-Key")
-        message.key = text
+    message.key = _idempotency_key(call, message.key, "key")
     trace = call.headers.get("traceparent", "")
     if not message.trace_context and _TRACE_PARENT.fullmatch(trace):
         message.trace_context["traceparent"] = trace

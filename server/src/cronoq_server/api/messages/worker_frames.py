@@ -1,4 +1,4 @@
-"""What is said on a worker's stream: batches in version 4, single messages in version 3.
+"""What is said on a worker's stream: batches from version 4 on, single messages in version 3.
 
 Rules a change must keep:
 
@@ -10,12 +10,14 @@ Rules a change must keep:
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import repeat
 
 import msgspec
 
 from cronoq_server._proto import workers_pb2
 from cronoq_server.api.errors import PROTOCOL
 from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.journal import JournalReader
 from cronoq_server.api.messages.read import RESERVED_BYTES, SpecReader
 from cronoq_server.api.messages.write import fill_pairs, fill_progress
 from cronoq_server.engine import (
@@ -34,10 +36,17 @@ from cronoq_server.engine import (
     Resume,
 )
 
+UNSTATED_VERSION = 3
+BATCHES_SINCE = 4
+JOURNALS_SINCE = 5
+COLUMNS_MIN = 4
+"""Fewer leases than this are cheaper in rows."""
+
 KINDS_MAX = 10_000
 TYPES_KEPT = 1000
 _LEASE_BYTES = 3584
 _ABORT_BYTES = 64
+_ROW_BYTES = 48
 _WORST_CHARACTER = 4
 
 
@@ -53,6 +62,7 @@ class Registration(msgspec.Struct, frozen=True):
         version: The version of the session: the lower of both sides'.
         sdk: What its SDK calls itself.
         resume: The session it wants to go on with.
+        columns: Whether it reads leases in columns.
     """
 
     pool: str
@@ -63,11 +73,12 @@ class Registration(msgspec.Struct, frozen=True):
     version: int
     sdk: str
     resume: Resume | None
+    columns: bool = False
 
     @property
     def batches(self) -> bool:
         """Whether the session has batches, receipts and resume."""
-        return self.version >= PROTOCOL
+        return self.version >= BATCHES_SINCE
 
 
 def read_register(
@@ -81,9 +92,9 @@ def read_register(
     if len(message.kinds) > KINDS_MAX:
         text = f"has {len(message.kinds)} entries, the limit is {KINDS_MAX}"
         raise validators.invalid("register.kinds", text, KINDS_MAX)
-    version = min(PROTOCOL, message.protocol_version or PROTOCOL - 1)
+    version = min(PROTOCOL, message.protocol_version or UNSTATED_VERSION)
     resume = None
-    if version >= PROTOCOL and message.HasField("resume"):
+    if version >= BATCHES_SINCE and message.HasField("resume"):
         token = message.resume.session_token[: validators.TOKEN_MAX]
         resume = Resume(token, tuple(message.resume.leases))
     return Registration(
@@ -95,13 +106,16 @@ def read_register(
         version=version,
         sdk=validators.clean(message.sdk, validators.LABEL_MAX),
         resume=resume,
+        columns=message.columns and version >= BATCHES_SINCE,
     )
 
 
 class ReportReader:
     """Reads what workers report, made storable."""
 
-    def __init__(self, message_bytes_max: int) -> None:
+    def __init__(self, message_bytes_max: int, journals: JournalReader | None = None) -> None:
+        """Without `journals`, as before version 5, journal reports are of no known kind."""
+        self._journals = journals
         self._output_max = message_bytes_max - RESERVED_BYTES
         self._types: dict[str, str] = {"": ""}
 
@@ -118,7 +132,26 @@ class ReportReader:
                 read.append(nack(entry.nack))
             elif which == "cancelled":
                 read.append(CancelledByWorker(entry.cancelled.lease))
+            elif which == "completes":
+                read += self._completes(entry.completes)
+            elif which == "record" and self._journals is not None:
+                read.append(self._journals.record(entry.record))
+            elif which == "suspend" and self._journals is not None:
+                read.append(self._journals.suspend(entry.suspend))
         return read
+
+    def _completes(self, message: workers_pb2.CompleteColumns) -> Iterator[Report]:
+        """Results in columns; columns of different lengths break the protocol."""
+        leases, outputs, said = message.leases[:], message.outputs[:], message.content_type
+        if len(leases) != len(outputs):
+            raise validators.invalid("completes.outputs", "must have one entry per lease")
+        if max(map(len, outputs), default=0) > self._output_max:
+            return (
+                self.complete(workers_pb2.Complete(lease=lease, output=output, content_type=said))
+                for lease, output in zip(leases, outputs, strict=True)
+            )
+        content_type = self._types.get(said) or self._remember(said)
+        return map(Completed, leases, outputs, repeat(content_type))
 
     def complete(self, message: workers_pb2.Complete) -> Report:
         """A result; one that is too large is a failure that no retry would mend."""
@@ -176,7 +209,8 @@ def registered(joined: Joined, version: int, message_bytes_max: int) -> workers_
     target.slots = joined.slots
     target.protocol_version = version
     target.max_message_bytes = message_bytes_max
-    if version >= PROTOCOL:
+    if version >= BATCHES_SINCE:
+        target.columns = True
         target.session_token = joined.token
         target.adopted.extend(joined.adopted)
         target.reports_seen = joined.reports_seen
@@ -202,6 +236,61 @@ def lease_batches(
         size += length
     if size:
         yield message
+
+
+def lease_columns(
+    leases: Sequence[Lease], session_ttl: int, bytes_max: int
+) -> Iterator[workers_pb2.ServerMessage]:
+    """Leases in one message of columns; in rows if they are few, or too large for one."""
+    payloads = [lease.spec.payload for lease in leases]
+    keys = [lease.spec.key for lease in leases]
+    key_size = _WORST_CHARACTER * sum(map(len, keys))
+    size = sum(map(len, payloads)) + key_size + _ROW_BYTES * len(leases)
+    if len(leases) >= COLUMNS_MIN and size <= bytes_max:
+        message = workers_pb2.ServerMessage()
+        target = message.lease_columns
+        _share(target, leases, session_ttl)
+        if size + target.ByteSize() <= bytes_max:
+            target.leases.extend([lease.lease for lease in leases])
+            target.task_ids.extend([lease.task_id for lease in leases])
+            target.payloads.extend(payloads)
+            if key_size:
+                target.keys.extend(keys)
+            return iter((message,))
+    return lease_batches(leases, session_ttl, bytes_max)
+
+
+def _share(target: workers_pb2.LeaseColumns, leases: Sequence[Lease], session_ttl: int) -> None:
+    """Fills the table of what leases share, and their indexes into it."""
+    known: dict[object, int] = {}
+    indexes = []
+    last, index = None, 0
+    for lease in leases:
+        spec = lease.spec
+        # Everything that `_fill_shared` reads.
+        shared = (
+            lease.attempt,
+            lease.ttl,
+            lease.deadline_at,
+            lease.progress,
+            lease.parents,
+            lease.journal_rows,
+            spec.kind,
+            spec.pool,
+            spec.priority,
+            spec.content_type,
+            spec.timeout,
+            spec.tags,
+            spec.trace_context,
+        )
+        if shared != last:
+            last, count = shared, len(known)
+            index = known.setdefault(shared, count)
+            if index == count:
+                _fill_shared(target.shared.add(), lease, session_ttl)
+        indexes.append(index)
+    if len(known) > 1:
+        target.shared_indexes.extend(indexes)
 
 
 def single_leases(leases: Sequence[Lease], session_ttl: int) -> Iterator[workers_pb2.ServerMessage]:
@@ -257,16 +346,23 @@ def _fill_lease(target: workers_pb2.Lease, lease: Lease, session_ttl: int) -> No
     spec = lease.spec
     target.lease = lease.lease
     target.task_id = lease.task_id
+    if spec.payload:
+        target.payload = spec.payload
+    if spec.key:
+        target.key = spec.key
+    _fill_shared(target, lease, session_ttl)
+
+
+def _fill_shared(target: workers_pb2.Lease, lease: Lease, session_ttl: int) -> None:
+    spec = lease.spec
     target.attempt = lease.attempt
     target.kind = spec.kind
     target.pool = spec.pool
     target.priority = spec.priority  # type: ignore[assignment]
-    if spec.payload:
-        target.payload = spec.payload
     if spec.content_type:
         target.content_type = spec.content_type
-    if spec.key:
-        target.key = spec.key
+    if lease.journal_rows:
+        target.journal = lease.journal_rows
     if lease.ttl != session_ttl:
         target.lease_ttl_s = lease.ttl / SECOND
     if spec.timeout is not None:

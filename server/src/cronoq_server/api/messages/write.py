@@ -83,6 +83,10 @@ def fill_info(target: task_pb2.TaskInfo, view: TaskView) -> None:
 
 def _fill_marks(target: task_pb2.TaskInfo, view: TaskView) -> None:
     spec = view.spec
+    if spec.starter:
+        target.starter = spec.starter
+    if view.journal_rows:
+        target.journal = view.journal_rows
     if spec.tenant:
         target.tenant = spec.tenant
     for name, value in spec.tags:

@@ -35,6 +35,8 @@ def all_shards(shards: ShardClient) -> Backend:
         "Submit": submits.submit,
         "SubmitBatch": submits.submit_batch,
         "SubmitMany": submits.submit_many,
+        "SubmitColumns": submits.submit_columns,
+        "Signal": partial(_by_task, changes=True),
         "Get": _get,
         "Describe": _by_task,
         "Cancel": partial(_by_task, changes=True),
@@ -63,6 +65,7 @@ def all_shards(shards: ShardClient) -> Backend:
     watch_batches = partial(streams.watch_batches, shards)
     routed_streams = {
         "WaitMany": partial(streams.wait_many, shards),
+        "GetJournal": shards.local.streams["GetJournal"],
         "Watch": unbatched(watch_batches),
         "WatchBatches": watch_batches,
     }

@@ -51,6 +51,7 @@ async def wait_many(
             ids=[task_id for task_id, asked in names.items() for _ in asked],
             timeout_s=timeout_s,
             without_output=request.without_output,
+            columns=request.columns,
         )
         streams.append(_results(shards, shard, part, names))
     async with aclosing(interleaved(streams)) as merged:
@@ -80,6 +81,9 @@ async def _results(
             async for message in await stack.enter_async_context(stream):
                 for result in message.results:
                     names[result.id].pop()
+                for group in message.succeeded:
+                    for task_id in group.ids:
+                        names[task_id].pop()
                 for error in message.errors:
                     fill_reference(error.task, names[error.task.id].pop())
                 yield message

@@ -17,8 +17,9 @@ from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.errors import to_status
 from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.columns import TaskColumns
 from cronoq_server.api.shards.client import ShardClient
-from cronoq_server.api.tasks import add_result
+from cronoq_server.api.tasks import add_result, submit_as_rows
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import Shard
@@ -43,6 +44,23 @@ async def submit_batch(
     """All tasks must belong to one shard."""
     shards.reader.check_count(len(request.tasks))
     return await _admit(shards, _batch_owner(shards, request.tasks), method, request)
+
+
+async def submit_columns(
+    shards: ShardClient, method: str, request: tasks_pb2.SubmitColumnsRequest
+) -> Any:
+    """Tasks for other shards travel in rows, which servers of every version read."""
+    if len(request.specs) > shards.engine.limits.max_tasks_per_batch or all(
+        _shard_of(shards, spec.pool) is shards.own and _crossing(shards, spec) is None
+        for spec in request.specs
+    ):
+        return await shards.local.calls[method](request)
+    rows = (
+        partial(submit_batch, shards, "SubmitBatch")
+        if request.atomic
+        else partial(submit_many, shards, "SubmitMany")
+    )
+    return await submit_as_rows(TaskColumns(request, shards.reader), rows, atomic=request.atomic)
 
 
 async def _admit(shards: ShardClient, owner: Shard, method: str, request: Message) -> Any:

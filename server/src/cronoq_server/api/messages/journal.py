@@ -1,0 +1,153 @@
+"""Journals on the wire: what workers record and wait for, and the entries that are read back.
+
+An invalid record or suspension fails its own task for good, never the stream that carried it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from cronoq_server._proto import task_pb2, workers_pb2
+from cronoq_server.api.access.auth import Principal
+from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.engine import (
+    Failed,
+    JournalEntry,
+    Recorded,
+    Report,
+    Suspended,
+    TaskSpec,
+    WaitSpec,
+)
+from cronoq_server.runtime.refusals import Refused
+
+WAITS_MAX = 10_000
+"""More waits than any configuration allows; the engine applies `max_waits`."""
+
+_FIELD_BYTES = 8
+"""What a field's tag and length take at most."""
+
+
+class JournalReader:
+    """Reads the journal reports of one worker of one pool."""
+
+    def __init__(self, reader: SpecReader, who: Principal, pool: str) -> None:
+        self._reader = reader
+        self._who = who
+        self._pool = pool
+
+    def record(self, message: workers_pb2.StepRecord) -> Report:
+        """The outcome of a step."""
+        output, most = message.output, self._reader.task_bytes_max
+        try:
+            name = validators.word(message.name, "step name")
+            if len(output) > most:
+                raise validators.too_large(f"result of step {name!r}", len(output), most)
+        except Refused as refused:
+            return _failed(message.lease, refused)
+        content_type = validators.clean(message.content_type, validators.LABEL_MAX)
+        failure = validators.clean(message.failure) if message.HasField("failure") else None
+        return Recorded(message.lease, name, output, content_type, failure)
+
+    def suspend(self, message: workers_pb2.Suspend) -> Report:
+        """The end of an attempt that waits."""
+        try:
+            if len(message.waits) > WAITS_MAX:
+                raise validators.invalid("waits", f"{len(message.waits)} exceed max_waits")
+            return Suspended(message.lease, tuple(map(self._wait, message.waits)))
+        except Refused as refused:
+            return _failed(message.lease, refused)
+
+    def _wait(self, message: workers_pb2.JournalWait) -> WaitSpec:
+        name = validators.word(message.name, "wait name")
+        field = f"waits[{name!r}]"
+        limit_in = limit_at = None
+        if message.HasField("limit_s"):
+            seconds = 0 if message.limit_s < 0 else message.limit_s
+            limit_in = validators.duration(seconds, f"{field}.limit_s")
+        if message.HasField("limit_unix_ns"):
+            if limit_in is not None:
+                raise validators.conflict(f"{field}.limit_s", "limit_unix_ns")
+            limit_at = validators.instant(max(0, message.limit_unix_ns), f"{field}.limit_unix_ns")
+        has_limit = limit_in is not None or limit_at is not None
+        signal, subtask = "", None
+        if message.HasField("signal"):
+            signal = validators.word(message.signal, f"{field}.signal")
+        elif message.HasField("subtask"):
+            if has_limit:
+                raise validators.invalid(field, "a wait for a subtask has no limit")
+            subtask = self._subtask(message.subtask, f"{field}.subtask")
+        elif not has_limit:
+            raise validators.invalid(field, "a sleep needs a limit")
+        return WaitSpec(name, signal, subtask, limit_in, limit_at)
+
+    def _subtask(self, message: task_pb2.TaskSpec, field: str) -> TaskSpec:
+        spec, pool = self._reader.read(message, field), message.pool
+        if spec.key or spec.dependencies:
+            raise validators.invalid(field, "a subtask has no key and no dependencies")
+        if pool not in ("", self._pool) and not self._who.may_start_subtask_in(pool):
+            text = f"{pool!r} is not among the subtask_pools of the worker's credential"
+            raise validators.invalid(f"{field}.pool", text)
+        # Without the reader's defaults: the engine takes what is unset from the starter.
+        return replace(spec, pool=pool, priority=message.priority)
+
+
+def _failed(lease: int, refused: Refused) -> Failed:
+    return Failed(lease, validators.clean(refused.refusal.message), permanent=True)
+
+
+def journal_messages(entries: Sequence[JournalEntry], bytes_max: int) -> Iterator[task_pb2.Journal]:
+    """A whole journal in as few messages as the limit allows."""
+    message, size = task_pb2.Journal(), 0
+    for entry in entries:
+        written = _without_content(entry)
+        length = written.ByteSize() + len(entry.content) + 2 * _FIELD_BYTES
+        if size and size + length > bytes_max:
+            yield message
+            message, size = task_pb2.Journal(), 0
+        written.content = entry.content
+        message.entries.append(written)
+        size += length
+    if size:
+        yield message
+
+
+def add_entries(
+    detail: task_pb2.TaskDetail, entries: Sequence[JournalEntry], bytes_max: int
+) -> None:
+    """Adds as much of a journal as fits: entries before contents, the newest of each first."""
+    room = bytes_max - detail.ByteSize() - _FIELD_BYTES
+    kept = []
+    for entry in reversed(entries):
+        written = _without_content(entry)
+        room -= written.ByteSize() + _FIELD_BYTES
+        if room < 0:
+            break
+        kept.append((written, entry.content))
+    for written, content in kept:
+        if content and len(content) + _FIELD_BYTES <= room:
+            room -= len(content) + _FIELD_BYTES
+            written.content = content
+        elif content:
+            written.content_omitted = True
+    detail.entries.extend(written for written, _ in reversed(kept))
+    detail.entries_omitted = len(entries) - len(kept)
+
+
+def _without_content(entry: JournalEntry) -> task_pb2.JournalEntry:
+    return task_pb2.JournalEntry(
+        name=entry.name,
+        kind=entry.kind,  # type: ignore[arg-type]
+        state=entry.state,  # type: ignore[arg-type]
+        content_type=entry.content_type,
+        at_unix_ns=entry.at,
+        attempt=min(entry.attempt, validators.UINT32_MAX),
+        limit_unix_ns=entry.limit_at,
+        task_id=entry.subtask,
+        status=entry.status,  # type: ignore[arg-type]
+        message=entry.message,
+        signal=entry.signal,
+    )
