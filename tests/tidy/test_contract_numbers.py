@@ -40,18 +40,20 @@ JournalEntry: 1 name string, 2 kind EntryKind, 3 state EntryState, 4 content byt
     13 content_omitted bool
 Parent: 1 task TaskRef, 2 cond EdgeCond, 3 status TaskStatus
 Progress: 1 data bytes, 2 fraction double ?
+QueuePosition: 1 waited_s double, 2 ahead uint64 ?, 3 start_in_s double ?
 RetryPolicy: 1 max_attempts uint32, 2 initial_backoff_s double, 3 multiplier double,
     4 max_backoff_s double, 5 jitter bool, 6 inherit_jitter bool
 StatusEvent: 1 id uint64, 2 pool string, 3 key string, 4 status TaskStatus, 5 attempt uint32,
     6 at_unix_ns int64, 7 message string, 8 cursor bytes, 9 progress Progress
 TaskDetail: 1 info TaskInfo, 2 spec TaskSpec, 3 attempts Attempt *, 4 parents Parent *,
-    5 children uint64 *, 6 entries JournalEntry *, 7 entries_omitted uint32
+    5 children uint64 *, 6 entries JournalEntry *, 7 entries_omitted uint32,
+    8 queue QueuePosition, 9 signature string
 TaskInfo: 1 id uint64, 2 status TaskStatus, 3 pool string, 4 key string, 5 kind string,
     6 attempt uint32, 7 max_attempts uint32, 8 created_unix_ns int64 ?, 9 started_unix_ns int64 ?,
     10 finished_unix_ns int64 ?, 11 message string, 12 output_available bool, 13 tenant string,
     14 priority Priority, 15 tags map<string,string>, 16 labels map<string,string>,
     17 next_run_unix_ns int64 ?, 18 progress Progress, 19 waiting_for string *,
-    20 schedule string, 21 starter uint64, 22 journal uint32
+    20 schedule string, 21 starter uint64, 22 journal uint32, 23 worker string
 TaskRef: 1 id uint64 |, 2 key string |
 TaskResult: 1 id uint64, 2 status TaskStatus, 3 output bytes ?, 4 message string,
     5 output_available bool, 6 content_type string
@@ -66,20 +68,25 @@ TaskSpec: 1 payload bytes, 2 content_type string, 3 kind string, 4 pool string,
 """,
     "tasks.proto": """
 BulkRequest: 1 filter TaskFilter, 2 action BulkAction, 3 limit uint32, 4 after uint64,
-    5 dry_run bool
+    5 dry_run bool, 6 search_action BulkAction
 BulkResponse: 1 matched uint64, 2 changed uint64, 3 next_after uint64,
     4 unavailable_shards string *
 CancelRequest: 1 task TaskRef
 CancelResponse: 1 cancelled bool
 DeleteRequest: 1 task TaskRef
 DeleteResponse: 1 deleted bool
+FailureGroup: 1 kind string, 2 signature string, 3 example string, 4 count uint32,
+    5 first_unix_ns int64, 6 last_unix_ns int64, 7 tenants map<string,uint32>
 FeedPart: 1 attempt uint32, 2 first uint64, 3 count uint32, 4 entries bytes, 5 missed uint64,
     6 ended TaskStatus, 7 continues bool, 8 task_id uint64
 GetRequest: 1 task TaskRef
+ListFailuresResponse: 1 groups FailureGroup *, 2 next_after uint64, 3 unavailable_shards string *
 ListTasksRequest: 1 pools string *, 2 statuses TaskStatus *, 3 after uint64, 4 limit uint32,
     5 kinds string *, 6 keys string *, 7 tags map<string,string>, 8 tenants string *,
-    9 schedule string, 10 newest_first bool
-ListTasksResponse: 1 tasks TaskInfo *, 2 next_after uint64, 3 unavailable_shards string *
+    9 schedule string, 10 newest_first bool, 11 text string, 12 ended_since_unix_ns int64 ?,
+    13 ended_before_unix_ns int64 ?, 14 signature string, 15 resource string
+ListTasksResponse: 1 tasks TaskInfo *, 2 next_after uint64, 3 unavailable_shards string *,
+    4 searched bool
 ReadFeedRequest: 1 task TaskRef, 2 feed Feed, 3 attempt uint32, 4 after uint64, 5 wait_s double ?,
     6 max_bytes uint32, 7 last uint32
 ResultColumns: 1 ids uint64 *, 2 outputs bytes *, 3 content_type string
@@ -100,7 +107,9 @@ SubmitOutcome: 1 response SubmitResponse |, 2 error google.rpc.Status |
 SubmitRequest: 1 task TaskSpec, 2 wait bool, 3 wait_timeout_s double ?
 SubmitResponse: 1 id uint64, 2 duplicate bool, 3 result TaskResult
 TaskFilter: 1 pools string *, 2 statuses TaskStatus *, 5 kinds string *, 6 keys string *,
-    7 tags map<string,string>, 8 tenants string *, 9 schedule string
+    7 tags map<string,string>, 8 tenants string *, 9 schedule string, 11 text string,
+    12 ended_since_unix_ns int64 ?, 13 ended_before_unix_ns int64 ?, 14 signature string,
+    15 resource string
 TaskResults: 1 results TaskResult *, 2 errors WaitError *, 3 succeeded ResultColumns *
 WaitError: 1 task TaskRef, 2 status google.rpc.Status
 WaitManyRequest: 1 ids uint64 *, 2 keys string *, 3 timeout_s double ?, 4 without_output bool,
@@ -163,30 +172,40 @@ WorkerMessage: 1 register Register |, 2 heartbeat Heartbeat |, 3 complete Comple
 BackfillRecurringRequest: 1 name string, 2 from_unix_ns int64, 3 to_unix_ns int64,
     4 pool string ?, 5 dry_run bool
 BackfillRecurringResponse: 1 created uint64, 2 next_unix_ns int64 ?
+GetHistoryRequest: 1 span_s uint32
+GetHistoryResponse: 1 pools PoolHistory *, 2 unavailable_shards string *
+GetLoadRequest: 1 text string, 2 limit uint32
+GetLoadResponse: 1 tenants TenantLoad *, 2 resources Resource *, 3 kinds string *,
+    4 unavailable_shards string *
 GetRecurringRequest: 1 name string, 2 pool string ?
+HistoryPoint: 1 at_unix_ns int64, 2 started double, 3 ended map<string,double>, 4 wait_s double,
+    5 pending uint64
 ListOutboxesResponse: 1 outboxes OutboxInfo *
 ListPoolsResponse: 1 pools PoolSnapshot *, 2 unavailable_shards string *
 ListRecurringResponse: 1 schedules RecurringInfo *, 2 unavailable_shards string *
 ListResourcesResponse: 1 resources Resource *, 2 unavailable_shards string *
+ListServersResponse: 1 servers ServerInfo *, 2 unavailable_shards string *
 ListWorkersResponse: 1 workers WorkerInfo *, 2 unavailable_shards string *
 OutboxInfo: 1 name string, 2 error string, 3 waiting uint64, 4 oldest_s double, 5 refused uint64,
     6 refused_rows RefusedRow *
 PausePoolRequest: 1 pool string
 PauseRecurringRequest: 1 name string, 2 paused bool, 3 pool string ?
+PoolHistory: 1 pool string, 2 points HistoryPoint *
 PoolSnapshot: 1 name string, 2 capacity uint32, 3 busy uint32, 4 held uint32, 5 desired uint32,
     6 pending_by_class uint64 *, 7 reservations uint64, 8 dispatched uint64, 9 succeeded uint64,
     10 failed uint64, 11 priority_adherence double, 12 fixed_start_hit_rate double,
     13 utilization double, 14 schedule_efficiency double, 15 wait_p50_s double,
     16 wait_p90_s double, 17 wait_p99_s double, 18 cost double, 19 workers_connected uint64,
-    20 groups WorkerGroup *, 21 paused bool, 22 oldest_ready_s double
+    20 groups WorkerGroup *, 21 paused bool, 22 oldest_ready_s double, 30 ready uint64,
+    31 retrying uint64, 32 waiting_for string *
 PreviewRecurringRequest: 1 name string |, 2 spec RecurringRequest |, 3 count uint32,
     4 pool string ?
 PreviewRecurringResponse: 1 at_unix_ns int64 *
 RecurringDetail: 1 info RecurringInfo, 2 spec RecurringRequest, 3 skipped uint64,
     4 chain_broken bool
 RecurringInfo: 1 name string, 2 cron string, 3 tz string, 4 pool string, 5 kind string,
-    6 overlap Overlap, 7 next_unix_ns int64 ?, 8 last_task_id uint64 ?, 9 paused bool,
-    10 gap Gap, 11 fold Fold, 12 catch_up CatchUp
+    6 overlap Overlap, 7 next_unix_ns int64 ?, 8 last_task_id uint64 ?, 9 paused bool, 10 gap Gap,
+    11 fold Fold, 12 catch_up CatchUp, 13 skipped_unix_ns int64 ?, 14 skip_reason string
 RecurringRequest: 1 name string, 2 cron string, 3 tz string, 4 template TaskSpec,
     6 overlap Overlap, 7 gap Gap, 8 fold Fold, 9 catch_up CatchUp, 10 paused bool
 RefusedRow: 1 key string, 2 pool string, 3 reason string, 4 message string
@@ -197,10 +216,15 @@ RemoveRecurringResponse: 1 removed bool
 Resource: 1 name string, 2 kind string, 3 permits uint32, 4 rate double, 5 burst uint32,
     6 held uint64, 7 tokens double, 8 waiting uint64, 9 overridden bool, 10 per_value bool
 ResumePoolRequest: 1 pool string
-SetResourceRequest: 1 name string, 2 permits uint32 ?, 3 rate double ?, 4 burst uint32 ?
+ServerInfo: 1 name string, 2 shard string, 3 version string, 4 leader bool, 5 blocker string,
+    6 age_s double, 7 restart_required string *, 8 differing string *
+SetResourceRequest: 1 name string, 2 permits uint32 ?, 3 rate double ?, 4 burst uint32 ?,
+    5 restore bool
 SnapshotResponse: 1 pools PoolSnapshot *, 2 live_tasks uint64, 3 running uint64,
     4 pending uint64, 5 totals Totals, 6 workers_connected uint64, 7 unavailable_shards string *,
     8 resources Resource *
+TenantLoad: 1 tenant string, 2 pool string, 3 pending uint64, 4 ready uint64, 5 running uint64,
+    6 succeeded uint64, 7 failed uint64, 8 used_s double, 9 recent_s double
 Totals: 1 submitted uint64, 2 dispatched uint64, 3 succeeded uint64, 4 failed uint64,
     5 dead_lettered uint64, 6 cancelled uint64, 7 skipped uint64, 8 missed uint64, 9 shed uint64,
     10 retries uint64, 11 timeouts uint64, 12 lease_expiries uint64, 13 stale_completions uint64
@@ -220,7 +244,7 @@ RESERVED = {"RecurringRequest": {5}}
 
 # Values from 1 on; 0 is <ENUM>_UNSPECIFIED.
 ENUMS = {
-    "BulkAction": "CANCEL RETRY",
+    "BulkAction": "CANCEL RETRY DELETE",
     "CatchUp": "LATEST NONE ALL",
     "EdgeCond": "ON_SUCCESS ON_COMPLETE ON_FAILURE",
     "EntryKind": "STEP SLEEP RECEIVE SUBTASK SIGNAL",
@@ -250,11 +274,14 @@ SERVICES = {
 AddRecurring: RecurringRequest -> Empty
 BackfillRecurring: BackfillRecurringRequest -> BackfillRecurringResponse
 DropOutbox: RefusedRowsRequest -> RefusedRowsResponse
+GetHistory: GetHistoryRequest -> GetHistoryResponse
+GetLoad: GetLoadRequest -> GetLoadResponse
 GetRecurring: GetRecurringRequest -> RecurringDetail
 ListOutboxes: Empty -> ListOutboxesResponse
 ListPools: Empty -> ListPoolsResponse
 ListRecurring: Empty -> ListRecurringResponse
 ListResources: Empty -> ListResourcesResponse
+ListServers: Empty -> ListServersResponse
 ListWorkers: Empty -> ListWorkersResponse
 PausePool: PausePoolRequest -> Empty
 PauseRecurring: PauseRecurringRequest -> Empty
@@ -272,6 +299,7 @@ Cancel: CancelRequest -> CancelResponse
 Delete: DeleteRequest -> DeleteResponse
 Describe: GetRequest -> TaskDetail
 Get: GetRequest -> TaskInfo
+ListFailures: ListTasksRequest -> ListFailuresResponse
 ListTasks: ListTasksRequest -> ListTasksResponse
 ReadFeed: ReadFeedRequest -> FeedPart
 Retry: RetryRequest -> RetryResponse

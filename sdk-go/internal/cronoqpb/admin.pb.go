@@ -303,7 +303,13 @@ type PoolSnapshot struct {
 	// Whether it is paused.
 	Paused bool `protobuf:"varint,21,opt,name=paused,proto3" json:"paused,omitempty"`
 	// Seconds that the longest waiting ready task has waited. 0: none is ready.
-	OldestReadyS  float64 `protobuf:"fixed64,22,opt,name=oldest_ready_s,json=oldestReadyS,proto3" json:"oldest_ready_s,omitempty"`
+	OldestReadyS float64 `protobuf:"fixed64,22,opt,name=oldest_ready_s,json=oldestReadyS,proto3" json:"oldest_ready_s,omitempty"`
+	// Tasks that are ready.
+	Ready uint64 `protobuf:"varint,30,opt,name=ready,proto3" json:"ready,omitempty"`
+	// Tasks that wait for their next attempt after a failure.
+	Retrying uint64 `protobuf:"varint,31,opt,name=retrying,proto3" json:"retrying,omitempty"`
+	// What the longest waiting ready task waits for, for people. Empty: nothing.
+	WaitingFor    []string `protobuf:"bytes,32,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -490,6 +496,27 @@ func (x *PoolSnapshot) GetOldestReadyS() float64 {
 		return x.OldestReadyS
 	}
 	return 0
+}
+
+func (x *PoolSnapshot) GetReady() uint64 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *PoolSnapshot) GetRetrying() uint64 {
+	if x != nil {
+		return x.Retrying
+	}
+	return 0
+}
+
+func (x *PoolSnapshot) GetWaitingFor() []string {
+	if x != nil {
+		return x.WaitingFor
+	}
+	return nil
 }
 
 // Workers of one pool with equal labels.
@@ -1849,7 +1876,10 @@ type SetResourceRequest struct {
 	// Token bucket: tokens that come back per second, above 0. Absent: as it is.
 	Rate *float64 `protobuf:"fixed64,3,opt,name=rate,proto3,oneof" json:"rate,omitempty"`
 	// Token bucket: most tokens there can be, at least 1. Absent: as it is.
-	Burst         *uint32 `protobuf:"varint,4,opt,name=burst,proto3,oneof" json:"burst,omitempty"`
+	Burst *uint32 `protobuf:"varint,4,opt,name=burst,proto3,oneof" json:"burst,omitempty"`
+	// Whether to go back to the configured size; for `name:value`, to that of the other values.
+	// Excludes the figures above.
+	Restore       bool `protobuf:"varint,5,opt,name=restore,proto3" json:"restore,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1910,6 +1940,13 @@ func (x *SetResourceRequest) GetBurst() uint32 {
 		return *x.Burst
 	}
 	return 0
+}
+
+func (x *SetResourceRequest) GetRestore() bool {
+	if x != nil {
+		return x.Restore
+	}
+	return false
 }
 
 // The pools.
@@ -2221,7 +2258,11 @@ type RecurringInfo struct {
 	// Local times that a clock change repeats.
 	Fold Fold `protobuf:"varint,11,opt,name=fold,proto3,enum=cronoq.v1.Fold" json:"fold,omitempty"`
 	// Occurrences that were missed.
-	CatchUp       CatchUp `protobuf:"varint,12,opt,name=catch_up,json=catchUp,proto3,enum=cronoq.v1.CatchUp" json:"catch_up,omitempty"`
+	CatchUp CatchUp `protobuf:"varint,12,opt,name=catch_up,json=catchUp,proto3,enum=cronoq.v1.CatchUp" json:"catch_up,omitempty"`
+	// When an occurrence was last skipped, in Unix nanoseconds. Absent: never.
+	SkippedUnixNs *int64 `protobuf:"varint,13,opt,name=skipped_unix_ns,json=skippedUnixNs,proto3,oneof" json:"skipped_unix_ns,omitempty"`
+	// Why, for people. Empty: none was skipped.
+	SkipReason    string `protobuf:"bytes,14,opt,name=skip_reason,json=skipReason,proto3" json:"skip_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2338,6 +2379,20 @@ func (x *RecurringInfo) GetCatchUp() CatchUp {
 		return x.CatchUp
 	}
 	return CatchUp_CATCH_UP_UNSPECIFIED
+}
+
+func (x *RecurringInfo) GetSkippedUnixNs() int64 {
+	if x != nil && x.SkippedUnixNs != nil {
+		return *x.SkippedUnixNs
+	}
+	return 0
+}
+
+func (x *RecurringInfo) GetSkipReason() string {
+	if x != nil {
+		return x.SkipReason
+	}
+	return ""
 }
 
 // The schedules.
@@ -2715,11 +2770,659 @@ func (x *RefusedRowsResponse) GetChanged() uint64 {
 	return 0
 }
 
+// Which tenants and resource values to show.
+type GetLoadRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Part of their name, in any case. Empty: all.
+	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
+	// Most tenants and most values of each shard, up to 1000. 0: 50.
+	Limit         uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetLoadRequest) Reset() {
+	*x = GetLoadRequest{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetLoadRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetLoadRequest) ProtoMessage() {}
+
+func (x *GetLoadRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetLoadRequest.ProtoReflect.Descriptor instead.
+func (*GetLoadRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *GetLoadRequest) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *GetLoadRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+// One tenant in one pool. Counters run since the leader took over.
+type TenantLoad struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The tenant.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The pool.
+	Pool string `protobuf:"bytes,2,opt,name=pool,proto3" json:"pool,omitempty"`
+	// Tasks that have not ended and do not run.
+	Pending uint64 `protobuf:"varint,3,opt,name=pending,proto3" json:"pending,omitempty"`
+	// Those of them that are ready.
+	Ready uint64 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
+	// Tasks that run.
+	Running uint64 `protobuf:"varint,5,opt,name=running,proto3" json:"running,omitempty"`
+	// Tasks that succeeded.
+	Succeeded uint64 `protobuf:"varint,6,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
+	// Tasks that ended as failed or dead-lettered.
+	Failed uint64 `protobuf:"varint,7,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Slot seconds used by attempts that have ended.
+	UsedS float64 `protobuf:"fixed64,8,opt,name=used_s,json=usedS,proto3" json:"used_s,omitempty"`
+	// The same for attempts that ended in the last five to ten minutes.
+	RecentS       float64 `protobuf:"fixed64,9,opt,name=recent_s,json=recentS,proto3" json:"recent_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TenantLoad) Reset() {
+	*x = TenantLoad{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TenantLoad) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TenantLoad) ProtoMessage() {}
+
+func (x *TenantLoad) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TenantLoad.ProtoReflect.Descriptor instead.
+func (*TenantLoad) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *TenantLoad) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *TenantLoad) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *TenantLoad) GetPending() uint64 {
+	if x != nil {
+		return x.Pending
+	}
+	return 0
+}
+
+func (x *TenantLoad) GetReady() uint64 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *TenantLoad) GetRunning() uint64 {
+	if x != nil {
+		return x.Running
+	}
+	return 0
+}
+
+func (x *TenantLoad) GetSucceeded() uint64 {
+	if x != nil {
+		return x.Succeeded
+	}
+	return 0
+}
+
+func (x *TenantLoad) GetFailed() uint64 {
+	if x != nil {
+		return x.Failed
+	}
+	return 0
+}
+
+func (x *TenantLoad) GetUsedS() float64 {
+	if x != nil {
+		return x.UsedS
+	}
+	return 0
+}
+
+func (x *TenantLoad) GetRecentS() float64 {
+	if x != nil {
+		return x.RecentS
+	}
+	return 0
+}
+
+// Who causes the load.
+type GetLoadResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Shard by shard, the busiest first: by live tasks, then by recent slot time.
+	Tenants []*TenantLoad `protobuf:"bytes,1,rep,name=tenants,proto3" json:"tenants,omitempty"`
+	// The configured resources, and the values with the most waiting tasks.
+	Resources []*Resource `protobuf:"bytes,2,rep,name=resources,proto3" json:"resources,omitempty"`
+	// Kinds of recent tasks; at most 200 for each pool.
+	Kinds []string `protobuf:"bytes,3,rep,name=kinds,proto3" json:"kinds,omitempty"`
+	// Names of shards that are missing. Empty: none are.
+	UnavailableShards []string `protobuf:"bytes,4,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *GetLoadResponse) Reset() {
+	*x = GetLoadResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetLoadResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetLoadResponse) ProtoMessage() {}
+
+func (x *GetLoadResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetLoadResponse.ProtoReflect.Descriptor instead.
+func (*GetLoadResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *GetLoadResponse) GetTenants() []*TenantLoad {
+	if x != nil {
+		return x.Tenants
+	}
+	return nil
+}
+
+func (x *GetLoadResponse) GetResources() []*Resource {
+	if x != nil {
+		return x.Resources
+	}
+	return nil
+}
+
+func (x *GetLoadResponse) GetKinds() []string {
+	if x != nil {
+		return x.Kinds
+	}
+	return nil
+}
+
+func (x *GetLoadResponse) GetUnavailableShards() []string {
+	if x != nil {
+		return x.UnavailableShards
+	}
+	return nil
+}
+
+// How far to look back.
+type GetHistoryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Seconds, 600 to 86400. 0: an hour.
+	SpanS         uint32 `protobuf:"varint,1,opt,name=span_s,json=spanS,proto3" json:"span_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetHistoryRequest) Reset() {
+	*x = GetHistoryRequest{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetHistoryRequest) ProtoMessage() {}
+
+func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
+func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *GetHistoryRequest) GetSpanS() uint32 {
+	if x != nil {
+		return x.SpanS
+	}
+	return 0
+}
+
+// One pool during one interval, a 120th of the span.
+type HistoryPoint struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Start of the interval, in Unix nanoseconds.
+	AtUnixNs int64 `protobuf:"varint,1,opt,name=at_unix_ns,json=atUnixNs,proto3" json:"at_unix_ns,omitempty"`
+	// Attempts started per second.
+	Started float64 `protobuf:"fixed64,2,opt,name=started,proto3" json:"started,omitempty"`
+	// Tasks ended per second, by status in snake case, without zeros.
+	Ended map[string]float64 `protobuf:"bytes,3,rep,name=ended,proto3" json:"ended,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
+	// Mean seconds that the started attempts had been ready.
+	WaitS float64 `protobuf:"fixed64,4,opt,name=wait_s,json=waitS,proto3" json:"wait_s,omitempty"`
+	// Pending tasks at its end.
+	Pending       uint64 `protobuf:"varint,5,opt,name=pending,proto3" json:"pending,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HistoryPoint) Reset() {
+	*x = HistoryPoint{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HistoryPoint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HistoryPoint) ProtoMessage() {}
+
+func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
+func (*HistoryPoint) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *HistoryPoint) GetAtUnixNs() int64 {
+	if x != nil {
+		return x.AtUnixNs
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetStarted() float64 {
+	if x != nil {
+		return x.Started
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetEnded() map[string]float64 {
+	if x != nil {
+		return x.Ended
+	}
+	return nil
+}
+
+func (x *HistoryPoint) GetWaitS() float64 {
+	if x != nil {
+		return x.WaitS
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetPending() uint64 {
+	if x != nil {
+		return x.Pending
+	}
+	return 0
+}
+
+// The history of one pool, as far as its leader's process has seen it.
+type PoolHistory struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The pool.
+	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	// Oldest first.
+	Points        []*HistoryPoint `protobuf:"bytes,2,rep,name=points,proto3" json:"points,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PoolHistory) Reset() {
+	*x = PoolHistory{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PoolHistory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PoolHistory) ProtoMessage() {}
+
+func (x *PoolHistory) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PoolHistory.ProtoReflect.Descriptor instead.
+func (*PoolHistory) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *PoolHistory) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *PoolHistory) GetPoints() []*HistoryPoint {
+	if x != nil {
+		return x.Points
+	}
+	return nil
+}
+
+// The history of all pools.
+type GetHistoryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The pools.
+	Pools []*PoolHistory `protobuf:"bytes,1,rep,name=pools,proto3" json:"pools,omitempty"`
+	// Names of shards that are missing. Empty: none are.
+	UnavailableShards []string `protobuf:"bytes,2,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *GetHistoryResponse) Reset() {
+	*x = GetHistoryResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetHistoryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetHistoryResponse) ProtoMessage() {}
+
+func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
+func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *GetHistoryResponse) GetPools() []*PoolHistory {
+	if x != nil {
+		return x.Pools
+	}
+	return nil
+}
+
+func (x *GetHistoryResponse) GetUnavailableShards() []string {
+	if x != nil {
+		return x.UnavailableShards
+	}
+	return nil
+}
+
+// One server process.
+type ServerInfo struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its host name and gRPC port.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Its shard. Empty: there are none.
+	Shard string `protobuf:"bytes,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Its version.
+	Version string `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
+	// Whether it leads.
+	Leader bool `protobuf:"varint,4,opt,name=leader,proto3" json:"leader,omitempty"`
+	// Why it could not take over. Empty: it could, or leads.
+	Blocker string `protobuf:"bytes,5,opt,name=blocker,proto3" json:"blocker,omitempty"`
+	// Seconds since its last report.
+	AgeS float64 `protobuf:"fixed64,6,opt,name=age_s,json=ageS,proto3" json:"age_s,omitempty"`
+	// Settings that changed in a reload and take effect only after a restart.
+	RestartRequired []string `protobuf:"bytes,7,rep,name=restart_required,json=restartRequired,proto3" json:"restart_required,omitempty"`
+	// Settings in which it differs from its leader.
+	Differing     []string `protobuf:"bytes,8,rep,name=differing,proto3" json:"differing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ServerInfo) Reset() {
+	*x = ServerInfo{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ServerInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ServerInfo) ProtoMessage() {}
+
+func (x *ServerInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ServerInfo.ProtoReflect.Descriptor instead.
+func (*ServerInfo) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *ServerInfo) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ServerInfo) GetShard() string {
+	if x != nil {
+		return x.Shard
+	}
+	return ""
+}
+
+func (x *ServerInfo) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
+func (x *ServerInfo) GetLeader() bool {
+	if x != nil {
+		return x.Leader
+	}
+	return false
+}
+
+func (x *ServerInfo) GetBlocker() string {
+	if x != nil {
+		return x.Blocker
+	}
+	return ""
+}
+
+func (x *ServerInfo) GetAgeS() float64 {
+	if x != nil {
+		return x.AgeS
+	}
+	return 0
+}
+
+func (x *ServerInfo) GetRestartRequired() []string {
+	if x != nil {
+		return x.RestartRequired
+	}
+	return nil
+}
+
+func (x *ServerInfo) GetDiffering() []string {
+	if x != nil {
+		return x.Differing
+	}
+	return nil
+}
+
+// The servers.
+type ListServersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Shard by shard, the leader first.
+	Servers []*ServerInfo `protobuf:"bytes,1,rep,name=servers,proto3" json:"servers,omitempty"`
+	// Names of shards that are missing. Empty: none are.
+	UnavailableShards []string `protobuf:"bytes,2,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *ListServersResponse) Reset() {
+	*x = ListServersResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListServersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListServersResponse) ProtoMessage() {}
+
+func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListServersResponse.ProtoReflect.Descriptor instead.
+func (*ListServersResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *ListServersResponse) GetServers() []*ServerInfo {
+	if x != nil {
+		return x.Servers
+	}
+	return nil
+}
+
+func (x *ListServersResponse) GetUnavailableShards() []string {
+	if x != nil {
+		return x.UnavailableShards
+	}
+	return nil
+}
+
 var File_cronoq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x14cronoq/v1/task.proto\"\xe0\x05\n" +
+	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x14cronoq/v1/task.proto\"\xb3\x06\n" +
 	"\fPoolSnapshot\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x12\n" +
@@ -2748,7 +3451,11 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x11workers_connected\x18\x13 \x01(\x04R\x10workersConnected\x12.\n" +
 	"\x06groups\x18\x14 \x03(\v2\x16.cronoq.v1.WorkerGroupR\x06groups\x12\x16\n" +
 	"\x06paused\x18\x15 \x01(\bR\x06paused\x12$\n" +
-	"\x0eoldest_ready_s\x18\x16 \x01(\x01R\foldestReadyS\"\xb4\x01\n" +
+	"\x0eoldest_ready_s\x18\x16 \x01(\x01R\foldestReadyS\x12\x14\n" +
+	"\x05ready\x18\x1e \x01(\x04R\x05ready\x12\x1a\n" +
+	"\bretrying\x18\x1f \x01(\x04R\bretrying\x12\x1f\n" +
+	"\vwaiting_for\x18  \x03(\tR\n" +
+	"waitingFor\"\xb4\x01\n" +
 	"\vWorkerGroup\x12:\n" +
 	"\x06labels\x18\x01 \x03(\v2\".cronoq.v1.WorkerGroup.LabelsEntryR\x06labels\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x12\n" +
@@ -2862,12 +3569,13 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x10PausePoolRequest\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\"'\n" +
 	"\x11ResumePoolRequest\x12\x12\n" +
-	"\x04pool\x18\x01 \x01(\tR\x04pool\"\x9a\x01\n" +
+	"\x04pool\x18\x01 \x01(\tR\x04pool\"\xb4\x01\n" +
 	"\x12SetResourceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\apermits\x18\x02 \x01(\rH\x00R\apermits\x88\x01\x01\x12\x17\n" +
 	"\x04rate\x18\x03 \x01(\x01H\x01R\x04rate\x88\x01\x01\x12\x19\n" +
-	"\x05burst\x18\x04 \x01(\rH\x02R\x05burst\x88\x01\x01B\n" +
+	"\x05burst\x18\x04 \x01(\rH\x02R\x05burst\x88\x01\x01\x12\x18\n" +
+	"\arestore\x18\x05 \x01(\bR\arestoreB\n" +
 	"\n" +
 	"\b_permitsB\a\n" +
 	"\x05_rateB\b\n" +
@@ -2894,7 +3602,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"u\n" +
 	"\x13ListWorkersResponse\x12/\n" +
 	"\aworkers\x18\x01 \x03(\v2\x15.cronoq.v1.WorkerInfoR\aworkers\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\x9b\x03\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xfd\x03\n" +
 	"\rRecurringInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -2910,9 +3618,13 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x03gap\x18\n" +
 	" \x01(\x0e2\x0e.cronoq.v1.GapR\x03gap\x12#\n" +
 	"\x04fold\x18\v \x01(\x0e2\x0f.cronoq.v1.FoldR\x04fold\x12-\n" +
-	"\bcatch_up\x18\f \x01(\x0e2\x12.cronoq.v1.CatchUpR\acatchUpB\x0f\n" +
+	"\bcatch_up\x18\f \x01(\x0e2\x12.cronoq.v1.CatchUpR\acatchUp\x12+\n" +
+	"\x0fskipped_unix_ns\x18\r \x01(\x03H\x02R\rskippedUnixNs\x88\x01\x01\x12\x1f\n" +
+	"\vskip_reason\x18\x0e \x01(\tR\n" +
+	"skipReasonB\x0f\n" +
 	"\r_next_unix_nsB\x0f\n" +
-	"\r_last_task_id\"~\n" +
+	"\r_last_task_idB\x12\n" +
+	"\x10_skipped_unix_ns\"~\n" +
 	"\x15ListRecurringResponse\x126\n" +
 	"\tschedules\x18\x01 \x03(\v2\x18.cronoq.v1.RecurringInfoR\tschedules\x12-\n" +
 	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"d\n" +
@@ -2937,7 +3649,58 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x10\n" +
 	"\x03all\x18\x03 \x01(\bR\x03all\"/\n" +
 	"\x13RefusedRowsResponse\x12\x18\n" +
-	"\achanged\x18\x01 \x01(\x04R\achanged*x\n" +
+	"\achanged\x18\x01 \x01(\x04R\achanged\":\n" +
+	"\x0eGetLoadRequest\x12\x12\n" +
+	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\"\xea\x01\n" +
+	"\n" +
+	"TenantLoad\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
+	"\x04pool\x18\x02 \x01(\tR\x04pool\x12\x18\n" +
+	"\apending\x18\x03 \x01(\x04R\apending\x12\x14\n" +
+	"\x05ready\x18\x04 \x01(\x04R\x05ready\x12\x18\n" +
+	"\arunning\x18\x05 \x01(\x04R\arunning\x12\x1c\n" +
+	"\tsucceeded\x18\x06 \x01(\x04R\tsucceeded\x12\x16\n" +
+	"\x06failed\x18\a \x01(\x04R\x06failed\x12\x15\n" +
+	"\x06used_s\x18\b \x01(\x01R\x05usedS\x12\x19\n" +
+	"\brecent_s\x18\t \x01(\x01R\arecentS\"\xba\x01\n" +
+	"\x0fGetLoadResponse\x12/\n" +
+	"\atenants\x18\x01 \x03(\v2\x15.cronoq.v1.TenantLoadR\atenants\x121\n" +
+	"\tresources\x18\x02 \x03(\v2\x13.cronoq.v1.ResourceR\tresources\x12\x14\n" +
+	"\x05kinds\x18\x03 \x03(\tR\x05kinds\x12-\n" +
+	"\x12unavailable_shards\x18\x04 \x03(\tR\x11unavailableShards\"*\n" +
+	"\x11GetHistoryRequest\x12\x15\n" +
+	"\x06span_s\x18\x01 \x01(\rR\x05spanS\"\xeb\x01\n" +
+	"\fHistoryPoint\x12\x1c\n" +
+	"\n" +
+	"at_unix_ns\x18\x01 \x01(\x03R\batUnixNs\x12\x18\n" +
+	"\astarted\x18\x02 \x01(\x01R\astarted\x128\n" +
+	"\x05ended\x18\x03 \x03(\v2\".cronoq.v1.HistoryPoint.EndedEntryR\x05ended\x12\x15\n" +
+	"\x06wait_s\x18\x04 \x01(\x01R\x05waitS\x12\x18\n" +
+	"\apending\x18\x05 \x01(\x04R\apending\x1a8\n" +
+	"\n" +
+	"EndedEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"R\n" +
+	"\vPoolHistory\x12\x12\n" +
+	"\x04pool\x18\x01 \x01(\tR\x04pool\x12/\n" +
+	"\x06points\x18\x02 \x03(\v2\x17.cronoq.v1.HistoryPointR\x06points\"q\n" +
+	"\x12GetHistoryResponse\x12,\n" +
+	"\x05pools\x18\x01 \x03(\v2\x16.cronoq.v1.PoolHistoryR\x05pools\x12-\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xe0\x01\n" +
+	"\n" +
+	"ServerInfo\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\tR\x05shard\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\tR\aversion\x12\x16\n" +
+	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x18\n" +
+	"\ablocker\x18\x05 \x01(\tR\ablocker\x12\x13\n" +
+	"\x05age_s\x18\x06 \x01(\x01R\x04ageS\x12)\n" +
+	"\x10restart_required\x18\a \x03(\tR\x0frestartRequired\x12\x1c\n" +
+	"\tdiffering\x18\b \x03(\tR\tdiffering\"u\n" +
+	"\x13ListServersResponse\x12/\n" +
+	"\aservers\x18\x01 \x03(\v2\x15.cronoq.v1.ServerInfoR\aservers\x12-\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards*x\n" +
 	"\aOverlap\x12\x17\n" +
 	"\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOVERLAP_SKIP\x10\x01\x12\x11\n" +
@@ -2958,8 +3721,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x14CATCH_UP_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fCATCH_UP_LATEST\x10\x01\x12\x11\n" +
 	"\rCATCH_UP_NONE\x10\x02\x12\x10\n" +
-	"\fCATCH_UP_ALL\x10\x032\xaa\n" +
-	"\n" +
+	"\fCATCH_UP_ALL\x10\x032\xf8\v\n" +
 	"\x05Admin\x129\n" +
 	"\bSnapshot\x12\x10.cronoq.v1.Empty\x1a\x1b.cronoq.v1.SnapshotResponse\x12=\n" +
 	"\fAddRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12X\n" +
@@ -2980,7 +3742,11 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\fListOutboxes\x12\x10.cronoq.v1.Empty\x1a\x1f.cronoq.v1.ListOutboxesResponse\x12L\n" +
 	"\vRetryOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponse\x12K\n" +
 	"\n" +
-	"DropOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"DropOutbox\x12\x1d.cronoq.v1.RefusedRowsRequest\x1a\x1e.cronoq.v1.RefusedRowsResponse\x12@\n" +
+	"\aGetLoad\x12\x19.cronoq.v1.GetLoadRequest\x1a\x1a.cronoq.v1.GetLoadResponse\x12I\n" +
+	"\n" +
+	"GetHistory\x12\x1c.cronoq.v1.GetHistoryRequest\x1a\x1d.cronoq.v1.GetHistoryResponse\x12?\n" +
+	"\vListServers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListServersResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_admin_proto_rawDescOnce sync.Once
@@ -2995,7 +3761,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -3032,18 +3798,28 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*ListOutboxesResponse)(nil),      // 32: cronoq.v1.ListOutboxesResponse
 	(*RefusedRowsRequest)(nil),        // 33: cronoq.v1.RefusedRowsRequest
 	(*RefusedRowsResponse)(nil),       // 34: cronoq.v1.RefusedRowsResponse
-	nil,                               // 35: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 36: cronoq.v1.WorkerInfo.LabelsEntry
-	(*TaskSpec)(nil),                  // 37: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 38: cronoq.v1.Empty
+	(*GetLoadRequest)(nil),            // 35: cronoq.v1.GetLoadRequest
+	(*TenantLoad)(nil),                // 36: cronoq.v1.TenantLoad
+	(*GetLoadResponse)(nil),           // 37: cronoq.v1.GetLoadResponse
+	(*GetHistoryRequest)(nil),         // 38: cronoq.v1.GetHistoryRequest
+	(*HistoryPoint)(nil),              // 39: cronoq.v1.HistoryPoint
+	(*PoolHistory)(nil),               // 40: cronoq.v1.PoolHistory
+	(*GetHistoryResponse)(nil),        // 41: cronoq.v1.GetHistoryResponse
+	(*ServerInfo)(nil),                // 42: cronoq.v1.ServerInfo
+	(*ListServersResponse)(nil),       // 43: cronoq.v1.ListServersResponse
+	nil,                               // 44: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 45: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 46: cronoq.v1.HistoryPoint.EndedEntry
+	(*TaskSpec)(nil),                  // 47: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 48: cronoq.v1.Empty
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	5,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
-	35, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	44, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 2: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	6,  // 3: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	8,  // 4: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	37, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	47, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 6: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 7: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 8: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -3053,7 +3829,7 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	9,  // 12: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 13: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	8,  // 14: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	36, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	45, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
 	26, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 17: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 18: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
@@ -3062,47 +3838,59 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	28, // 21: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
 	30, // 22: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
 	31, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
-	38, // 24: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	9,  // 25: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	10, // 26: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	38, // 27: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	38, // 28: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	12, // 29: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	14, // 30: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	15, // 31: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	17, // 32: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	19, // 33: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	38, // 34: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	21, // 35: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	22, // 36: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	38, // 37: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	23, // 38: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	38, // 39: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	33, // 40: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	33, // 41: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	7,  // 42: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	38, // 43: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 44: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	27, // 45: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	29, // 46: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	13, // 47: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	38, // 48: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	16, // 49: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	18, // 50: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	20, // 51: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	24, // 52: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	38, // 53: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	38, // 54: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	25, // 55: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	8,  // 56: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	32, // 57: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	34, // 58: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	34, // 59: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	42, // [42:60] is the sub-list for method output_type
-	24, // [24:42] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	36, // 24: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
+	8,  // 25: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
+	46, // 26: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	39, // 27: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	40, // 28: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	42, // 29: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	48, // 30: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	9,  // 31: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	10, // 32: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	48, // 33: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	48, // 34: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	12, // 35: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	14, // 36: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	15, // 37: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	17, // 38: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	19, // 39: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	48, // 40: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	21, // 41: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	22, // 42: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	48, // 43: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	23, // 44: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	48, // 45: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	33, // 46: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	33, // 47: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	35, // 48: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	38, // 49: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	48, // 50: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	7,  // 51: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	48, // 52: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	11, // 53: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	27, // 54: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	29, // 55: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	13, // 56: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	48, // 57: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	16, // 58: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	18, // 59: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	20, // 60: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	24, // 61: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	48, // 62: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	48, // 63: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	25, // 64: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	8,  // 65: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	32, // 66: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	34, // 67: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	34, // 68: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	37, // 69: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	41, // 70: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	43, // 71: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	51, // [51:72] is the sub-list for method output_type
+	30, // [30:51] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -3129,7 +3917,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   33,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -44,6 +44,9 @@ const (
 	Admin_ListOutboxes_FullMethodName      = "/cronoq.v1.Admin/ListOutboxes"
 	Admin_RetryOutbox_FullMethodName       = "/cronoq.v1.Admin/RetryOutbox"
 	Admin_DropOutbox_FullMethodName        = "/cronoq.v1.Admin/DropOutbox"
+	Admin_GetLoad_FullMethodName           = "/cronoq.v1.Admin/GetLoad"
+	Admin_GetHistory_FullMethodName        = "/cronoq.v1.Admin/GetHistory"
+	Admin_ListServers_FullMethodName       = "/cronoq.v1.Admin/ListServers"
 )
 
 // AdminClient is the client API for Admin service.
@@ -88,6 +91,12 @@ type AdminClient interface {
 	RetryOutbox(ctx context.Context, in *RefusedRowsRequest, opts ...grpc.CallOption) (*RefusedRowsResponse, error)
 	// Deletes refused rows of an outbox.
 	DropOutbox(ctx context.Context, in *RefusedRowsRequest, opts ...grpc.CallOption) (*RefusedRowsResponse, error)
+	// Shows the busiest tenants and resource values, and the kinds in use.
+	GetLoad(ctx context.Context, in *GetLoadRequest, opts ...grpc.CallOption) (*GetLoadResponse, error)
+	// Shows each pool's figures over the last hours.
+	GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error)
+	// Lists leaders and standbys, and compares their settings.
+	ListServers(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListServersResponse, error)
 }
 
 type adminClient struct {
@@ -278,6 +287,36 @@ func (c *adminClient) DropOutbox(ctx context.Context, in *RefusedRowsRequest, op
 	return out, nil
 }
 
+func (c *adminClient) GetLoad(ctx context.Context, in *GetLoadRequest, opts ...grpc.CallOption) (*GetLoadResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetLoadResponse)
+	err := c.cc.Invoke(ctx, Admin_GetLoad_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetHistoryResponse)
+	err := c.cc.Invoke(ctx, Admin_GetHistory_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ListServers(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListServersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListServersResponse)
+	err := c.cc.Invoke(ctx, Admin_ListServers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -320,6 +359,12 @@ type AdminServer interface {
 	RetryOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error)
 	// Deletes refused rows of an outbox.
 	DropOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error)
+	// Shows the busiest tenants and resource values, and the kinds in use.
+	GetLoad(context.Context, *GetLoadRequest) (*GetLoadResponse, error)
+	// Shows each pool's figures over the last hours.
+	GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error)
+	// Lists leaders and standbys, and compares their settings.
+	ListServers(context.Context, *Empty) (*ListServersResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -383,6 +428,15 @@ func (UnimplementedAdminServer) RetryOutbox(context.Context, *RefusedRowsRequest
 }
 func (UnimplementedAdminServer) DropOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropOutbox not implemented")
+}
+func (UnimplementedAdminServer) GetLoad(context.Context, *GetLoadRequest) (*GetLoadResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetLoad not implemented")
+}
+func (UnimplementedAdminServer) GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetHistory not implemented")
+}
+func (UnimplementedAdminServer) ListServers(context.Context, *Empty) (*ListServersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListServers not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -729,6 +783,60 @@ func _Admin_DropOutbox_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_GetLoad_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetLoadRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetLoad(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetLoad_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetLoad(ctx, req.(*GetLoadRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_GetHistory_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetHistoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetHistory(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetHistory_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetHistory(ctx, req.(*GetHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ListServers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Empty)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ListServers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ListServers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ListServers(ctx, req.(*Empty))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -807,6 +915,18 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DropOutbox",
 			Handler:    _Admin_DropOutbox_Handler,
+		},
+		{
+			MethodName: "GetLoad",
+			Handler:    _Admin_GetLoad_Handler,
+		},
+		{
+			MethodName: "GetHistory",
+			Handler:    _Admin_GetHistory_Handler,
+		},
+		{
+			MethodName: "ListServers",
+			Handler:    _Admin_ListServers_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -1144,7 +1144,9 @@ type TaskInfo struct {
 	// The task that started this one as a subtask. 0: none.
 	Starter uint64 `protobuf:"varint,21,opt,name=starter,proto3" json:"starter,omitempty"`
 	// Rows in its journal. 0: it has none.
-	Journal       uint32 `protobuf:"varint,22,opt,name=journal,proto3" json:"journal,omitempty"`
+	Journal uint32 `protobuf:"varint,22,opt,name=journal,proto3" json:"journal,omitempty"`
+	// Name of the worker that runs it. Empty: it is not running, or the worker gave none.
+	Worker        string `protobuf:"bytes,23,opt,name=worker,proto3" json:"worker,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1331,6 +1333,13 @@ func (x *TaskInfo) GetJournal() uint32 {
 		return x.Journal
 	}
 	return 0
+}
+
+func (x *TaskInfo) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
 }
 
 // How a task ended, or how it stands if it has not.
@@ -1718,8 +1727,12 @@ type TaskDetail struct {
 	Entries []*JournalEntry `protobuf:"bytes,6,rep,name=entries,proto3" json:"entries,omitempty"`
 	// How many of the oldest entries were left out.
 	EntriesOmitted uint32 `protobuf:"varint,7,opt,name=entries_omitted,json=entriesOmitted,proto3" json:"entries_omitted,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Its position in the queue. Absent: it is not ready.
+	Queue *QueuePosition `protobuf:"bytes,8,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The signature of its message, see FailureGroup. Empty: it has not failed.
+	Signature     string `protobuf:"bytes,9,opt,name=signature,proto3" json:"signature,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TaskDetail) Reset() {
@@ -1799,6 +1812,20 @@ func (x *TaskDetail) GetEntriesOmitted() uint32 {
 		return x.EntriesOmitted
 	}
 	return 0
+}
+
+func (x *TaskDetail) GetQueue() *QueuePosition {
+	if x != nil {
+		return x.Queue
+	}
+	return nil
+}
+
+func (x *TaskDetail) GetSignature() string {
+	if x != nil {
+		return x.Signature
+	}
+	return ""
 }
 
 // Nothing: for calls that take or return nothing.
@@ -2157,6 +2184,70 @@ func (x *FeedEntries) GetEntries() []*FeedEntry {
 	return nil
 }
 
+// Where a ready task stands in its pool's queue.
+type QueuePosition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Seconds since it became ready.
+	WaitedS float64 `protobuf:"fixed64,1,opt,name=waited_s,json=waitedS,proto3" json:"waited_s,omitempty"`
+	// Estimated number of tasks that start before it. Absent: the credential is bound to a tenant.
+	Ahead *uint64 `protobuf:"varint,2,opt,name=ahead,proto3,oneof" json:"ahead,omitempty"`
+	// Estimated seconds until it starts. Absent: nothing can run it, or no run time is known yet.
+	StartInS      *float64 `protobuf:"fixed64,3,opt,name=start_in_s,json=startInS,proto3,oneof" json:"start_in_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueuePosition) Reset() {
+	*x = QueuePosition{}
+	mi := &file_cronoq_v1_task_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueuePosition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueuePosition) ProtoMessage() {}
+
+func (x *QueuePosition) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_task_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueuePosition.ProtoReflect.Descriptor instead.
+func (*QueuePosition) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *QueuePosition) GetWaitedS() float64 {
+	if x != nil {
+		return x.WaitedS
+	}
+	return 0
+}
+
+func (x *QueuePosition) GetAhead() uint64 {
+	if x != nil && x.Ahead != nil {
+		return *x.Ahead
+	}
+	return 0
+}
+
+func (x *QueuePosition) GetStartInS() float64 {
+	if x != nil && x.StartInS != nil {
+		return *x.StartInS
+	}
+	return 0
+}
+
 var File_cronoq_v1_task_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_task_proto_rawDesc = "" +
@@ -2235,7 +2326,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\bProgress\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
 	"\bfraction\x18\x02 \x01(\x01H\x00R\bfraction\x88\x01\x01B\v\n" +
-	"\t_fraction\"\xd9\a\n" +
+	"\t_fraction\"\xf1\a\n" +
 	"\bTaskInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\x12\x12\n" +
@@ -2260,7 +2351,8 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"waitingFor\x12\x1a\n" +
 	"\bschedule\x18\x14 \x01(\tR\bschedule\x12\x18\n" +
 	"\astarter\x18\x15 \x01(\x04R\astarter\x12\x18\n" +
-	"\ajournal\x18\x16 \x01(\rR\ajournal\x1a7\n" +
+	"\ajournal\x18\x16 \x01(\rR\ajournal\x12\x16\n" +
+	"\x06worker\x18\x17 \x01(\tR\x06worker\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -2302,7 +2394,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x06Parent\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12'\n" +
 	"\x04cond\x18\x02 \x01(\x0e2\x13.cronoq.v1.EdgeCondR\x04cond\x12-\n" +
-	"\x06status\x18\x03 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\"\xb3\x02\n" +
+	"\x06status\x18\x03 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\"\x81\x03\n" +
 	"\n" +
 	"TaskDetail\x12'\n" +
 	"\x04info\x18\x01 \x01(\v2\x13.cronoq.v1.TaskInfoR\x04info\x12'\n" +
@@ -2311,7 +2403,9 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\aparents\x18\x04 \x03(\v2\x11.cronoq.v1.ParentR\aparents\x12\x1a\n" +
 	"\bchildren\x18\x05 \x03(\x04R\bchildren\x121\n" +
 	"\aentries\x18\x06 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\x12'\n" +
-	"\x0fentries_omitted\x18\a \x01(\rR\x0eentriesOmitted\"\a\n" +
+	"\x0fentries_omitted\x18\a \x01(\rR\x0eentriesOmitted\x12.\n" +
+	"\x05queue\x18\b \x01(\v2\x18.cronoq.v1.QueuePositionR\x05queue\x12\x1c\n" +
+	"\tsignature\x18\t \x01(\tR\tsignature\"\a\n" +
 	"\x05Empty\"\xcc\x03\n" +
 	"\fJournalEntry\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
@@ -2339,7 +2433,14 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\acontent\x18\x03 \x01(\fR\acontent\x12!\n" +
 	"\fcontent_type\x18\x04 \x01(\tR\vcontentType\"=\n" +
 	"\vFeedEntries\x12.\n" +
-	"\aentries\x18\x01 \x03(\v2\x14.cronoq.v1.FeedEntryR\aentries*u\n" +
+	"\aentries\x18\x01 \x03(\v2\x14.cronoq.v1.FeedEntryR\aentries\"\x81\x01\n" +
+	"\rQueuePosition\x12\x19\n" +
+	"\bwaited_s\x18\x01 \x01(\x01R\awaitedS\x12\x19\n" +
+	"\x05ahead\x18\x02 \x01(\x04H\x00R\x05ahead\x88\x01\x01\x12!\n" +
+	"\n" +
+	"start_in_s\x18\x03 \x01(\x01H\x01R\bstartInS\x88\x01\x01B\b\n" +
+	"\x06_aheadB\r\n" +
+	"\v_start_in_s*u\n" +
 	"\bPriority\x12\x18\n" +
 	"\x14PRIORITY_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11PRIORITY_CRITICAL\x10\x01\x12\x11\n" +
@@ -2411,38 +2512,39 @@ func file_cronoq_v1_task_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_task_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_cronoq_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_cronoq_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_cronoq_v1_task_proto_goTypes = []any{
-	(Priority)(0),        // 0: cronoq.v1.Priority
-	(TaskStatus)(0),      // 1: cronoq.v1.TaskStatus
-	(EdgeCond)(0),        // 2: cronoq.v1.EdgeCond
-	(MissPolicy)(0),      // 3: cronoq.v1.MissPolicy
-	(EntryKind)(0),       // 4: cronoq.v1.EntryKind
-	(EntryState)(0),      // 5: cronoq.v1.EntryState
-	(Feed)(0),            // 6: cronoq.v1.Feed
-	(LogLevel)(0),        // 7: cronoq.v1.LogLevel
-	(*TaskRef)(nil),      // 8: cronoq.v1.TaskRef
-	(*Dep)(nil),          // 9: cronoq.v1.Dep
-	(*RetryPolicy)(nil),  // 10: cronoq.v1.RetryPolicy
-	(*TaskSpec)(nil),     // 11: cronoq.v1.TaskSpec
-	(*Progress)(nil),     // 12: cronoq.v1.Progress
-	(*TaskInfo)(nil),     // 13: cronoq.v1.TaskInfo
-	(*TaskResult)(nil),   // 14: cronoq.v1.TaskResult
-	(*StatusEvent)(nil),  // 15: cronoq.v1.StatusEvent
-	(*Attempt)(nil),      // 16: cronoq.v1.Attempt
-	(*Parent)(nil),       // 17: cronoq.v1.Parent
-	(*TaskDetail)(nil),   // 18: cronoq.v1.TaskDetail
-	(*Empty)(nil),        // 19: cronoq.v1.Empty
-	(*JournalEntry)(nil), // 20: cronoq.v1.JournalEntry
-	(*Journal)(nil),      // 21: cronoq.v1.Journal
-	(*FeedEntry)(nil),    // 22: cronoq.v1.FeedEntry
-	(*FeedEntries)(nil),  // 23: cronoq.v1.FeedEntries
-	nil,                  // 24: cronoq.v1.TaskSpec.ResourcesEntry
-	nil,                  // 25: cronoq.v1.TaskSpec.TagsEntry
-	nil,                  // 26: cronoq.v1.TaskSpec.LabelsEntry
-	nil,                  // 27: cronoq.v1.TaskSpec.TraceContextEntry
-	nil,                  // 28: cronoq.v1.TaskInfo.TagsEntry
-	nil,                  // 29: cronoq.v1.TaskInfo.LabelsEntry
+	(Priority)(0),         // 0: cronoq.v1.Priority
+	(TaskStatus)(0),       // 1: cronoq.v1.TaskStatus
+	(EdgeCond)(0),         // 2: cronoq.v1.EdgeCond
+	(MissPolicy)(0),       // 3: cronoq.v1.MissPolicy
+	(EntryKind)(0),        // 4: cronoq.v1.EntryKind
+	(EntryState)(0),       // 5: cronoq.v1.EntryState
+	(Feed)(0),             // 6: cronoq.v1.Feed
+	(LogLevel)(0),         // 7: cronoq.v1.LogLevel
+	(*TaskRef)(nil),       // 8: cronoq.v1.TaskRef
+	(*Dep)(nil),           // 9: cronoq.v1.Dep
+	(*RetryPolicy)(nil),   // 10: cronoq.v1.RetryPolicy
+	(*TaskSpec)(nil),      // 11: cronoq.v1.TaskSpec
+	(*Progress)(nil),      // 12: cronoq.v1.Progress
+	(*TaskInfo)(nil),      // 13: cronoq.v1.TaskInfo
+	(*TaskResult)(nil),    // 14: cronoq.v1.TaskResult
+	(*StatusEvent)(nil),   // 15: cronoq.v1.StatusEvent
+	(*Attempt)(nil),       // 16: cronoq.v1.Attempt
+	(*Parent)(nil),        // 17: cronoq.v1.Parent
+	(*TaskDetail)(nil),    // 18: cronoq.v1.TaskDetail
+	(*Empty)(nil),         // 19: cronoq.v1.Empty
+	(*JournalEntry)(nil),  // 20: cronoq.v1.JournalEntry
+	(*Journal)(nil),       // 21: cronoq.v1.Journal
+	(*FeedEntry)(nil),     // 22: cronoq.v1.FeedEntry
+	(*FeedEntries)(nil),   // 23: cronoq.v1.FeedEntries
+	(*QueuePosition)(nil), // 24: cronoq.v1.QueuePosition
+	nil,                   // 25: cronoq.v1.TaskSpec.ResourcesEntry
+	nil,                   // 26: cronoq.v1.TaskSpec.TagsEntry
+	nil,                   // 27: cronoq.v1.TaskSpec.LabelsEntry
+	nil,                   // 28: cronoq.v1.TaskSpec.TraceContextEntry
+	nil,                   // 29: cronoq.v1.TaskInfo.TagsEntry
+	nil,                   // 30: cronoq.v1.TaskInfo.LabelsEntry
 }
 var file_cronoq_v1_task_proto_depIdxs = []int32{
 	8,  // 0: cronoq.v1.Dep.target:type_name -> cronoq.v1.TaskRef
@@ -2451,14 +2553,14 @@ var file_cronoq_v1_task_proto_depIdxs = []int32{
 	3,  // 3: cronoq.v1.TaskSpec.on_miss:type_name -> cronoq.v1.MissPolicy
 	10, // 4: cronoq.v1.TaskSpec.retry:type_name -> cronoq.v1.RetryPolicy
 	9,  // 5: cronoq.v1.TaskSpec.deps:type_name -> cronoq.v1.Dep
-	24, // 6: cronoq.v1.TaskSpec.resources:type_name -> cronoq.v1.TaskSpec.ResourcesEntry
-	25, // 7: cronoq.v1.TaskSpec.tags:type_name -> cronoq.v1.TaskSpec.TagsEntry
-	26, // 8: cronoq.v1.TaskSpec.labels:type_name -> cronoq.v1.TaskSpec.LabelsEntry
-	27, // 9: cronoq.v1.TaskSpec.trace_context:type_name -> cronoq.v1.TaskSpec.TraceContextEntry
+	25, // 6: cronoq.v1.TaskSpec.resources:type_name -> cronoq.v1.TaskSpec.ResourcesEntry
+	26, // 7: cronoq.v1.TaskSpec.tags:type_name -> cronoq.v1.TaskSpec.TagsEntry
+	27, // 8: cronoq.v1.TaskSpec.labels:type_name -> cronoq.v1.TaskSpec.LabelsEntry
+	28, // 9: cronoq.v1.TaskSpec.trace_context:type_name -> cronoq.v1.TaskSpec.TraceContextEntry
 	1,  // 10: cronoq.v1.TaskInfo.status:type_name -> cronoq.v1.TaskStatus
 	0,  // 11: cronoq.v1.TaskInfo.priority:type_name -> cronoq.v1.Priority
-	28, // 12: cronoq.v1.TaskInfo.tags:type_name -> cronoq.v1.TaskInfo.TagsEntry
-	29, // 13: cronoq.v1.TaskInfo.labels:type_name -> cronoq.v1.TaskInfo.LabelsEntry
+	29, // 12: cronoq.v1.TaskInfo.tags:type_name -> cronoq.v1.TaskInfo.TagsEntry
+	30, // 13: cronoq.v1.TaskInfo.labels:type_name -> cronoq.v1.TaskInfo.LabelsEntry
 	12, // 14: cronoq.v1.TaskInfo.progress:type_name -> cronoq.v1.Progress
 	1,  // 15: cronoq.v1.TaskResult.status:type_name -> cronoq.v1.TaskStatus
 	1,  // 16: cronoq.v1.StatusEvent.status:type_name -> cronoq.v1.TaskStatus
@@ -2471,17 +2573,18 @@ var file_cronoq_v1_task_proto_depIdxs = []int32{
 	16, // 23: cronoq.v1.TaskDetail.attempts:type_name -> cronoq.v1.Attempt
 	17, // 24: cronoq.v1.TaskDetail.parents:type_name -> cronoq.v1.Parent
 	20, // 25: cronoq.v1.TaskDetail.entries:type_name -> cronoq.v1.JournalEntry
-	4,  // 26: cronoq.v1.JournalEntry.kind:type_name -> cronoq.v1.EntryKind
-	5,  // 27: cronoq.v1.JournalEntry.state:type_name -> cronoq.v1.EntryState
-	1,  // 28: cronoq.v1.JournalEntry.status:type_name -> cronoq.v1.TaskStatus
-	20, // 29: cronoq.v1.Journal.entries:type_name -> cronoq.v1.JournalEntry
-	7,  // 30: cronoq.v1.FeedEntry.level:type_name -> cronoq.v1.LogLevel
-	22, // 31: cronoq.v1.FeedEntries.entries:type_name -> cronoq.v1.FeedEntry
-	32, // [32:32] is the sub-list for method output_type
-	32, // [32:32] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	24, // 26: cronoq.v1.TaskDetail.queue:type_name -> cronoq.v1.QueuePosition
+	4,  // 27: cronoq.v1.JournalEntry.kind:type_name -> cronoq.v1.EntryKind
+	5,  // 28: cronoq.v1.JournalEntry.state:type_name -> cronoq.v1.EntryState
+	1,  // 29: cronoq.v1.JournalEntry.status:type_name -> cronoq.v1.TaskStatus
+	20, // 30: cronoq.v1.Journal.entries:type_name -> cronoq.v1.JournalEntry
+	7,  // 31: cronoq.v1.FeedEntry.level:type_name -> cronoq.v1.LogLevel
+	22, // 32: cronoq.v1.FeedEntries.entries:type_name -> cronoq.v1.FeedEntry
+	33, // [33:33] is the sub-list for method output_type
+	33, // [33:33] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_task_proto_init() }
@@ -2499,13 +2602,14 @@ func file_cronoq_v1_task_proto_init() {
 	file_cronoq_v1_task_proto_msgTypes[6].OneofWrappers = []any{}
 	file_cronoq_v1_task_proto_msgTypes[8].OneofWrappers = []any{}
 	file_cronoq_v1_task_proto_msgTypes[12].OneofWrappers = []any{}
+	file_cronoq_v1_task_proto_msgTypes[16].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_task_proto_rawDesc), len(file_cronoq_v1_task_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -39,6 +39,8 @@ const (
 	BulkAction_BULK_ACTION_CANCEL BulkAction = 1
 	// Redrive it.
 	BulkAction_BULK_ACTION_RETRY BulkAction = 2
+	// Delete it, if it has ended and no live task depends on it.
+	BulkAction_BULK_ACTION_DELETE BulkAction = 3
 )
 
 // Enum value maps for BulkAction.
@@ -47,11 +49,13 @@ var (
 		0: "BULK_ACTION_UNSPECIFIED",
 		1: "BULK_ACTION_CANCEL",
 		2: "BULK_ACTION_RETRY",
+		3: "BULK_ACTION_DELETE",
 	}
 	BulkAction_value = map[string]int32{
 		"BULK_ACTION_UNSPECIFIED": 0,
 		"BULK_ACTION_CANCEL":      1,
 		"BULK_ACTION_RETRY":       2,
+		"BULK_ACTION_DELETE":      3,
 	}
 )
 
@@ -685,7 +689,18 @@ type TaskFilter struct {
 	// Any of these tenants. Empty: all.
 	Tenants []string `protobuf:"bytes,8,rep,name=tenants,proto3" json:"tenants,omitempty"`
 	// Made by the schedule of this name. Empty: no condition.
-	Schedule      string `protobuf:"bytes,9,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	Schedule string `protobuf:"bytes,9,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	// Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
+	// characters. Empty: no condition.
+	Text string `protobuf:"bytes,11,opt,name=text,proto3" json:"text,omitempty"`
+	// Search: ended at or after this instant, in Unix nanoseconds. Absent: no condition.
+	EndedSinceUnixNs *int64 `protobuf:"varint,12,opt,name=ended_since_unix_ns,json=endedSinceUnixNs,proto3,oneof" json:"ended_since_unix_ns,omitempty"`
+	// Search: ended before this instant, in Unix nanoseconds. Absent: no condition.
+	EndedBeforeUnixNs *int64 `protobuf:"varint,13,opt,name=ended_before_unix_ns,json=endedBeforeUnixNs,proto3,oneof" json:"ended_before_unix_ns,omitempty"`
+	// Search: its message has this signature, see FailureGroup. Empty: no condition.
+	Signature string `protobuf:"bytes,14,opt,name=signature,proto3" json:"signature,omitempty"`
+	// Search: needs this resource, or any value of it. Empty: no condition.
+	Resource      string `protobuf:"bytes,15,opt,name=resource,proto3" json:"resource,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -769,6 +784,41 @@ func (x *TaskFilter) GetSchedule() string {
 	return ""
 }
 
+func (x *TaskFilter) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *TaskFilter) GetEndedSinceUnixNs() int64 {
+	if x != nil && x.EndedSinceUnixNs != nil {
+		return *x.EndedSinceUnixNs
+	}
+	return 0
+}
+
+func (x *TaskFilter) GetEndedBeforeUnixNs() int64 {
+	if x != nil && x.EndedBeforeUnixNs != nil {
+		return *x.EndedBeforeUnixNs
+	}
+	return 0
+}
+
+func (x *TaskFilter) GetSignature() string {
+	if x != nil {
+		return x.Signature
+	}
+	return ""
+}
+
+func (x *TaskFilter) GetResource() string {
+	if x != nil {
+		return x.Resource
+	}
+	return ""
+}
+
 // One step through the tasks that a filter matches.
 type BulkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -782,7 +832,10 @@ type BulkRequest struct {
 	// Go on behind this id, from `next_after` of the call before. 0: from the start.
 	After uint64 `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"`
 	// Whether to count only and change nothing.
-	DryRun        bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Set this instead of `action` if the filter has a search field. A server that would ignore
+	// those fields, and change too many tasks, then refuses the call.
+	SearchAction  BulkAction `protobuf:"varint,6,opt,name=search_action,json=searchAction,proto3,enum=cronoq.v1.BulkAction" json:"search_action,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -850,6 +903,13 @@ func (x *BulkRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *BulkRequest) GetSearchAction() BulkAction {
+	if x != nil {
+		return x.SearchAction
+	}
+	return BulkAction_BULK_ACTION_UNSPECIFIED
 }
 
 // What one step of a bulk call did.
@@ -1085,7 +1145,18 @@ type ListTasksRequest struct {
 	// Made by the schedule of this name. Empty: no condition.
 	Schedule string `protobuf:"bytes,9,opt,name=schedule,proto3" json:"schedule,omitempty"`
 	// Whether the highest ids come first; `after` then means: below this id.
-	NewestFirst   bool `protobuf:"varint,10,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
+	NewestFirst bool `protobuf:"varint,10,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
+	// Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
+	// characters. Empty: no condition.
+	Text string `protobuf:"bytes,11,opt,name=text,proto3" json:"text,omitempty"`
+	// Search: ended at or after this instant, in Unix nanoseconds. Absent: no condition.
+	EndedSinceUnixNs *int64 `protobuf:"varint,12,opt,name=ended_since_unix_ns,json=endedSinceUnixNs,proto3,oneof" json:"ended_since_unix_ns,omitempty"`
+	// Search: ended before this instant, in Unix nanoseconds. Absent: no condition.
+	EndedBeforeUnixNs *int64 `protobuf:"varint,13,opt,name=ended_before_unix_ns,json=endedBeforeUnixNs,proto3,oneof" json:"ended_before_unix_ns,omitempty"`
+	// Search: its message has this signature, see FailureGroup. Empty: no condition.
+	Signature string `protobuf:"bytes,14,opt,name=signature,proto3" json:"signature,omitempty"`
+	// Search: needs this resource, or any value of it. Empty: no condition.
+	Resource      string `protobuf:"bytes,15,opt,name=resource,proto3" json:"resource,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1190,6 +1261,41 @@ func (x *ListTasksRequest) GetNewestFirst() bool {
 	return false
 }
 
+func (x *ListTasksRequest) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *ListTasksRequest) GetEndedSinceUnixNs() int64 {
+	if x != nil && x.EndedSinceUnixNs != nil {
+		return *x.EndedSinceUnixNs
+	}
+	return 0
+}
+
+func (x *ListTasksRequest) GetEndedBeforeUnixNs() int64 {
+	if x != nil && x.EndedBeforeUnixNs != nil {
+		return *x.EndedBeforeUnixNs
+	}
+	return 0
+}
+
+func (x *ListTasksRequest) GetSignature() string {
+	if x != nil {
+		return x.Signature
+	}
+	return ""
+}
+
+func (x *ListTasksRequest) GetResource() string {
+	if x != nil {
+		return x.Resource
+	}
+	return ""
+}
+
 // One page of a listing. It may be short, or empty, and still not be the last.
 type ListTasksResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1199,8 +1305,10 @@ type ListTasksResponse struct {
 	NextAfter uint64 `protobuf:"varint,2,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
 	// Names of shards whose tasks are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,3,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Whether search fields were applied. False: the request had none, or the server predates them.
+	Searched      bool `protobuf:"varint,4,opt,name=searched,proto3" json:"searched,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListTasksResponse) Reset() {
@@ -1252,6 +1360,13 @@ func (x *ListTasksResponse) GetUnavailableShards() []string {
 		return x.UnavailableShards
 	}
 	return nil
+}
+
+func (x *ListTasksResponse) GetSearched() bool {
+	if x != nil {
+		return x.Searched
+	}
+	return false
 }
 
 // One task to wait for.
@@ -2264,6 +2379,170 @@ func (x *FeedPart) GetTaskId() uint64 {
 	return 0
 }
 
+// Tasks of one kind whose messages have the same signature.
+type FailureGroup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Their kind.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The line of the message that names the error, with numbers and ids replaced by `#`.
+	Signature string `protobuf:"bytes,2,opt,name=signature,proto3" json:"signature,omitempty"`
+	// That line as it is, of the task that ended last.
+	Example string `protobuf:"bytes,3,opt,name=example,proto3" json:"example,omitempty"`
+	// How many tasks.
+	Count uint32 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
+	// The earliest end among them, in Unix nanoseconds.
+	FirstUnixNs int64 `protobuf:"varint,5,opt,name=first_unix_ns,json=firstUnixNs,proto3" json:"first_unix_ns,omitempty"`
+	// The latest end among them, in Unix nanoseconds.
+	LastUnixNs int64 `protobuf:"varint,6,opt,name=last_unix_ns,json=lastUnixNs,proto3" json:"last_unix_ns,omitempty"`
+	// Tasks by tenant, without those that have none.
+	Tenants       map[string]uint32 `protobuf:"bytes,7,rep,name=tenants,proto3" json:"tenants,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailureGroup) Reset() {
+	*x = FailureGroup{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailureGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailureGroup) ProtoMessage() {}
+
+func (x *FailureGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
+func (*FailureGroup) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *FailureGroup) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *FailureGroup) GetSignature() string {
+	if x != nil {
+		return x.Signature
+	}
+	return ""
+}
+
+func (x *FailureGroup) GetExample() string {
+	if x != nil {
+		return x.Example
+	}
+	return ""
+}
+
+func (x *FailureGroup) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *FailureGroup) GetFirstUnixNs() int64 {
+	if x != nil {
+		return x.FirstUnixNs
+	}
+	return 0
+}
+
+func (x *FailureGroup) GetLastUnixNs() int64 {
+	if x != nil {
+		return x.LastUnixNs
+	}
+	return 0
+}
+
+func (x *FailureGroup) GetTenants() map[string]uint32 {
+	if x != nil {
+		return x.Tenants
+	}
+	return nil
+}
+
+// The groups of one page. Add up groups of the same kind and signature over the pages.
+type ListFailuresResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The groups, largest first.
+	Groups []*FailureGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
+	// Pass as `after` for the next page. 0: this was the last.
+	NextAfter uint64 `protobuf:"varint,2,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
+	// Names of shards whose tasks are missing. Empty: none are.
+	UnavailableShards []string `protobuf:"bytes,3,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *ListFailuresResponse) Reset() {
+	*x = ListFailuresResponse{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListFailuresResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListFailuresResponse) ProtoMessage() {}
+
+func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
+func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *ListFailuresResponse) GetNextAfter() uint64 {
+	if x != nil {
+		return x.NextAfter
+	}
+	return 0
+}
+
+func (x *ListFailuresResponse) GetUnavailableShards() []string {
+	if x != nil {
+		return x.UnavailableShards
+	}
+	return nil
+}
+
 var File_cronoq_v1_tasks_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_tasks_proto_rawDesc = "" +
@@ -2297,7 +2576,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\fRetryRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\")\n" +
 	"\rRetryResponse\x12\x18\n" +
-	"\aretried\x18\x01 \x01(\bR\aretried\"\xa3\x02\n" +
+	"\aretried\x18\x01 \x01(\bR\aretried\"\x8c\x04\n" +
 	"\n" +
 	"TaskFilter\x12\x14\n" +
 	"\x05pools\x18\x01 \x03(\tR\x05pools\x121\n" +
@@ -2306,16 +2585,24 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x04keys\x18\x06 \x03(\tR\x04keys\x123\n" +
 	"\x04tags\x18\a \x03(\v2\x1f.cronoq.v1.TaskFilter.TagsEntryR\x04tags\x12\x18\n" +
 	"\atenants\x18\b \x03(\tR\atenants\x12\x1a\n" +
-	"\bschedule\x18\t \x01(\tR\bschedule\x1a7\n" +
+	"\bschedule\x18\t \x01(\tR\bschedule\x12\x12\n" +
+	"\x04text\x18\v \x01(\tR\x04text\x122\n" +
+	"\x13ended_since_unix_ns\x18\f \x01(\x03H\x00R\x10endedSinceUnixNs\x88\x01\x01\x124\n" +
+	"\x14ended_before_unix_ns\x18\r \x01(\x03H\x01R\x11endedBeforeUnixNs\x88\x01\x01\x12\x1c\n" +
+	"\tsignature\x18\x0e \x01(\tR\tsignature\x12\x1a\n" +
+	"\bresource\x18\x0f \x01(\tR\bresource\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb0\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
+	"\x14_ended_since_unix_nsB\x17\n" +
+	"\x15_ended_before_unix_ns\"\xec\x01\n" +
 	"\vBulkRequest\x12-\n" +
 	"\x06filter\x18\x01 \x01(\v2\x15.cronoq.v1.TaskFilterR\x06filter\x12-\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x15.cronoq.v1.BulkActionR\x06action\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x12\x14\n" +
 	"\x05after\x18\x04 \x01(\x04R\x05after\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\x90\x01\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12:\n" +
+	"\rsearch_action\x18\x06 \x01(\x0e2\x15.cronoq.v1.BulkActionR\fsearchAction\"\x90\x01\n" +
 	"\fBulkResponse\x12\x18\n" +
 	"\amatched\x18\x01 \x01(\x04R\amatched\x12\x18\n" +
 	"\achanged\x18\x02 \x01(\x04R\achanged\x12\x1d\n" +
@@ -2328,7 +2615,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\adeleted\x18\x01 \x01(\bR\adeleted\"4\n" +
 	"\n" +
 	"GetRequest\x12&\n" +
-	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\xfe\x02\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\xe7\x04\n" +
 	"\x10ListTasksRequest\x12\x14\n" +
 	"\x05pools\x18\x01 \x03(\tR\x05pools\x121\n" +
 	"\bstatuses\x18\x02 \x03(\x0e2\x15.cronoq.v1.TaskStatusR\bstatuses\x12\x14\n" +
@@ -2340,15 +2627,23 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\atenants\x18\b \x03(\tR\atenants\x12\x1a\n" +
 	"\bschedule\x18\t \x01(\tR\bschedule\x12!\n" +
 	"\fnewest_first\x18\n" +
-	" \x01(\bR\vnewestFirst\x1a7\n" +
+	" \x01(\bR\vnewestFirst\x12\x12\n" +
+	"\x04text\x18\v \x01(\tR\x04text\x122\n" +
+	"\x13ended_since_unix_ns\x18\f \x01(\x03H\x00R\x10endedSinceUnixNs\x88\x01\x01\x124\n" +
+	"\x14ended_before_unix_ns\x18\r \x01(\x03H\x01R\x11endedBeforeUnixNs\x88\x01\x01\x12\x1c\n" +
+	"\tsignature\x18\x0e \x01(\tR\tsignature\x12\x1a\n" +
+	"\bresource\x18\x0f \x01(\tR\bresource\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8c\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
+	"\x14_ended_since_unix_nsB\x17\n" +
+	"\x15_ended_before_unix_ns\"\xa8\x01\n" +
 	"\x11ListTasksResponse\x12)\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x13.cronoq.v1.TaskInfoR\x05tasks\x12\x1d\n" +
 	"\n" +
 	"next_after\x18\x02 \x01(\x04R\tnextAfter\x12-\n" +
-	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards\"e\n" +
+	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards\x12\x1a\n" +
+	"\bsearched\x18\x04 \x01(\bR\bsearched\"e\n" +
 	"\vWaitRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12 \n" +
 	"\ttimeout_s\x18\x02 \x01(\x01H\x00R\btimeoutS\x88\x01\x01B\f\n" +
@@ -2423,12 +2718,30 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06missed\x18\x05 \x01(\x04R\x06missed\x12+\n" +
 	"\x05ended\x18\x06 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x05ended\x12\x1c\n" +
 	"\tcontinues\x18\a \x01(\bR\tcontinues\x12\x17\n" +
-	"\atask_id\x18\b \x01(\x04R\x06taskId*X\n" +
+	"\atask_id\x18\b \x01(\x04R\x06taskId\"\xb2\x02\n" +
+	"\fFailureGroup\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1c\n" +
+	"\tsignature\x18\x02 \x01(\tR\tsignature\x12\x18\n" +
+	"\aexample\x18\x03 \x01(\tR\aexample\x12\x14\n" +
+	"\x05count\x18\x04 \x01(\rR\x05count\x12\"\n" +
+	"\rfirst_unix_ns\x18\x05 \x01(\x03R\vfirstUnixNs\x12 \n" +
+	"\flast_unix_ns\x18\x06 \x01(\x03R\n" +
+	"lastUnixNs\x12>\n" +
+	"\atenants\x18\a \x03(\v2$.cronoq.v1.FailureGroup.TenantsEntryR\atenants\x1a:\n" +
+	"\fTenantsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\x95\x01\n" +
+	"\x14ListFailuresResponse\x12/\n" +
+	"\x06groups\x18\x01 \x03(\v2\x17.cronoq.v1.FailureGroupR\x06groups\x12\x1d\n" +
+	"\n" +
+	"next_after\x18\x02 \x01(\x04R\tnextAfter\x12-\n" +
+	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards*p\n" +
 	"\n" +
 	"BulkAction\x12\x1b\n" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12BULK_ACTION_CANCEL\x10\x01\x12\x15\n" +
-	"\x11BULK_ACTION_RETRY\x10\x022\xd0\b\n" +
+	"\x11BULK_ACTION_RETRY\x10\x02\x12\x16\n" +
+	"\x12BULK_ACTION_DELETE\x10\x032\x9e\t\n" +
 	"\x05Tasks\x12=\n" +
 	"\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n" +
 	"\vSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n" +
@@ -2447,7 +2760,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06Delete\x12\x18.cronoq.v1.DeleteRequest\x1a\x19.cronoq.v1.DeleteResponse\x12R\n" +
 	"\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12=\n" +
 	"\x06Signal\x12\x18.cronoq.v1.SignalRequest\x1a\x19.cronoq.v1.SignalResponse\x12;\n" +
-	"\bReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPartB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\bReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPart\x12L\n" +
+	"\fListFailures\x12\x1b.cronoq.v1.ListTasksRequest\x1a\x1f.cronoq.v1.ListFailuresResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_tasks_proto_rawDescOnce sync.Once
@@ -2462,7 +2776,7 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(BulkAction)(0),               // 0: cronoq.v1.BulkAction
 	(*SubmitRequest)(nil),         // 1: cronoq.v1.SubmitRequest
@@ -2498,91 +2812,99 @@ var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(*SignalResponse)(nil),        // 31: cronoq.v1.SignalResponse
 	(*ReadFeedRequest)(nil),       // 32: cronoq.v1.ReadFeedRequest
 	(*FeedPart)(nil),              // 33: cronoq.v1.FeedPart
-	nil,                           // 34: cronoq.v1.TaskFilter.TagsEntry
-	nil,                           // 35: cronoq.v1.ListTasksRequest.TagsEntry
-	(*TaskSpec)(nil),              // 36: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),            // 37: cronoq.v1.TaskResult
-	(*status.Status)(nil),         // 38: google.rpc.Status
-	(*TaskRef)(nil),               // 39: cronoq.v1.TaskRef
-	(TaskStatus)(0),               // 40: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),              // 41: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),           // 42: cronoq.v1.StatusEvent
-	(Feed)(0),                     // 43: cronoq.v1.Feed
-	(*TaskDetail)(nil),            // 44: cronoq.v1.TaskDetail
+	(*FailureGroup)(nil),          // 34: cronoq.v1.FailureGroup
+	(*ListFailuresResponse)(nil),  // 35: cronoq.v1.ListFailuresResponse
+	nil,                           // 36: cronoq.v1.TaskFilter.TagsEntry
+	nil,                           // 37: cronoq.v1.ListTasksRequest.TagsEntry
+	nil,                           // 38: cronoq.v1.FailureGroup.TenantsEntry
+	(*TaskSpec)(nil),              // 39: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),            // 40: cronoq.v1.TaskResult
+	(*status.Status)(nil),         // 41: google.rpc.Status
+	(*TaskRef)(nil),               // 42: cronoq.v1.TaskRef
+	(TaskStatus)(0),               // 43: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),              // 44: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),           // 45: cronoq.v1.StatusEvent
+	(Feed)(0),                     // 46: cronoq.v1.Feed
+	(*TaskDetail)(nil),            // 47: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	36, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	37, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	36, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	39, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	40, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	39, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	2,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	36, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	39, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	7,  // 5: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
 	2,  // 6: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	38, // 7: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	39, // 8: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	39, // 9: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	40, // 10: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	34, // 11: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	41, // 7: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	42, // 8: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	42, // 9: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	43, // 10: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	36, // 11: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
 	12, // 12: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
 	0,  // 13: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
-	39, // 14: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	39, // 15: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	40, // 16: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	35, // 17: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	41, // 18: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	39, // 19: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	37, // 20: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
-	23, // 21: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
-	29, // 22: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
-	39, // 23: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	38, // 24: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	42, // 25: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	36, // 26: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
-	28, // 27: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
-	38, // 28: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
-	39, // 29: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
-	39, // 30: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
-	43, // 31: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
-	40, // 32: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	1,  // 33: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	3,  // 34: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	8,  // 35: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	17, // 36: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	18, // 37: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	20, // 38: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	24, // 39: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	5,  // 40: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	21, // 41: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	24, // 42: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	10, // 43: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	13, // 44: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	17, // 45: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	15, // 46: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	26, // 47: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
-	30, // 48: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
-	32, // 49: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	2,  // 50: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	4,  // 51: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	9,  // 52: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	41, // 53: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	19, // 54: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	37, // 55: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	42, // 56: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	6,  // 57: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	22, // 58: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	25, // 59: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	11, // 60: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	14, // 61: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	44, // 62: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	16, // 63: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	27, // 64: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	31, // 65: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	33, // 66: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	50, // [50:67] is the sub-list for method output_type
-	33, // [33:50] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	0,  // 14: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
+	42, // 15: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	42, // 16: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	43, // 17: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	37, // 18: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	44, // 19: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	42, // 20: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	40, // 21: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	23, // 22: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
+	29, // 23: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
+	42, // 24: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	41, // 25: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	45, // 26: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	39, // 27: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	28, // 28: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
+	41, // 29: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	42, // 30: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	42, // 31: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	46, // 32: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	43, // 33: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	38, // 34: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	34, // 35: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
+	1,  // 36: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	3,  // 37: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	8,  // 38: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	17, // 39: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	18, // 40: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	20, // 41: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	24, // 42: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	5,  // 43: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	21, // 44: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	24, // 45: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	10, // 46: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	13, // 47: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	17, // 48: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	15, // 49: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	26, // 50: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	30, // 51: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	32, // 52: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	18, // 53: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	2,  // 54: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	4,  // 55: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	9,  // 56: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	44, // 57: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	19, // 58: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	40, // 59: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	45, // 60: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	6,  // 61: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	22, // 62: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	25, // 63: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	11, // 64: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	14, // 65: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	47, // 66: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	16, // 67: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	27, // 68: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	31, // 69: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	33, // 70: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	35, // 71: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	54, // [54:72] is the sub-list for method output_type
+	36, // [36:54] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }
@@ -2596,6 +2918,8 @@ func file_cronoq_v1_tasks_proto_init() {
 		(*SubmitOutcome_Response)(nil),
 		(*SubmitOutcome_Error)(nil),
 	}
+	file_cronoq_v1_tasks_proto_msgTypes[11].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[17].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[19].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[20].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[31].OneofWrappers = []any{}
@@ -2605,7 +2929,7 @@ func file_cronoq_v1_tasks_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   35,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -43,6 +43,7 @@ const (
 	Tasks_SubmitColumns_FullMethodName = "/cronoq.v1.Tasks/SubmitColumns"
 	Tasks_Signal_FullMethodName        = "/cronoq.v1.Tasks/Signal"
 	Tasks_ReadFeed_FullMethodName      = "/cronoq.v1.Tasks/ReadFeed"
+	Tasks_ListFailures_FullMethodName  = "/cronoq.v1.Tasks/ListFailures"
 )
 
 // TasksClient is the client API for Tasks service.
@@ -90,6 +91,9 @@ type TasksClient interface {
 	Signal(ctx context.Context, in *SignalRequest, opts ...grpc.CallOption) (*SignalResponse, error)
 	// Reads a task's log or live output after a position, and waits if there is nothing yet.
 	ReadFeed(ctx context.Context, in *ReadFeedRequest, opts ...grpc.CallOption) (*FeedPart, error)
+	// Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
+	// missed and shed tasks.
+	ListFailures(ctx context.Context, in *ListTasksRequest, opts ...grpc.CallOption) (*ListFailuresResponse, error)
 }
 
 type tasksClient struct {
@@ -297,6 +301,16 @@ func (c *tasksClient) ReadFeed(ctx context.Context, in *ReadFeedRequest, opts ..
 	return out, nil
 }
 
+func (c *tasksClient) ListFailures(ctx context.Context, in *ListTasksRequest, opts ...grpc.CallOption) (*ListFailuresResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListFailuresResponse)
+	err := c.cc.Invoke(ctx, Tasks_ListFailures_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TasksServer is the server API for Tasks service.
 // All implementations must embed UnimplementedTasksServer
 // for forward compatibility.
@@ -342,6 +356,9 @@ type TasksServer interface {
 	Signal(context.Context, *SignalRequest) (*SignalResponse, error)
 	// Reads a task's log or live output after a position, and waits if there is nothing yet.
 	ReadFeed(context.Context, *ReadFeedRequest) (*FeedPart, error)
+	// Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
+	// missed and shed tasks.
+	ListFailures(context.Context, *ListTasksRequest) (*ListFailuresResponse, error)
 	mustEmbedUnimplementedTasksServer()
 }
 
@@ -402,6 +419,9 @@ func (UnimplementedTasksServer) Signal(context.Context, *SignalRequest) (*Signal
 }
 func (UnimplementedTasksServer) ReadFeed(context.Context, *ReadFeedRequest) (*FeedPart, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadFeed not implemented")
+}
+func (UnimplementedTasksServer) ListFailures(context.Context, *ListTasksRequest) (*ListFailuresResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListFailures not implemented")
 }
 func (UnimplementedTasksServer) mustEmbedUnimplementedTasksServer() {}
 func (UnimplementedTasksServer) testEmbeddedByValue()               {}
@@ -709,6 +729,24 @@ func _Tasks_ReadFeed_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_ListFailures_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListTasksRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).ListFailures(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_ListFailures_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).ListFailures(ctx, req.(*ListTasksRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Tasks_ServiceDesc is the grpc.ServiceDesc for Tasks service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -771,6 +809,10 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReadFeed",
 			Handler:    _Tasks_ReadFeed_Handler,
+		},
+		{
+			MethodName: "ListFailures",
+			Handler:    _Tasks_ListFailures_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

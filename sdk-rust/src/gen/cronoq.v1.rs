@@ -225,6 +225,9 @@ pub struct TaskInfo {
     /// Rows in its journal. 0: it has none.
     #[prost(uint32, tag="22")]
     pub journal: u32,
+    /// Name of the worker that runs it. Empty: it is not running, or the worker gave none.
+    #[prost(string, tag="23")]
+    pub worker: ::prost::alloc::string::String,
 }
 /// How a task ended, or how it stands if it has not.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -342,6 +345,12 @@ pub struct TaskDetail {
     /// How many of the oldest entries were left out.
     #[prost(uint32, tag="7")]
     pub entries_omitted: u32,
+    /// Its position in the queue. Absent: it is not ready.
+    #[prost(message, optional, tag="8")]
+    pub queue: ::core::option::Option<QueuePosition>,
+    /// The signature of its message, see FailureGroup. Empty: it has not failed.
+    #[prost(string, tag="9")]
+    pub signature: ::prost::alloc::string::String,
 }
 /// Nothing: for calls that take or return nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -419,6 +428,19 @@ pub struct FeedEntries {
     /// The entries, in order.
     #[prost(message, repeated, tag="1")]
     pub entries: ::prost::alloc::vec::Vec<FeedEntry>,
+}
+/// Where a ready task stands in its pool's queue.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct QueuePosition {
+    /// Seconds since it became ready.
+    #[prost(double, tag="1")]
+    pub waited_s: f64,
+    /// Estimated number of tasks that start before it. Absent: the credential is bound to a tenant.
+    #[prost(uint64, optional, tag="2")]
+    pub ahead: ::core::option::Option<u64>,
+    /// Estimated seconds until it starts. Absent: nothing can run it, or no run time is known yet.
+    #[prost(double, optional, tag="3")]
+    pub start_in_s: ::core::option::Option<f64>,
 }
 /// The class of a task: the coarse part of its rank among tasks that are ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -838,6 +860,15 @@ pub struct PoolSnapshot {
     /// Seconds that the longest waiting ready task has waited. 0: none is ready.
     #[prost(double, tag="22")]
     pub oldest_ready_s: f64,
+    /// Tasks that are ready.
+    #[prost(uint64, tag="30")]
+    pub ready: u64,
+    /// Tasks that wait for their next attempt after a failure.
+    #[prost(uint64, tag="31")]
+    pub retrying: u64,
+    /// What the longest waiting ready task waits for, for people. Empty: nothing.
+    #[prost(string, repeated, tag="32")]
+    pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Workers of one pool with equal labels.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1153,6 +1184,10 @@ pub struct SetResourceRequest {
     /// Token bucket: most tokens there can be, at least 1. Absent: as it is.
     #[prost(uint32, optional, tag="4")]
     pub burst: ::core::option::Option<u32>,
+    /// Whether to go back to the configured size; for `name:value`, to that of the other values.
+    /// Excludes the figures above.
+    #[prost(bool, tag="5")]
+    pub restore: bool,
 }
 /// The pools.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1254,6 +1289,12 @@ pub struct RecurringInfo {
     /// Occurrences that were missed.
     #[prost(enumeration="CatchUp", tag="12")]
     pub catch_up: i32,
+    /// When an occurrence was last skipped, in Unix nanoseconds. Absent: never.
+    #[prost(int64, optional, tag="13")]
+    pub skipped_unix_ns: ::core::option::Option<i64>,
+    /// Why, for people. Empty: none was skipped.
+    #[prost(string, tag="14")]
+    pub skip_reason: ::prost::alloc::string::String,
 }
 /// The schedules.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1329,6 +1370,147 @@ pub struct RefusedRowsResponse {
     /// Rows put back or deleted.
     #[prost(uint64, tag="1")]
     pub changed: u64,
+}
+/// Which tenants and resource values to show.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetLoadRequest {
+    /// Part of their name, in any case. Empty: all.
+    #[prost(string, tag="1")]
+    pub text: ::prost::alloc::string::String,
+    /// Most tenants and most values of each shard, up to 1000. 0: 50.
+    #[prost(uint32, tag="2")]
+    pub limit: u32,
+}
+/// One tenant in one pool. Counters run since the leader took over.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TenantLoad {
+    /// The tenant.
+    #[prost(string, tag="1")]
+    pub tenant: ::prost::alloc::string::String,
+    /// The pool.
+    #[prost(string, tag="2")]
+    pub pool: ::prost::alloc::string::String,
+    /// Tasks that have not ended and do not run.
+    #[prost(uint64, tag="3")]
+    pub pending: u64,
+    /// Those of them that are ready.
+    #[prost(uint64, tag="4")]
+    pub ready: u64,
+    /// Tasks that run.
+    #[prost(uint64, tag="5")]
+    pub running: u64,
+    /// Tasks that succeeded.
+    #[prost(uint64, tag="6")]
+    pub succeeded: u64,
+    /// Tasks that ended as failed or dead-lettered.
+    #[prost(uint64, tag="7")]
+    pub failed: u64,
+    /// Slot seconds used by attempts that have ended.
+    #[prost(double, tag="8")]
+    pub used_s: f64,
+    /// The same for attempts that ended in the last five to ten minutes.
+    #[prost(double, tag="9")]
+    pub recent_s: f64,
+}
+/// Who causes the load.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetLoadResponse {
+    /// Shard by shard, the busiest first: by live tasks, then by recent slot time.
+    #[prost(message, repeated, tag="1")]
+    pub tenants: ::prost::alloc::vec::Vec<TenantLoad>,
+    /// The configured resources, and the values with the most waiting tasks.
+    #[prost(message, repeated, tag="2")]
+    pub resources: ::prost::alloc::vec::Vec<Resource>,
+    /// Kinds of recent tasks; at most 200 for each pool.
+    #[prost(string, repeated, tag="3")]
+    pub kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of shards that are missing. Empty: none are.
+    #[prost(string, repeated, tag="4")]
+    pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// How far to look back.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetHistoryRequest {
+    /// Seconds, 600 to 86400. 0: an hour.
+    #[prost(uint32, tag="1")]
+    pub span_s: u32,
+}
+/// One pool during one interval, a 120th of the span.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryPoint {
+    /// Start of the interval, in Unix nanoseconds.
+    #[prost(int64, tag="1")]
+    pub at_unix_ns: i64,
+    /// Attempts started per second.
+    #[prost(double, tag="2")]
+    pub started: f64,
+    /// Tasks ended per second, by status in snake case, without zeros.
+    #[prost(map="string, double", tag="3")]
+    pub ended: ::std::collections::HashMap<::prost::alloc::string::String, f64>,
+    /// Mean seconds that the started attempts had been ready.
+    #[prost(double, tag="4")]
+    pub wait_s: f64,
+    /// Pending tasks at its end.
+    #[prost(uint64, tag="5")]
+    pub pending: u64,
+}
+/// The history of one pool, as far as its leader's process has seen it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PoolHistory {
+    /// The pool.
+    #[prost(string, tag="1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Oldest first.
+    #[prost(message, repeated, tag="2")]
+    pub points: ::prost::alloc::vec::Vec<HistoryPoint>,
+}
+/// The history of all pools.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetHistoryResponse {
+    /// The pools.
+    #[prost(message, repeated, tag="1")]
+    pub pools: ::prost::alloc::vec::Vec<PoolHistory>,
+    /// Names of shards that are missing. Empty: none are.
+    #[prost(string, repeated, tag="2")]
+    pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// One server process.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ServerInfo {
+    /// Its host name and gRPC port.
+    #[prost(string, tag="1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its shard. Empty: there are none.
+    #[prost(string, tag="2")]
+    pub shard: ::prost::alloc::string::String,
+    /// Its version.
+    #[prost(string, tag="3")]
+    pub version: ::prost::alloc::string::String,
+    /// Whether it leads.
+    #[prost(bool, tag="4")]
+    pub leader: bool,
+    /// Why it could not take over. Empty: it could, or leads.
+    #[prost(string, tag="5")]
+    pub blocker: ::prost::alloc::string::String,
+    /// Seconds since its last report.
+    #[prost(double, tag="6")]
+    pub age_s: f64,
+    /// Settings that changed in a reload and take effect only after a restart.
+    #[prost(string, repeated, tag="7")]
+    pub restart_required: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Settings in which it differs from its leader.
+    #[prost(string, repeated, tag="8")]
+    pub differing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The servers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListServersResponse {
+    /// Shard by shard, the leader first.
+    #[prost(message, repeated, tag="1")]
+    pub servers: ::prost::alloc::vec::Vec<ServerInfo>,
+    /// Names of shards that are missing. Empty: none are.
+    #[prost(string, repeated, tag="2")]
+    pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What happens while occurrences of a schedule overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -1825,6 +2007,22 @@ pub struct TaskFilter {
     /// Made by the schedule of this name. Empty: no condition.
     #[prost(string, tag="9")]
     pub schedule: ::prost::alloc::string::String,
+    /// Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
+    /// characters. Empty: no condition.
+    #[prost(string, tag="11")]
+    pub text: ::prost::alloc::string::String,
+    /// Search: ended at or after this instant, in Unix nanoseconds. Absent: no condition.
+    #[prost(int64, optional, tag="12")]
+    pub ended_since_unix_ns: ::core::option::Option<i64>,
+    /// Search: ended before this instant, in Unix nanoseconds. Absent: no condition.
+    #[prost(int64, optional, tag="13")]
+    pub ended_before_unix_ns: ::core::option::Option<i64>,
+    /// Search: its message has this signature, see FailureGroup. Empty: no condition.
+    #[prost(string, tag="14")]
+    pub signature: ::prost::alloc::string::String,
+    /// Search: needs this resource, or any value of it. Empty: no condition.
+    #[prost(string, tag="15")]
+    pub resource: ::prost::alloc::string::String,
 }
 /// One step through the tasks that a filter matches.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1845,6 +2043,10 @@ pub struct BulkRequest {
     /// Whether to count only and change nothing.
     #[prost(bool, tag="5")]
     pub dry_run: bool,
+    /// Set this instead of `action` if the filter has a search field. A server that would ignore
+    /// those fields, and change too many tasks, then refuses the call.
+    #[prost(enumeration="BulkAction", tag="6")]
+    pub search_action: i32,
 }
 /// What one step of a bulk call did.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1916,6 +2118,22 @@ pub struct ListTasksRequest {
     /// Whether the highest ids come first; `after` then means: below this id.
     #[prost(bool, tag="10")]
     pub newest_first: bool,
+    /// Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
+    /// characters. Empty: no condition.
+    #[prost(string, tag="11")]
+    pub text: ::prost::alloc::string::String,
+    /// Search: ended at or after this instant, in Unix nanoseconds. Absent: no condition.
+    #[prost(int64, optional, tag="12")]
+    pub ended_since_unix_ns: ::core::option::Option<i64>,
+    /// Search: ended before this instant, in Unix nanoseconds. Absent: no condition.
+    #[prost(int64, optional, tag="13")]
+    pub ended_before_unix_ns: ::core::option::Option<i64>,
+    /// Search: its message has this signature, see FailureGroup. Empty: no condition.
+    #[prost(string, tag="14")]
+    pub signature: ::prost::alloc::string::String,
+    /// Search: needs this resource, or any value of it. Empty: no condition.
+    #[prost(string, tag="15")]
+    pub resource: ::prost::alloc::string::String,
 }
 /// One page of a listing. It may be short, or empty, and still not be the last.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1929,6 +2147,9 @@ pub struct ListTasksResponse {
     /// Names of shards whose tasks are missing. Empty: none are.
     #[prost(string, repeated, tag="3")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether search fields were applied. False: the request had none, or the server predates them.
+    #[prost(bool, tag="4")]
+    pub searched: bool,
 }
 /// One task to wait for.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2154,6 +2375,44 @@ pub struct FeedPart {
     #[prost(uint64, tag="8")]
     pub task_id: u64,
 }
+/// Tasks of one kind whose messages have the same signature.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FailureGroup {
+    /// Their kind.
+    #[prost(string, tag="1")]
+    pub kind: ::prost::alloc::string::String,
+    /// The line of the message that names the error, with numbers and ids replaced by `#`.
+    #[prost(string, tag="2")]
+    pub signature: ::prost::alloc::string::String,
+    /// That line as it is, of the task that ended last.
+    #[prost(string, tag="3")]
+    pub example: ::prost::alloc::string::String,
+    /// How many tasks.
+    #[prost(uint32, tag="4")]
+    pub count: u32,
+    /// The earliest end among them, in Unix nanoseconds.
+    #[prost(int64, tag="5")]
+    pub first_unix_ns: i64,
+    /// The latest end among them, in Unix nanoseconds.
+    #[prost(int64, tag="6")]
+    pub last_unix_ns: i64,
+    /// Tasks by tenant, without those that have none.
+    #[prost(map="string, uint32", tag="7")]
+    pub tenants: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
+}
+/// The groups of one page. Add up groups of the same kind and signature over the pages.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListFailuresResponse {
+    /// The groups, largest first.
+    #[prost(message, repeated, tag="1")]
+    pub groups: ::prost::alloc::vec::Vec<FailureGroup>,
+    /// Pass as `after` for the next page. 0: this was the last.
+    #[prost(uint64, tag="2")]
+    pub next_after: u64,
+    /// Names of shards whose tasks are missing. Empty: none are.
+    #[prost(string, repeated, tag="3")]
+    pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// What a bulk call does to each task that it finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2164,6 +2423,8 @@ pub enum BulkAction {
     Cancel = 1,
     /// Redrive it.
     Retry = 2,
+    /// Delete it, if it has ended and no live task depends on it.
+    Delete = 3,
 }
 impl BulkAction {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2175,6 +2436,7 @@ impl BulkAction {
             Self::Unspecified => "BULK_ACTION_UNSPECIFIED",
             Self::Cancel => "BULK_ACTION_CANCEL",
             Self::Retry => "BULK_ACTION_RETRY",
+            Self::Delete => "BULK_ACTION_DELETE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2183,6 +2445,7 @@ impl BulkAction {
             "BULK_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
             "BULK_ACTION_CANCEL" => Some(Self::Cancel),
             "BULK_ACTION_RETRY" => Some(Self::Retry),
+            "BULK_ACTION_DELETE" => Some(Self::Delete),
             _ => None,
         }
     }

@@ -169,6 +169,9 @@ class PoolSnapshot(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     OLDEST_READY_S_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    RETRYING_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     capacity: _builtins.int
@@ -209,6 +212,10 @@ class PoolSnapshot(_message.Message):
     """Whether it is paused."""
     oldest_ready_s: _builtins.float
     """Seconds that the longest waiting ready task has waited. 0: none is ready."""
+    ready: _builtins.int
+    """Tasks that are ready."""
+    retrying: _builtins.int
+    """Tasks that wait for their next attempt after a failure."""
     @_builtins.property
     def pending_by_class(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Pending tasks by class: critical, high, normal, low."""
@@ -216,6 +223,10 @@ class PoolSnapshot(_message.Message):
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkerGroup]:
         """Its workers, grouped by equal labels."""
+
+    @_builtins.property
+    def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the longest waiting ready task waits for, for people. Empty: nothing."""
 
     def __init__(
         self,
@@ -242,10 +253,13 @@ class PoolSnapshot(_message.Message):
         groups: _abc.Iterable[Global___WorkerGroup] | None = ...,
         paused: _builtins.bool = ...,
         oldest_ready_s: _builtins.float = ...,
+        ready: _builtins.int = ...,
+        retrying: _builtins.int = ...,
+        waiting_for: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "held", b"held", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "reservations", b"reservations", "schedule_efficiency", b"schedule_efficiency", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "workers_connected", b"workers_connected"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "held", b"held", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -934,6 +948,7 @@ class SetResourceRequest(_message.Message):
     PERMITS_FIELD_NUMBER: _builtins.int
     RATE_FIELD_NUMBER: _builtins.int
     BURST_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name. Required."""
     permits: _builtins.int
@@ -942,6 +957,10 @@ class SetResourceRequest(_message.Message):
     """Token bucket: tokens that come back per second, above 0. Absent: as it is."""
     burst: _builtins.int
     """Token bucket: most tokens there can be, at least 1. Absent: as it is."""
+    restore: _builtins.bool
+    """Whether to go back to the configured size; for `name:value`, to that of the other values.
+    Excludes the figures above.
+    """
     def __init__(
         self,
         *,
@@ -949,10 +968,11 @@ class SetResourceRequest(_message.Message):
         permits: _builtins.int | None = ...,
         rate: _builtins.float | None = ...,
         burst: _builtins.int | None = ...,
+        restore: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_permits", b"_permits", "_rate", b"_rate", "burst", b"burst", "permits", b"permits", "rate", b"rate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_permits", b"_permits", "_rate", b"_rate", "burst", b"burst", "name", b"name", "permits", b"permits", "rate", b"rate"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_permits", b"_permits", "_rate", b"_rate", "burst", b"burst", "name", b"name", "permits", b"permits", "rate", b"rate", "restore", b"restore"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__burst: _TypeAlias = _typing.Literal["burst"]  # noqa: Y015
     _WhichOneofArgType__burst: _TypeAlias = _typing.Literal["_burst", b"_burst"]  # noqa: Y015
@@ -1155,6 +1175,8 @@ class RecurringInfo(_message.Message):
     GAP_FIELD_NUMBER: _builtins.int
     FOLD_FIELD_NUMBER: _builtins.int
     CATCH_UP_FIELD_NUMBER: _builtins.int
+    SKIPPED_UNIX_NS_FIELD_NUMBER: _builtins.int
+    SKIP_REASON_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     cron: _builtins.str
@@ -1179,6 +1201,10 @@ class RecurringInfo(_message.Message):
     """Local times that a clock change repeats."""
     catch_up: Global___CatchUp.ValueType
     """Occurrences that were missed."""
+    skipped_unix_ns: _builtins.int
+    """When an occurrence was last skipped, in Unix nanoseconds. Absent: never."""
+    skip_reason: _builtins.str
+    """Why, for people. Empty: none was skipped."""
     def __init__(
         self,
         *,
@@ -1194,19 +1220,25 @@ class RecurringInfo(_message.Message):
         gap: Global___Gap.ValueType = ...,
         fold: Global___Fold.ValueType = ...,
         catch_up: Global___CatchUp.ValueType = ...,
+        skipped_unix_ns: _builtins.int | None = ...,
+        skip_reason: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "last_task_id", b"last_task_id", "next_unix_ns", b"next_unix_ns"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "last_task_id", b"last_task_id", "next_unix_ns", b"next_unix_ns", "skipped_unix_ns", b"skipped_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "catch_up", b"catch_up", "cron", b"cron", "fold", b"fold", "gap", b"gap", "kind", b"kind", "last_task_id", b"last_task_id", "name", b"name", "next_unix_ns", b"next_unix_ns", "overlap", b"overlap", "paused", b"paused", "pool", b"pool", "tz", b"tz"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "catch_up", b"catch_up", "cron", b"cron", "fold", b"fold", "gap", b"gap", "kind", b"kind", "last_task_id", b"last_task_id", "name", b"name", "next_unix_ns", b"next_unix_ns", "overlap", b"overlap", "paused", b"paused", "pool", b"pool", "skip_reason", b"skip_reason", "skipped_unix_ns", b"skipped_unix_ns", "tz", b"tz"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_task_id: _TypeAlias = _typing.Literal["last_task_id"]  # noqa: Y015
     _WhichOneofArgType__last_task_id: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id"]  # noqa: Y015
     _WhichOneofReturnType__next_unix_ns: _TypeAlias = _typing.Literal["next_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__next_unix_ns: _TypeAlias = _typing.Literal["_next_unix_ns", b"_next_unix_ns"]  # noqa: Y015
+    _WhichOneofReturnType__skipped_unix_ns: _TypeAlias = _typing.Literal["skipped_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__skipped_unix_ns: _TypeAlias = _typing.Literal["_skipped_unix_ns", b"_skipped_unix_ns"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_task_id) -> _WhichOneofReturnType__last_task_id | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__next_unix_ns) -> _WhichOneofReturnType__next_unix_ns | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__skipped_unix_ns) -> _WhichOneofReturnType__skipped_unix_ns | None: ...
 
 Global___RecurringInfo: _TypeAlias = RecurringInfo  # noqa: Y015
 
@@ -1395,3 +1427,349 @@ class RefusedRowsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RefusedRowsResponse: _TypeAlias = RefusedRowsResponse  # noqa: Y015
+
+@_typing.final
+class GetLoadRequest(_message.Message):
+    """Which tenants and resource values to show."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """Part of their name, in any case. Empty: all."""
+    limit: _builtins.int
+    """Most tenants and most values of each shard, up to 1000. 0: 50."""
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLoadRequest: _TypeAlias = GetLoadRequest  # noqa: Y015
+
+@_typing.final
+class TenantLoad(_message.Message):
+    """One tenant in one pool. Counters run since the leader took over."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    SUCCEEDED_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    USED_S_FIELD_NUMBER: _builtins.int
+    RECENT_S_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The tenant."""
+    pool: _builtins.str
+    """The pool."""
+    pending: _builtins.int
+    """Tasks that have not ended and do not run."""
+    ready: _builtins.int
+    """Those of them that are ready."""
+    running: _builtins.int
+    """Tasks that run."""
+    succeeded: _builtins.int
+    """Tasks that succeeded."""
+    failed: _builtins.int
+    """Tasks that ended as failed or dead-lettered."""
+    used_s: _builtins.float
+    """Slot seconds used by attempts that have ended."""
+    recent_s: _builtins.float
+    """The same for attempts that ended in the last five to ten minutes."""
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        pool: _builtins.str = ...,
+        pending: _builtins.int = ...,
+        ready: _builtins.int = ...,
+        running: _builtins.int = ...,
+        succeeded: _builtins.int = ...,
+        failed: _builtins.int = ...,
+        used_s: _builtins.float = ...,
+        recent_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "pending", b"pending", "pool", b"pool", "ready", b"ready", "recent_s", b"recent_s", "running", b"running", "succeeded", b"succeeded", "tenant", b"tenant", "used_s", b"used_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TenantLoad: _TypeAlias = TenantLoad  # noqa: Y015
+
+@_typing.final
+class GetLoadResponse(_message.Message):
+    """Who causes the load."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANTS_FIELD_NUMBER: _builtins.int
+    RESOURCES_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantLoad]:
+        """Shard by shard, the busiest first: by live tasks, then by recent slot time."""
+
+    @_builtins.property
+    def resources(self) -> _containers.RepeatedCompositeFieldContainer[Global___Resource]:
+        """The configured resources, and the values with the most waiting tasks."""
+
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Kinds of recent tasks; at most 200 for each pool."""
+
+    @_builtins.property
+    def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of shards that are missing. Empty: none are."""
+
+    def __init__(
+        self,
+        *,
+        tenants: _abc.Iterable[Global___TenantLoad] | None = ...,
+        resources: _abc.Iterable[Global___Resource] | None = ...,
+        kinds: _abc.Iterable[_builtins.str] | None = ...,
+        unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "resources", b"resources", "tenants", b"tenants", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
+
+@_typing.final
+class GetHistoryRequest(_message.Message):
+    """How far to look back."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPAN_S_FIELD_NUMBER: _builtins.int
+    span_s: _builtins.int
+    """Seconds, 600 to 86400. 0: an hour."""
+    def __init__(
+        self,
+        *,
+        span_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["span_s", b"span_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetHistoryRequest: _TypeAlias = GetHistoryRequest  # noqa: Y015
+
+@_typing.final
+class HistoryPoint(_message.Message):
+    """One pool during one interval, a 120th of the span."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class EndedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    AT_UNIX_NS_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    WAIT_S_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    at_unix_ns: _builtins.int
+    """Start of the interval, in Unix nanoseconds."""
+    started: _builtins.float
+    """Attempts started per second."""
+    wait_s: _builtins.float
+    """Mean seconds that the started attempts had been ready."""
+    pending: _builtins.int
+    """Pending tasks at its end."""
+    @_builtins.property
+    def ended(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """Tasks ended per second, by status in snake case, without zeros."""
+
+    def __init__(
+        self,
+        *,
+        at_unix_ns: _builtins.int = ...,
+        started: _builtins.float = ...,
+        ended: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        wait_s: _builtins.float = ...,
+        pending: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ns", b"at_unix_ns", "ended", b"ended", "pending", b"pending", "started", b"started", "wait_s", b"wait_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HistoryPoint: _TypeAlias = HistoryPoint  # noqa: Y015
+
+@_typing.final
+class PoolHistory(_message.Message):
+    """The history of one pool, as far as its leader's process has seen it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    POINTS_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """The pool."""
+    @_builtins.property
+    def points(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryPoint]:
+        """Oldest first."""
+
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+        points: _abc.Iterable[Global___HistoryPoint] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["points", b"points", "pool", b"pool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PoolHistory: _TypeAlias = PoolHistory  # noqa: Y015
+
+@_typing.final
+class GetHistoryResponse(_message.Message):
+    """The history of all pools."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOLS_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolHistory]:
+        """The pools."""
+
+    @_builtins.property
+    def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of shards that are missing. Empty: none are."""
+
+    def __init__(
+        self,
+        *,
+        pools: _abc.Iterable[Global___PoolHistory] | None = ...,
+        unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetHistoryResponse: _TypeAlias = GetHistoryResponse  # noqa: Y015
+
+@_typing.final
+class ServerInfo(_message.Message):
+    """One server process."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    BLOCKER_FIELD_NUMBER: _builtins.int
+    AGE_S_FIELD_NUMBER: _builtins.int
+    RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
+    DIFFERING_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its host name and gRPC port."""
+    shard: _builtins.str
+    """Its shard. Empty: there are none."""
+    version: _builtins.str
+    """Its version."""
+    leader: _builtins.bool
+    """Whether it leads."""
+    blocker: _builtins.str
+    """Why it could not take over. Empty: it could, or leads."""
+    age_s: _builtins.float
+    """Seconds since its last report."""
+    @_builtins.property
+    def restart_required(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Settings that changed in a reload and take effect only after a restart."""
+
+    @_builtins.property
+    def differing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Settings in which it differs from its leader."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        shard: _builtins.str = ...,
+        version: _builtins.str = ...,
+        leader: _builtins.bool = ...,
+        blocker: _builtins.str = ...,
+        age_s: _builtins.float = ...,
+        restart_required: _abc.Iterable[_builtins.str] | None = ...,
+        differing: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "blocker", b"blocker", "differing", b"differing", "leader", b"leader", "name", b"name", "restart_required", b"restart_required", "shard", b"shard", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServerInfo: _TypeAlias = ServerInfo  # noqa: Y015
+
+@_typing.final
+class ListServersResponse(_message.Message):
+    """The servers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVERS_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def servers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServerInfo]:
+        """Shard by shard, the leader first."""
+
+    @_builtins.property
+    def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of shards that are missing. Empty: none are."""
+
+    def __init__(
+        self,
+        *,
+        servers: _abc.Iterable[Global___ServerInfo] | None = ...,
+        unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["servers", b"servers", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListServersResponse: _TypeAlias = ListServersResponse  # noqa: Y015

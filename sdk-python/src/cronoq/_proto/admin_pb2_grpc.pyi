@@ -57,6 +57,12 @@ class AdminStub:
     """Puts refused rows of an outbox back among the waiting ones."""
     DropOutbox: _aio.UnaryUnaryMultiCallable[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse]
     """Deletes refused rows of an outbox."""
+    GetLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetLoadRequest, _admin_pb2.GetLoadResponse]
+    """Shows the busiest tenants and resource values, and the kinds in use."""
+    GetHistory: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetHistoryRequest, _admin_pb2.GetHistoryResponse]
+    """Shows each pool's figures over the last hours."""
+    ListServers: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _admin_pb2.ListServersResponse]
+    """Lists leaders and standbys, and compares their settings."""
 
 class AdminServicer:
     """Looking at pools, workers, schedules and resources, and changing them."""
@@ -186,5 +192,26 @@ class AdminServicer:
         context: _aio.ServicerContext[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse],
     ) -> _abc.Awaitable[_admin_pb2.RefusedRowsResponse]:
         """Deletes refused rows of an outbox."""
+
+    def GetLoad(
+        self,
+        request: _admin_pb2.GetLoadRequest,
+        context: _aio.ServicerContext[_admin_pb2.GetLoadRequest, _admin_pb2.GetLoadResponse],
+    ) -> _abc.Awaitable[_admin_pb2.GetLoadResponse]:
+        """Shows the busiest tenants and resource values, and the kinds in use."""
+
+    def GetHistory(
+        self,
+        request: _admin_pb2.GetHistoryRequest,
+        context: _aio.ServicerContext[_admin_pb2.GetHistoryRequest, _admin_pb2.GetHistoryResponse],
+    ) -> _abc.Awaitable[_admin_pb2.GetHistoryResponse]:
+        """Shows each pool's figures over the last hours."""
+
+    def ListServers(
+        self,
+        request: _task_pb2.Empty,
+        context: _aio.ServicerContext[_task_pb2.Empty, _admin_pb2.ListServersResponse],
+    ) -> _abc.Awaitable[_admin_pb2.ListServersResponse]:
+        """Lists leaders and standbys, and compares their settings."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _aio.Server) -> None: ...

@@ -38,6 +38,8 @@ class _BulkActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BulkAction
     """Cancel it."""
     BULK_ACTION_RETRY: _BulkAction.ValueType  # 2
     """Redrive it."""
+    BULK_ACTION_DELETE: _BulkAction.ValueType  # 3
+    """Delete it, if it has ended and no live task depends on it."""
 
 class BulkAction(_BulkAction, metaclass=_BulkActionEnumTypeWrapper):
     """What a bulk call does to each task that it finds."""
@@ -48,6 +50,8 @@ BULK_ACTION_CANCEL: BulkAction.ValueType  # 1
 """Cancel it."""
 BULK_ACTION_RETRY: BulkAction.ValueType  # 2
 """Redrive it."""
+BULK_ACTION_DELETE: BulkAction.ValueType  # 3
+"""Delete it, if it has ended and no live task depends on it."""
 Global___BulkAction: _TypeAlias = BulkAction  # noqa: Y015
 
 @_typing.final
@@ -377,8 +381,25 @@ class TaskFilter(_message.Message):
     TAGS_FIELD_NUMBER: _builtins.int
     TENANTS_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    ENDED_SINCE_UNIX_NS_FIELD_NUMBER: _builtins.int
+    ENDED_BEFORE_UNIX_NS_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    RESOURCE_FIELD_NUMBER: _builtins.int
     schedule: _builtins.str
     """Made by the schedule of this name. Empty: no condition."""
+    text: _builtins.str
+    """Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
+    characters. Empty: no condition.
+    """
+    ended_since_unix_ns: _builtins.int
+    """Search: ended at or after this instant, in Unix nanoseconds. Absent: no condition."""
+    ended_before_unix_ns: _builtins.int
+    """Search: ended before this instant, in Unix nanoseconds. Absent: no condition."""
+    signature: _builtins.str
+    """Search: its message has this signature, see FailureGroup. Empty: no condition."""
+    resource: _builtins.str
+    """Search: needs this resource, or any value of it. Empty: no condition."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any of these pools. Empty: all that the caller may use."""
@@ -413,12 +434,24 @@ class TaskFilter(_message.Message):
         tags: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         tenants: _abc.Iterable[_builtins.str] | None = ...,
         schedule: _builtins.str = ...,
+        text: _builtins.str = ...,
+        ended_since_unix_ns: _builtins.int | None = ...,
+        ended_before_unix_ns: _builtins.int | None = ...,
+        signature: _builtins.str = ...,
+        resource: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "kinds", b"kinds", "pools", b"pools", "schedule", b"schedule", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "keys", b"keys", "kinds", b"kinds", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "signature", b"signature", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__ended_before_unix_ns: _TypeAlias = _typing.Literal["ended_before_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__ended_before_unix_ns: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns"]  # noqa: Y015
+    _WhichOneofReturnType__ended_since_unix_ns: _TypeAlias = _typing.Literal["ended_since_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__ended_since_unix_ns: _TypeAlias = _typing.Literal["_ended_since_unix_ns", b"_ended_since_unix_ns"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ended_before_unix_ns) -> _WhichOneofReturnType__ended_before_unix_ns | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ended_since_unix_ns) -> _WhichOneofReturnType__ended_since_unix_ns | None: ...
 
 Global___TaskFilter: _TypeAlias = TaskFilter  # noqa: Y015
 
@@ -433,6 +466,7 @@ class BulkRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    SEARCH_ACTION_FIELD_NUMBER: _builtins.int
     action: Global___BulkAction.ValueType
     """What to do to each. Required."""
     limit: _builtins.int
@@ -443,6 +477,10 @@ class BulkRequest(_message.Message):
     """Go on behind this id, from `next_after` of the call before. 0: from the start."""
     dry_run: _builtins.bool
     """Whether to count only and change nothing."""
+    search_action: Global___BulkAction.ValueType
+    """Set this instead of `action` if the filter has a search field. A server that would ignore
+    those fields, and change too many tasks, then refuses the call.
+    """
     @_builtins.property
     def filter(self) -> Global___TaskFilter:
         """Which tasks. Absent: all that the caller may use."""
@@ -455,10 +493,11 @@ class BulkRequest(_message.Message):
         limit: _builtins.int = ...,
         after: _builtins.int = ...,
         dry_run: _builtins.bool = ...,
+        search_action: Global___BulkAction.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "dry_run", b"dry_run", "filter", b"filter", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "dry_run", b"dry_run", "filter", b"filter", "limit", b"limit", "search_action", b"search_action"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -606,6 +645,11 @@ class ListTasksRequest(_message.Message):
     TENANTS_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    ENDED_SINCE_UNIX_NS_FIELD_NUMBER: _builtins.int
+    ENDED_BEFORE_UNIX_NS_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    RESOURCE_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Go on behind this id, from `next_after` of the page before. 0: from the start."""
     limit: _builtins.int
@@ -614,6 +658,18 @@ class ListTasksRequest(_message.Message):
     """Made by the schedule of this name. Empty: no condition."""
     newest_first: _builtins.bool
     """Whether the highest ids come first; `after` then means: below this id."""
+    text: _builtins.str
+    """Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
+    characters. Empty: no condition.
+    """
+    ended_since_unix_ns: _builtins.int
+    """Search: ended at or after this instant, in Unix nanoseconds. Absent: no condition."""
+    ended_before_unix_ns: _builtins.int
+    """Search: ended before this instant, in Unix nanoseconds. Absent: no condition."""
+    signature: _builtins.str
+    """Search: its message has this signature, see FailureGroup. Empty: no condition."""
+    resource: _builtins.str
+    """Search: needs this resource, or any value of it. Empty: no condition."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any of these pools. Empty: all that the caller may use."""
@@ -651,12 +707,24 @@ class ListTasksRequest(_message.Message):
         tenants: _abc.Iterable[_builtins.str] | None = ...,
         schedule: _builtins.str = ...,
         newest_first: _builtins.bool = ...,
+        text: _builtins.str = ...,
+        ended_since_unix_ns: _builtins.int | None = ...,
+        ended_before_unix_ns: _builtins.int | None = ...,
+        signature: _builtins.str = ...,
+        resource: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "keys", b"keys", "kinds", b"kinds", "limit", b"limit", "newest_first", b"newest_first", "pools", b"pools", "schedule", b"schedule", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "after", b"after", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "keys", b"keys", "kinds", b"kinds", "limit", b"limit", "newest_first", b"newest_first", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "signature", b"signature", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__ended_before_unix_ns: _TypeAlias = _typing.Literal["ended_before_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__ended_before_unix_ns: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns"]  # noqa: Y015
+    _WhichOneofReturnType__ended_since_unix_ns: _TypeAlias = _typing.Literal["ended_since_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__ended_since_unix_ns: _TypeAlias = _typing.Literal["_ended_since_unix_ns", b"_ended_since_unix_ns"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ended_before_unix_ns) -> _WhichOneofReturnType__ended_before_unix_ns | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ended_since_unix_ns) -> _WhichOneofReturnType__ended_since_unix_ns | None: ...
 
 Global___ListTasksRequest: _TypeAlias = ListTasksRequest  # noqa: Y015
 
@@ -669,8 +737,11 @@ class ListTasksResponse(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     NEXT_AFTER_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    SEARCHED_FIELD_NUMBER: _builtins.int
     next_after: _builtins.int
     """Pass as `after` for the next page. 0: this was the last."""
+    searched: _builtins.bool
+    """Whether search fields were applied. False: the request had none, or the server predates them."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskInfo]:
         """The tasks, in the order of their ids."""
@@ -685,10 +756,11 @@ class ListTasksResponse(_message.Message):
         tasks: _abc.Iterable[_task_pb2.TaskInfo] | None = ...,
         next_after: _builtins.int = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        searched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_after", b"next_after", "tasks", b"tasks", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_after", b"next_after", "searched", b"searched", "tasks", b"tasks", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1227,3 +1299,105 @@ class FeedPart(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FeedPart: _TypeAlias = FeedPart  # noqa: Y015
+
+@_typing.final
+class FailureGroup(_message.Message):
+    """Tasks of one kind whose messages have the same signature."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TenantsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    KIND_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    EXAMPLE_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    FIRST_UNIX_NS_FIELD_NUMBER: _builtins.int
+    LAST_UNIX_NS_FIELD_NUMBER: _builtins.int
+    TENANTS_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """Their kind."""
+    signature: _builtins.str
+    """The line of the message that names the error, with numbers and ids replaced by `#`."""
+    example: _builtins.str
+    """That line as it is, of the task that ended last."""
+    count: _builtins.int
+    """How many tasks."""
+    first_unix_ns: _builtins.int
+    """The earliest end among them, in Unix nanoseconds."""
+    last_unix_ns: _builtins.int
+    """The latest end among them, in Unix nanoseconds."""
+    @_builtins.property
+    def tenants(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Tasks by tenant, without those that have none."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        signature: _builtins.str = ...,
+        example: _builtins.str = ...,
+        count: _builtins.int = ...,
+        first_unix_ns: _builtins.int = ...,
+        last_unix_ns: _builtins.int = ...,
+        tenants: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "example", b"example", "first_unix_ns", b"first_unix_ns", "kind", b"kind", "last_unix_ns", b"last_unix_ns", "signature", b"signature", "tenants", b"tenants"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailureGroup: _TypeAlias = FailureGroup  # noqa: Y015
+
+@_typing.final
+class ListFailuresResponse(_message.Message):
+    """The groups of one page. Add up groups of the same kind and signature over the pages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUPS_FIELD_NUMBER: _builtins.int
+    NEXT_AFTER_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    next_after: _builtins.int
+    """Pass as `after` for the next page. 0: this was the last."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailureGroup]:
+        """The groups, largest first."""
+
+    @_builtins.property
+    def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of shards whose tasks are missing. Empty: none are."""
+
+    def __init__(
+        self,
+        *,
+        groups: _abc.Iterable[Global___FailureGroup] | None = ...,
+        next_after: _builtins.int = ...,
+        unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "next_after", b"next_after", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListFailuresResponse: _TypeAlias = ListFailuresResponse  # noqa: Y015

@@ -123,6 +123,11 @@ class TasksStub(object):
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.ReadFeedRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_tasks__pb2.FeedPart.FromString,
                 _registered_method=True)
+        self.ListFailures = channel.unary_unary(
+                '/cronoq.v1.Tasks/ListFailures',
+                request_serializer=cronoq_dot_v1_dot_tasks__pb2.ListTasksRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_tasks__pb2.ListFailuresResponse.FromString,
+                _registered_method=True)
 
 
 class TasksServicer(object):
@@ -253,6 +258,14 @@ class TasksServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListFailures(self, request, context):
+        """Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
+        missed and shed tasks.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TasksServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -340,6 +353,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.ReadFeed,
                     request_deserializer=cronoq_dot_v1_dot_tasks__pb2.ReadFeedRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_tasks__pb2.FeedPart.SerializeToString,
+            ),
+            'ListFailures': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListFailures,
+                    request_deserializer=cronoq_dot_v1_dot_tasks__pb2.ListTasksRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_tasks__pb2.ListFailuresResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -803,6 +821,33 @@ class Tasks(object):
             '/cronoq.v1.Tasks/ReadFeed',
             cronoq_dot_v1_dot_tasks__pb2.ReadFeedRequest.SerializeToString,
             cronoq_dot_v1_dot_tasks__pb2.FeedPart.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListFailures(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Tasks/ListFailures',
+            cronoq_dot_v1_dot_tasks__pb2.ListTasksRequest.SerializeToString,
+            cronoq_dot_v1_dot_tasks__pb2.ListFailuresResponse.FromString,
             options,
             channel_credentials,
             insecure,

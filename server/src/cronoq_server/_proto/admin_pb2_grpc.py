@@ -127,6 +127,21 @@ class AdminStub(object):
                 request_serializer=cronoq_dot_v1_dot_admin__pb2.RefusedRowsRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_admin__pb2.RefusedRowsResponse.FromString,
                 _registered_method=True)
+        self.GetLoad = channel.unary_unary(
+                '/cronoq.v1.Admin/GetLoad',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.GetLoadRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.GetLoadResponse.FromString,
+                _registered_method=True)
+        self.GetHistory = channel.unary_unary(
+                '/cronoq.v1.Admin/GetHistory',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.GetHistoryRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.GetHistoryResponse.FromString,
+                _registered_method=True)
+        self.ListServers = channel.unary_unary(
+                '/cronoq.v1.Admin/ListServers',
+                request_serializer=cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.ListServersResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -259,6 +274,27 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetLoad(self, request, context):
+        """Shows the busiest tenants and resource values, and the kinds in use.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetHistory(self, request, context):
+        """Shows each pool's figures over the last hours.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListServers(self, request, context):
+        """Lists leaders and standbys, and compares their settings.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -351,6 +387,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.DropOutbox,
                     request_deserializer=cronoq_dot_v1_dot_admin__pb2.RefusedRowsRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_admin__pb2.RefusedRowsResponse.SerializeToString,
+            ),
+            'GetLoad': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLoad,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.GetLoadRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.GetLoadResponse.SerializeToString,
+            ),
+            'GetHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetHistory,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.GetHistoryRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.GetHistoryResponse.SerializeToString,
+            ),
+            'ListServers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListServers,
+                    request_deserializer=cronoq_dot_v1_dot_task__pb2.Empty.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.ListServersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -840,6 +891,87 @@ class Admin(object):
             '/cronoq.v1.Admin/DropOutbox',
             cronoq_dot_v1_dot_admin__pb2.RefusedRowsRequest.SerializeToString,
             cronoq_dot_v1_dot_admin__pb2.RefusedRowsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLoad(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/GetLoad',
+            cronoq_dot_v1_dot_admin__pb2.GetLoadRequest.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.GetLoadResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/GetHistory',
+            cronoq_dot_v1_dot_admin__pb2.GetHistoryRequest.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.GetHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListServers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/ListServers',
+            cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.ListServersResponse.FromString,
             options,
             channel_credentials,
             insecure,

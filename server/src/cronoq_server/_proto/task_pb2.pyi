@@ -773,6 +773,7 @@ class TaskInfo(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     STARTER_FIELD_NUMBER: _builtins.int
     JOURNAL_FIELD_NUMBER: _builtins.int
+    WORKER_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Id. 0: asked for by key, and its row still waits in an outbox."""
     status: Global___TaskStatus.ValueType
@@ -811,6 +812,8 @@ class TaskInfo(_message.Message):
     """The task that started this one as a subtask. 0: none."""
     journal: _builtins.int
     """Rows in its journal. 0: it has none."""
+    worker: _builtins.str
+    """Name of the worker that runs it. Empty: it is not running, or the worker gave none."""
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its tags. Empty: none."""
@@ -854,10 +857,11 @@ class TaskInfo(_message.Message):
         schedule: _builtins.str = ...,
         starter: _builtins.int = ...,
         journal: _builtins.int = ...,
+        worker: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "next_run_unix_ns", b"next_run_unix_ns", "progress", b"progress", "started_unix_ns", b"started_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__created_unix_ns: _TypeAlias = _typing.Literal["created_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__created_unix_ns: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns"]  # noqa: Y015
@@ -1073,8 +1077,12 @@ class TaskDetail(_message.Message):
     CHILDREN_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     ENTRIES_OMITTED_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
     entries_omitted: _builtins.int
     """How many of the oldest entries were left out."""
+    signature: _builtins.str
+    """The signature of its message, see FailureGroup. Empty: it has not failed."""
     @_builtins.property
     def info(self) -> Global___TaskInfo:
         """How it stands."""
@@ -1101,6 +1109,10 @@ class TaskDetail(_message.Message):
         contents are left out, then the oldest entries.
         """
 
+    @_builtins.property
+    def queue(self) -> Global___QueuePosition:
+        """Its position in the queue. Absent: it is not ready."""
+
     def __init__(
         self,
         *,
@@ -1111,10 +1123,12 @@ class TaskDetail(_message.Message):
         children: _abc.Iterable[_builtins.int] | None = ...,
         entries: _abc.Iterable[Global___JournalEntry] | None = ...,
         entries_omitted: _builtins.int = ...,
+        queue: Global___QueuePosition | None = ...,
+        signature: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "queue", b"queue", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "children", b"children", "entries", b"entries", "entries_omitted", b"entries_omitted", "info", b"info", "parents", b"parents", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "children", b"children", "entries", b"entries", "entries_omitted", b"entries_omitted", "info", b"info", "parents", b"parents", "queue", b"queue", "signature", b"signature", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1290,3 +1304,40 @@ class FeedEntries(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FeedEntries: _TypeAlias = FeedEntries  # noqa: Y015
+
+@_typing.final
+class QueuePosition(_message.Message):
+    """Where a ready task stands in its pool's queue."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAITED_S_FIELD_NUMBER: _builtins.int
+    AHEAD_FIELD_NUMBER: _builtins.int
+    START_IN_S_FIELD_NUMBER: _builtins.int
+    waited_s: _builtins.float
+    """Seconds since it became ready."""
+    ahead: _builtins.int
+    """Estimated number of tasks that start before it. Absent: the credential is bound to a tenant."""
+    start_in_s: _builtins.float
+    """Estimated seconds until it starts. Absent: nothing can run it, or no run time is known yet."""
+    def __init__(
+        self,
+        *,
+        waited_s: _builtins.float = ...,
+        ahead: _builtins.int | None = ...,
+        start_in_s: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ahead", b"_ahead", "_start_in_s", b"_start_in_s", "ahead", b"ahead", "start_in_s", b"start_in_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ahead", b"_ahead", "_start_in_s", b"_start_in_s", "ahead", b"ahead", "start_in_s", b"start_in_s", "waited_s", b"waited_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__ahead: _TypeAlias = _typing.Literal["ahead"]  # noqa: Y015
+    _WhichOneofArgType__ahead: _TypeAlias = _typing.Literal["_ahead", b"_ahead"]  # noqa: Y015
+    _WhichOneofReturnType__start_in_s: _TypeAlias = _typing.Literal["start_in_s"]  # noqa: Y015
+    _WhichOneofArgType__start_in_s: _TypeAlias = _typing.Literal["_start_in_s", b"_start_in_s"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ahead) -> _WhichOneofReturnType__ahead | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__start_in_s) -> _WhichOneofReturnType__start_in_s | None: ...
+
+Global___QueuePosition: _TypeAlias = QueuePosition  # noqa: Y015

@@ -65,6 +65,10 @@ class TasksStub:
     """Sends a signal to a task. Returns once it is durable."""
     ReadFeed: _aio.UnaryUnaryMultiCallable[_tasks_pb2.ReadFeedRequest, _tasks_pb2.FeedPart]
     """Reads a task's log or live output after a position, and waits if there is nothing yet."""
+    ListFailures: _aio.UnaryUnaryMultiCallable[_tasks_pb2.ListTasksRequest, _tasks_pb2.ListFailuresResponse]
+    """Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
+    missed and shed tasks.
+    """
 
 class TasksServicer:
     """Submitting tasks, asking about them, waiting for them and ending them. Every answer shows only
@@ -197,5 +201,14 @@ class TasksServicer:
         context: _aio.ServicerContext[_tasks_pb2.ReadFeedRequest, _tasks_pb2.FeedPart],
     ) -> _abc.Awaitable[_tasks_pb2.FeedPart]:
         """Reads a task's log or live output after a position, and waits if there is nothing yet."""
+
+    def ListFailures(
+        self,
+        request: _tasks_pb2.ListTasksRequest,
+        context: _aio.ServicerContext[_tasks_pb2.ListTasksRequest, _tasks_pb2.ListFailuresResponse],
+    ) -> _abc.Awaitable[_tasks_pb2.ListFailuresResponse]:
+        """Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
+        missed and shed tasks.
+        """
 
 def add_TasksServicer_to_server(servicer: TasksServicer, server: _aio.Server) -> None: ...

@@ -7,7 +7,7 @@ reached. Nothing here knows messages or shards.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from typing import Final, TypeAlias, TypeVar
 
@@ -47,6 +47,9 @@ A = TypeVar("A")
 Scope: TypeAlias = frozenset[str] | None
 """The pools that a caller may see; None = all."""
 
+Specs: TypeAlias = Sequence[TaskSpec | Refusal]
+"""The tasks of a request; a refusal stands for one that will not be admitted."""
+
 NO_ANSWER: Final = Refusal(
     ErrorReason.STORE_UNAVAILABLE, "no answer within request_timeout_s; the outcome is unknown"
 )
@@ -63,6 +66,7 @@ class EngineClient:
         leader: The current driver; raises `Refused` when this process does not lead.
         limiter: Bounds concurrent requests, waits and streams.
         tracing: Records what happens to traced tasks; None = tracing is off.
+        await_parents: Holds a submit for parents that still wait in an outbox.
     """
 
     def __init__(self, limits: LimitsConfig, leader: Callable[[], Driver]) -> None:
@@ -70,6 +74,7 @@ class EngineClient:
         self.leader = leader
         self.limiter = ConcurrencyLimiter(limits)
         self.tracing: Tracing | None = None
+        self.await_parents: Callable[[Specs], Awaitable[Specs]] | None = None
         self._rates = SubmitRates(limits.submits_per_second_per_token)
 
     def replace_limits(self, limits: LimitsConfig) -> None:

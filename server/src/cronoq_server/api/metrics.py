@@ -89,6 +89,9 @@ FAMILIES: Final = (
     _gauge("certificate_expiry_timestamp_seconds", "When the certificate expires; +Inf if none."),
     _gauge("epoch", "The fencing epoch of this leadership."),
     _gauge("shard_unavailable", "1 while another shard does not answer this server.", "peer"),
+    _gauge("outbox_up", "1 while the outbox can be relayed, else 0.", "outbox"),
+    _gauge("outbox_oldest_seconds", "Age of the oldest row that is next in its pool.", "outbox"),
+    _gauge("outbox_refused_rows", "Rows set aside, counted up to 100000.", "outbox"),
     _gauge("store_up", "1 while the store confirms what it is given, else 0."),
     _gauge("commits_in_flight", "Batches on their way to the store."),
     _histogram("commit_seconds", "From handing a batch to the store to its confirmation."),
@@ -161,6 +164,7 @@ class Metrics:
         is_ready: Callable[[], bool],
         peers: Callable[[], Mapping[str, bool]] = dict,
         gauges: Callable[[], Mapping[str, float]] = dict,
+        outboxes: Callable[[], Mapping[str, Mapping[str, float]]] = dict,
     ) -> None:
         """Reads nothing before it is asked.
 
@@ -170,11 +174,12 @@ class Metrics:
             is_ready: Whether calls may be sent to this process.
             peers: The other shards by name, and whether each answers; empty without shards.
             gauges: Values by family name that a process reports whether or not it leads.
+            outboxes: Values by family name and outbox.
         """
         self._leader = leader
         self._is_ready = is_ready
         self._registry = CollectorRegistry()
-        self._collector = _Readings(version, peers, gauges)
+        self._collector = _Readings(version, peers, gauges, outboxes)
         self._registry.register(self._collector)
         for process in (ProcessCollector, PlatformCollector, GCCollector):
             process(registry=self._registry)
@@ -231,11 +236,13 @@ class _Readings(Collector):
         version: str,
         peers: Callable[[], Mapping[str, bool]],
         gauges: Callable[[], Mapping[str, float]],
+        outboxes: Callable[[], Mapping[str, Mapping[str, float]]],
     ) -> None:
         self.reading = Reading(False)
         self._version = version
         self._peers = peers
         self._gauges = gauges
+        self._outboxes = outboxes
 
     def describe(self) -> Iterable[Metric]:
         """Nothing is collected to learn the names."""
@@ -252,6 +259,8 @@ class _Readings(Collector):
             return
         peers = sorted(self._peers().items())
         yield _many("shard_unavailable", [((name,), int(not answers)) for name, answers in peers])
+        for name, values in self._outboxes().items():
+            yield _many(name, [((outbox,), value) for outbox, value in values.items()])
         yield from _of_driver(reading.driver)
         if reading.view is None:
             return

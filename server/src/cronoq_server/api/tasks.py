@@ -10,7 +10,7 @@ from cronoq_server.api.access import audit, tenancy
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
 from cronoq_server.api.backend import Call, Messages, Stream
 from cronoq_server.api.call_context import call_context, caller
-from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
+from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient, Specs
 from cronoq_server.api.messages import columns, journal, validators, write
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
@@ -95,9 +95,16 @@ class TaskCalls:
         specs = self._reader.read_batch(request.tasks, request.ByteSize())
         return write.submit_batch_response(await self._admit(specs, SubmitMode.BATCH))
 
+    async def _permitted(
+        self, who: Principal, specs: Specs
+    ) -> tuple[list[TaskSpec], dict[int, Refusal]]:
+        if self._engine.await_parents is not None:
+            specs = await self._engine.await_parents(specs)
+        return await tenancy.permitted(self._engine, who, specs)
+
     async def _admit(self, specs: Sequence[TaskSpec], mode: SubmitMode) -> Admitted:
         context = call_context()
-        allowed, refused = await tenancy.permitted(self._engine, context.who, specs)
+        allowed, refused = await self._permitted(context.who, specs)
         for index, refusal in refused.items():
             raise Refused(validators.in_batch(refusal, index, len(specs)))
         return await self._engine.submit(allowed, mode, context.parking_s(), context.who)
@@ -107,7 +114,7 @@ class TaskCalls:
     ) -> tasks_pb2.SubmitManyResponse:
         """Admits or refuses each task on its own."""
         who, specs = caller(), self._reader.read_many(request.tasks, request.ByteSize())
-        allowed, refused = await tenancy.permitted(self._engine, who, specs)
+        allowed, refused = await self._permitted(who, specs)
         if not allowed:
             self._engine.leader()
             return write.submit_many_response(Admitted([]), refused)
@@ -123,7 +130,7 @@ class TaskCalls:
         if specs is not None:
             if request.atomic:
                 return columns.response_of(await self._admit(specs, SubmitMode.BATCH))
-            allowed, refused = await tenancy.permitted(self._engine, who, specs)
+            allowed, refused = await self._permitted(who, specs)
             if not refused:
                 admitted = await self._engine.submit(allowed, SubmitMode.MANY, who=who)
                 return columns.response_of(admitted)

@@ -14,12 +14,14 @@ from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.operators import OperatorCalls
+from cronoq_server.api.outbox.wiring import with_outboxes
 from cronoq_server.api.rpc import bodies_of, service_handler
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.routing import all_shards
 from cronoq_server.api.tasks import TaskCalls
 from cronoq_server.api.worker_stream import WorkApi
 from cronoq_server.config import LimitsConfig
+from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.sharding import Router
 from cronoq_server.sharding.peers import Peers
@@ -32,12 +34,14 @@ class Api(NamedTuple):
         engine: Asks this server's own engine, in values.
         reader: Validates requests.
         backend: The calls in messages, over all shards.
+        outboxes: The outboxes, for the server to configure and run.
         shard: The name of this server's shard; empty without shards.
     """
 
     engine: EngineClient
     reader: SpecReader
     backend: Backend
+    outboxes: Outboxes
     shard: str = ""
 
     def replace_limits(self, limits: LimitsConfig) -> None:
@@ -72,11 +76,12 @@ def build_api(
         sharding: Where calls go, and the other shards' servers; None without shards.
     """
     engine, reader = EngineClient(limits, leader), SpecReader(limits, pools)
-    own = local_backend(engine, reader)
-    if sharding is None:
-        return Api(engine, reader, own)
-    shards = ShardClient(own, *sharding, engine, reader)
-    return Api(engine, reader, all_shards(shards), shards.own.name)
+    backend, shards = local_backend(engine, reader), None
+    if sharding is not None:
+        shards = ShardClient(backend, *sharding, engine, reader)
+        backend = all_shards(shards)
+    backend, outboxes = with_outboxes(backend, engine, reader, pools, shards)
+    return Api(engine, reader, backend, outboxes, shards.own.name if shards else "")
 
 
 def local_backend(engine: EngineClient, reader: SpecReader) -> Backend:

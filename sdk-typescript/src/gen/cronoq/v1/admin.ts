@@ -128,6 +128,12 @@ export interface PoolSnapshot {
   paused: boolean;
   /** Seconds that the longest waiting ready task has waited. 0: none is ready. */
   oldestReadyS: number;
+  /** Tasks that are ready. */
+  ready: bigint;
+  /** Tasks that wait for their next attempt after a failure. */
+  retrying: bigint;
+  /** What the longest waiting ready task waits for, for people. Empty: nothing. */
+  waitingFor: string[];
 }
 
 /** Workers of one pool with equal labels. */
@@ -382,7 +388,14 @@ export interface SetResourceRequest {
     | number
     | undefined;
   /** Token bucket: most tokens there can be, at least 1. Absent: as it is. */
-  burst?: number | undefined;
+  burst?:
+    | number
+    | undefined;
+  /**
+   * Whether to go back to the configured size; for `name:value`, to that of the other values.
+   * Excludes the figures above.
+   */
+  restore: boolean;
 }
 
 /** The pools. */
@@ -466,6 +479,12 @@ export interface RecurringInfo {
   fold: Fold;
   /** Occurrences that were missed. */
   catchUp: CatchUp;
+  /** When an occurrence was last skipped, in Unix nanoseconds. Absent: never. */
+  skippedUnixNs?:
+    | bigint
+    | undefined;
+  /** Why, for people. Empty: none was skipped. */
+  skipReason: string;
 }
 
 /** The schedules. */
@@ -526,6 +545,117 @@ export interface RefusedRowsResponse {
   changed: bigint;
 }
 
+/** Which tenants and resource values to show. */
+export interface GetLoadRequest {
+  /** Part of their name, in any case. Empty: all. */
+  text: string;
+  /** Most tenants and most values of each shard, up to 1000. 0: 50. */
+  limit: number;
+}
+
+/** One tenant in one pool. Counters run since the leader took over. */
+export interface TenantLoad {
+  /** The tenant. */
+  tenant: string;
+  /** The pool. */
+  pool: string;
+  /** Tasks that have not ended and do not run. */
+  pending: bigint;
+  /** Those of them that are ready. */
+  ready: bigint;
+  /** Tasks that run. */
+  running: bigint;
+  /** Tasks that succeeded. */
+  succeeded: bigint;
+  /** Tasks that ended as failed or dead-lettered. */
+  failed: bigint;
+  /** Slot seconds used by attempts that have ended. */
+  usedS: number;
+  /** The same for attempts that ended in the last five to ten minutes. */
+  recentS: number;
+}
+
+/** Who causes the load. */
+export interface GetLoadResponse {
+  /** Shard by shard, the busiest first: by live tasks, then by recent slot time. */
+  tenants: TenantLoad[];
+  /** The configured resources, and the values with the most waiting tasks. */
+  resources: Resource[];
+  /** Kinds of recent tasks; at most 200 for each pool. */
+  kinds: string[];
+  /** Names of shards that are missing. Empty: none are. */
+  unavailableShards: string[];
+}
+
+/** How far to look back. */
+export interface GetHistoryRequest {
+  /** Seconds, 600 to 86400. 0: an hour. */
+  spanS: number;
+}
+
+/** One pool during one interval, a 120th of the span. */
+export interface HistoryPoint {
+  /** Start of the interval, in Unix nanoseconds. */
+  atUnixNs: bigint;
+  /** Attempts started per second. */
+  started: number;
+  /** Tasks ended per second, by status in snake case, without zeros. */
+  ended: Map<string, number>;
+  /** Mean seconds that the started attempts had been ready. */
+  waitS: number;
+  /** Pending tasks at its end. */
+  pending: bigint;
+}
+
+export interface HistoryPoint_EndedEntry {
+  key: string;
+  value: number;
+}
+
+/** The history of one pool, as far as its leader's process has seen it. */
+export interface PoolHistory {
+  /** The pool. */
+  pool: string;
+  /** Oldest first. */
+  points: HistoryPoint[];
+}
+
+/** The history of all pools. */
+export interface GetHistoryResponse {
+  /** The pools. */
+  pools: PoolHistory[];
+  /** Names of shards that are missing. Empty: none are. */
+  unavailableShards: string[];
+}
+
+/** One server process. */
+export interface ServerInfo {
+  /** Its host name and gRPC port. */
+  name: string;
+  /** Its shard. Empty: there are none. */
+  shard: string;
+  /** Its version. */
+  version: string;
+  /** Whether it leads. */
+  leader: boolean;
+  /** Why it could not take over. Empty: it could, or leads. */
+  blocker: string;
+  /** Seconds since its last report. */
+  ageS: number;
+  /** Settings that changed in a reload and take effect only after a restart. */
+  restartRequired: string[];
+  /** Settings in which it differs from its leader. */
+  differing: string[];
+}
+
+/** The servers. */
+export interface ListServersResponse {
+  /** Shard by shard, the leader first. */
+  servers: ServerInfo[];
+  /** Names of shards that are missing. Empty: none are. */
+  unavailableShards: string[];
+}
+
 function createBasePoolSnapshot(): PoolSnapshot {
   return {
     name: "",
@@ -550,6 +680,9 @@ function createBasePoolSnapshot(): PoolSnapshot {
     groups: [],
     paused: false,
     oldestReadyS: 0,
+    ready: 0n,
+    retrying: 0n,
+    waitingFor: [],
   };
 }
 
@@ -642,6 +775,21 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
     }
     if (message.oldestReadyS !== 0) {
       writer.uint32(177).double(message.oldestReadyS);
+    }
+    if (message.ready !== 0n) {
+      if (BigInt.asUintN(64, message.ready) !== message.ready) {
+        throw new globalThis.Error("value provided for field message.ready of type uint64 too large");
+      }
+      writer.uint32(240).uint64(message.ready);
+    }
+    if (message.retrying !== 0n) {
+      if (BigInt.asUintN(64, message.retrying) !== message.retrying) {
+        throw new globalThis.Error("value provided for field message.retrying of type uint64 too large");
+      }
+      writer.uint32(248).uint64(message.retrying);
+    }
+    for (const v of message.waitingFor) {
+      writer.uint32(258).string(v!);
     }
     return writer;
   },
@@ -845,6 +993,30 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
             message.oldestReadyS = reader.double();
             continue;
           }
+          case 30: {
+            if (tag !== 240) {
+              break;
+            }
+
+            message.ready = reader.uint64() as bigint;
+            continue;
+          }
+          case 31: {
+            if (tag !== 248) {
+              break;
+            }
+
+            message.retrying = reader.uint64() as bigint;
+            continue;
+          }
+          case 32: {
+            if (tag !== 258) {
+              break;
+            }
+
+            message.waitingFor.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -890,6 +1062,9 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
     message.groups = object.groups?.map((e) => WorkerGroup.fromPartial(e)) || [];
     message.paused = object.paused ?? false;
     message.oldestReadyS = object.oldestReadyS ?? 0;
+    message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : 0n;
+    message.retrying = (object.retrying !== undefined && object.retrying !== null) ? BigInt(object.retrying) : 0n;
+    message.waitingFor = object.waitingFor?.map((e) => e) || [];
     return message;
   },
 };
@@ -2773,7 +2948,7 @@ export const ResumePoolRequest: MessageFns<ResumePoolRequest> = {
 };
 
 function createBaseSetResourceRequest(): SetResourceRequest {
-  return { name: "", permits: undefined, rate: undefined, burst: undefined };
+  return { name: "", permits: undefined, rate: undefined, burst: undefined, restore: false };
 }
 
 export const SetResourceRequest: MessageFns<SetResourceRequest> = {
@@ -2789,6 +2964,9 @@ export const SetResourceRequest: MessageFns<SetResourceRequest> = {
     }
     if (message.burst !== undefined) {
       writer.uint32(32).uint32(message.burst);
+    }
+    if (message.restore !== false) {
+      writer.uint32(40).bool(message.restore);
     }
     return writer;
   },
@@ -2838,6 +3016,14 @@ export const SetResourceRequest: MessageFns<SetResourceRequest> = {
             message.burst = reader.uint32();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.restore = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2859,6 +3045,7 @@ export const SetResourceRequest: MessageFns<SetResourceRequest> = {
     message.permits = object.permits ?? undefined;
     message.rate = object.rate ?? undefined;
     message.burst = object.burst ?? undefined;
+    message.restore = object.restore ?? false;
     return message;
   },
 };
@@ -3315,6 +3502,8 @@ function createBaseRecurringInfo(): RecurringInfo {
     gap: 0,
     fold: 0,
     catchUp: 0,
+    skippedUnixNs: undefined,
+    skipReason: "",
   };
 }
 
@@ -3361,6 +3550,15 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
     }
     if (message.catchUp !== 0) {
       writer.uint32(96).int32(message.catchUp);
+    }
+    if (message.skippedUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.skippedUnixNs) !== message.skippedUnixNs) {
+        throw new globalThis.Error("value provided for field message.skippedUnixNs of type int64 too large");
+      }
+      writer.uint32(104).int64(message.skippedUnixNs);
+    }
+    if (message.skipReason !== "") {
+      writer.uint32(114).string(message.skipReason);
     }
     return writer;
   },
@@ -3474,6 +3672,22 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
             message.catchUp = reader.int32() as any;
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.skippedUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 14: {
+            if (tag !== 114) {
+              break;
+            }
+
+            message.skipReason = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3507,6 +3721,10 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
     message.gap = object.gap ?? 0;
     message.fold = object.fold ?? 0;
     message.catchUp = object.catchUp ?? 0;
+    message.skippedUnixNs = (object.skippedUnixNs !== undefined && object.skippedUnixNs !== null)
+      ? BigInt(object.skippedUnixNs)
+      : undefined;
+    message.skipReason = object.skipReason ?? "";
     return message;
   },
 };
@@ -3982,6 +4200,912 @@ export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
   },
 };
 
+function createBaseGetLoadRequest(): GetLoadRequest {
+  return { text: "", limit: 0 };
+}
+
+export const GetLoadRequest: MessageFns<GetLoadRequest> = {
+  encode(message: GetLoadRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.text !== "") {
+      writer.uint32(10).string(message.text);
+    }
+    if (message.limit !== 0) {
+      writer.uint32(16).uint32(message.limit);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetLoadRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetLoadRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.text = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.limit = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetLoadRequest>): GetLoadRequest {
+    return GetLoadRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetLoadRequest>): GetLoadRequest {
+    const message = createBaseGetLoadRequest();
+    message.text = object.text ?? "";
+    message.limit = object.limit ?? 0;
+    return message;
+  },
+};
+
+function createBaseTenantLoad(): TenantLoad {
+  return { tenant: "", pool: "", pending: 0n, ready: 0n, running: 0n, succeeded: 0n, failed: 0n, usedS: 0, recentS: 0 };
+}
+
+export const TenantLoad: MessageFns<TenantLoad> = {
+  encode(message: TenantLoad, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.tenant !== "") {
+      writer.uint32(10).string(message.tenant);
+    }
+    if (message.pool !== "") {
+      writer.uint32(18).string(message.pool);
+    }
+    if (message.pending !== 0n) {
+      if (BigInt.asUintN(64, message.pending) !== message.pending) {
+        throw new globalThis.Error("value provided for field message.pending of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.pending);
+    }
+    if (message.ready !== 0n) {
+      if (BigInt.asUintN(64, message.ready) !== message.ready) {
+        throw new globalThis.Error("value provided for field message.ready of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.ready);
+    }
+    if (message.running !== 0n) {
+      if (BigInt.asUintN(64, message.running) !== message.running) {
+        throw new globalThis.Error("value provided for field message.running of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.running);
+    }
+    if (message.succeeded !== 0n) {
+      if (BigInt.asUintN(64, message.succeeded) !== message.succeeded) {
+        throw new globalThis.Error("value provided for field message.succeeded of type uint64 too large");
+      }
+      writer.uint32(48).uint64(message.succeeded);
+    }
+    if (message.failed !== 0n) {
+      if (BigInt.asUintN(64, message.failed) !== message.failed) {
+        throw new globalThis.Error("value provided for field message.failed of type uint64 too large");
+      }
+      writer.uint32(56).uint64(message.failed);
+    }
+    if (message.usedS !== 0) {
+      writer.uint32(65).double(message.usedS);
+    }
+    if (message.recentS !== 0) {
+      writer.uint32(73).double(message.recentS);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TenantLoad {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTenantLoad();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.tenant = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.pending = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.ready = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.running = reader.uint64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.succeeded = reader.uint64() as bigint;
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.failed = reader.uint64() as bigint;
+            continue;
+          }
+          case 8: {
+            if (tag !== 65) {
+              break;
+            }
+
+            message.usedS = reader.double();
+            continue;
+          }
+          case 9: {
+            if (tag !== 73) {
+              break;
+            }
+
+            message.recentS = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<TenantLoad>): TenantLoad {
+    return TenantLoad.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<TenantLoad>): TenantLoad {
+    const message = createBaseTenantLoad();
+    message.tenant = object.tenant ?? "";
+    message.pool = object.pool ?? "";
+    message.pending = (object.pending !== undefined && object.pending !== null) ? BigInt(object.pending) : 0n;
+    message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : 0n;
+    message.running = (object.running !== undefined && object.running !== null) ? BigInt(object.running) : 0n;
+    message.succeeded = (object.succeeded !== undefined && object.succeeded !== null) ? BigInt(object.succeeded) : 0n;
+    message.failed = (object.failed !== undefined && object.failed !== null) ? BigInt(object.failed) : 0n;
+    message.usedS = object.usedS ?? 0;
+    message.recentS = object.recentS ?? 0;
+    return message;
+  },
+};
+
+function createBaseGetLoadResponse(): GetLoadResponse {
+  return { tenants: [], resources: [], kinds: [], unavailableShards: [] };
+}
+
+export const GetLoadResponse: MessageFns<GetLoadResponse> = {
+  encode(message: GetLoadResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.tenants) {
+      TenantLoad.encode(v!, writer.uint32(10).fork()).join();
+    }
+    for (const v of message.resources) {
+      Resource.encode(v!, writer.uint32(18).fork()).join();
+    }
+    for (const v of message.kinds) {
+      writer.uint32(26).string(v!);
+    }
+    for (const v of message.unavailableShards) {
+      writer.uint32(34).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetLoadResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetLoadResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.tenants.push(TenantLoad.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.resources.push(Resource.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.kinds.push(reader.string());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.unavailableShards.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetLoadResponse>): GetLoadResponse {
+    return GetLoadResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetLoadResponse>): GetLoadResponse {
+    const message = createBaseGetLoadResponse();
+    message.tenants = object.tenants?.map((e) => TenantLoad.fromPartial(e)) || [];
+    message.resources = object.resources?.map((e) => Resource.fromPartial(e)) || [];
+    message.kinds = object.kinds?.map((e) => e) || [];
+    message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseGetHistoryRequest(): GetHistoryRequest {
+  return { spanS: 0 };
+}
+
+export const GetHistoryRequest: MessageFns<GetHistoryRequest> = {
+  encode(message: GetHistoryRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.spanS !== 0) {
+      writer.uint32(8).uint32(message.spanS);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetHistoryRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetHistoryRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.spanS = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetHistoryRequest>): GetHistoryRequest {
+    return GetHistoryRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetHistoryRequest>): GetHistoryRequest {
+    const message = createBaseGetHistoryRequest();
+    message.spanS = object.spanS ?? 0;
+    return message;
+  },
+};
+
+function createBaseHistoryPoint(): HistoryPoint {
+  return { atUnixNs: 0n, started: 0, ended: new Map(), waitS: 0, pending: 0n };
+}
+
+export const HistoryPoint: MessageFns<HistoryPoint> = {
+  encode(message: HistoryPoint, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.atUnixNs !== 0n) {
+      if (BigInt.asIntN(64, message.atUnixNs) !== message.atUnixNs) {
+        throw new globalThis.Error("value provided for field message.atUnixNs of type int64 too large");
+      }
+      writer.uint32(8).int64(message.atUnixNs);
+    }
+    if (message.started !== 0) {
+      writer.uint32(17).double(message.started);
+    }
+    message.ended.forEach((value, key) => {
+      HistoryPoint_EndedEntry.encode({ key: key as any, value }, writer.uint32(26).fork()).join();
+    });
+    if (message.waitS !== 0) {
+      writer.uint32(33).double(message.waitS);
+    }
+    if (message.pending !== 0n) {
+      if (BigInt.asUintN(64, message.pending) !== message.pending) {
+        throw new globalThis.Error("value provided for field message.pending of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.pending);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): HistoryPoint {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseHistoryPoint();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.atUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.started = reader.double();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            const entry3 = HistoryPoint_EndedEntry.decode(reader, reader.uint32());
+            if (entry3.value !== undefined) {
+              message.ended.set(entry3.key, entry3.value);
+            }
+            continue;
+          }
+          case 4: {
+            if (tag !== 33) {
+              break;
+            }
+
+            message.waitS = reader.double();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.pending = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<HistoryPoint>): HistoryPoint {
+    return HistoryPoint.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<HistoryPoint>): HistoryPoint {
+    const message = createBaseHistoryPoint();
+    message.atUnixNs = (object.atUnixNs !== undefined && object.atUnixNs !== null) ? BigInt(object.atUnixNs) : 0n;
+    message.started = object.started ?? 0;
+    message.ended = (() => {
+      const m = new Map();
+      (object.ended as Map<string, number> ?? new Map()).forEach((value, key) => {
+        if (value !== undefined) {
+          m.set(key, globalThis.Number(value));
+        }
+      });
+      return m;
+    })();
+    message.waitS = object.waitS ?? 0;
+    message.pending = (object.pending !== undefined && object.pending !== null) ? BigInt(object.pending) : 0n;
+    return message;
+  },
+};
+
+function createBaseHistoryPoint_EndedEntry(): HistoryPoint_EndedEntry {
+  return { key: "", value: 0 };
+}
+
+export const HistoryPoint_EndedEntry: MessageFns<HistoryPoint_EndedEntry> = {
+  encode(message: HistoryPoint_EndedEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.value !== 0) {
+      writer.uint32(17).double(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): HistoryPoint_EndedEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseHistoryPoint_EndedEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.value = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<HistoryPoint_EndedEntry>): HistoryPoint_EndedEntry {
+    return HistoryPoint_EndedEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<HistoryPoint_EndedEntry>): HistoryPoint_EndedEntry {
+    const message = createBaseHistoryPoint_EndedEntry();
+    message.key = object.key ?? "";
+    message.value = object.value ?? 0;
+    return message;
+  },
+};
+
+function createBasePoolHistory(): PoolHistory {
+  return { pool: "", points: [] };
+}
+
+export const PoolHistory: MessageFns<PoolHistory> = {
+  encode(message: PoolHistory, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.pool !== "") {
+      writer.uint32(10).string(message.pool);
+    }
+    for (const v of message.points) {
+      HistoryPoint.encode(v!, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PoolHistory {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePoolHistory();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.points.push(HistoryPoint.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PoolHistory>): PoolHistory {
+    return PoolHistory.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PoolHistory>): PoolHistory {
+    const message = createBasePoolHistory();
+    message.pool = object.pool ?? "";
+    message.points = object.points?.map((e) => HistoryPoint.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseGetHistoryResponse(): GetHistoryResponse {
+  return { pools: [], unavailableShards: [] };
+}
+
+export const GetHistoryResponse: MessageFns<GetHistoryResponse> = {
+  encode(message: GetHistoryResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.pools) {
+      PoolHistory.encode(v!, writer.uint32(10).fork()).join();
+    }
+    for (const v of message.unavailableShards) {
+      writer.uint32(18).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetHistoryResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetHistoryResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.pools.push(PoolHistory.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.unavailableShards.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetHistoryResponse>): GetHistoryResponse {
+    return GetHistoryResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetHistoryResponse>): GetHistoryResponse {
+    const message = createBaseGetHistoryResponse();
+    message.pools = object.pools?.map((e) => PoolHistory.fromPartial(e)) || [];
+    message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseServerInfo(): ServerInfo {
+  return { name: "", shard: "", version: "", leader: false, blocker: "", ageS: 0, restartRequired: [], differing: [] };
+}
+
+export const ServerInfo: MessageFns<ServerInfo> = {
+  encode(message: ServerInfo, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    if (message.shard !== "") {
+      writer.uint32(18).string(message.shard);
+    }
+    if (message.version !== "") {
+      writer.uint32(26).string(message.version);
+    }
+    if (message.leader !== false) {
+      writer.uint32(32).bool(message.leader);
+    }
+    if (message.blocker !== "") {
+      writer.uint32(42).string(message.blocker);
+    }
+    if (message.ageS !== 0) {
+      writer.uint32(49).double(message.ageS);
+    }
+    for (const v of message.restartRequired) {
+      writer.uint32(58).string(v!);
+    }
+    for (const v of message.differing) {
+      writer.uint32(66).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ServerInfo {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseServerInfo();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.shard = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.version = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.leader = reader.bool();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.blocker = reader.string();
+            continue;
+          }
+          case 6: {
+            if (tag !== 49) {
+              break;
+            }
+
+            message.ageS = reader.double();
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.restartRequired.push(reader.string());
+            continue;
+          }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.differing.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ServerInfo>): ServerInfo {
+    return ServerInfo.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ServerInfo>): ServerInfo {
+    const message = createBaseServerInfo();
+    message.name = object.name ?? "";
+    message.shard = object.shard ?? "";
+    message.version = object.version ?? "";
+    message.leader = object.leader ?? false;
+    message.blocker = object.blocker ?? "";
+    message.ageS = object.ageS ?? 0;
+    message.restartRequired = object.restartRequired?.map((e) => e) || [];
+    message.differing = object.differing?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseListServersResponse(): ListServersResponse {
+  return { servers: [], unavailableShards: [] };
+}
+
+export const ListServersResponse: MessageFns<ListServersResponse> = {
+  encode(message: ListServersResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.servers) {
+      ServerInfo.encode(v!, writer.uint32(10).fork()).join();
+    }
+    for (const v of message.unavailableShards) {
+      writer.uint32(18).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ListServersResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseListServersResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.servers.push(ServerInfo.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.unavailableShards.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ListServersResponse>): ListServersResponse {
+    return ListServersResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ListServersResponse>): ListServersResponse {
+    const message = createBaseListServersResponse();
+    message.servers = object.servers?.map((e) => ServerInfo.fromPartial(e)) || [];
+    message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    return message;
+  },
+};
+
 /** Looking at pools, workers, schedules and resources, and changing them. */
 export type AdminService = typeof AdminService;
 export const AdminService = {
@@ -4177,6 +5301,36 @@ export const AdminService = {
     responseSerialize: (value: RefusedRowsResponse): Buffer => Buffer.from(RefusedRowsResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): RefusedRowsResponse => RefusedRowsResponse.decode(value),
   },
+  /** Shows the busiest tenants and resource values, and the kinds in use. */
+  getLoad: {
+    path: "/cronoq.v1.Admin/GetLoad" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: GetLoadRequest): Buffer => Buffer.from(GetLoadRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): GetLoadRequest => GetLoadRequest.decode(value),
+    responseSerialize: (value: GetLoadResponse): Buffer => Buffer.from(GetLoadResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): GetLoadResponse => GetLoadResponse.decode(value),
+  },
+  /** Shows each pool's figures over the last hours. */
+  getHistory: {
+    path: "/cronoq.v1.Admin/GetHistory" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: GetHistoryRequest): Buffer => Buffer.from(GetHistoryRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): GetHistoryRequest => GetHistoryRequest.decode(value),
+    responseSerialize: (value: GetHistoryResponse): Buffer => Buffer.from(GetHistoryResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): GetHistoryResponse => GetHistoryResponse.decode(value),
+  },
+  /** Lists leaders and standbys, and compares their settings. */
+  listServers: {
+    path: "/cronoq.v1.Admin/ListServers" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: Empty): Buffer => Buffer.from(Empty.encode(value).finish()),
+    requestDeserialize: (value: Buffer): Empty => Empty.decode(value),
+    responseSerialize: (value: ListServersResponse): Buffer => Buffer.from(ListServersResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ListServersResponse => ListServersResponse.decode(value),
+  },
 } as const;
 
 export interface AdminServer extends UntypedServiceImplementation {
@@ -4216,6 +5370,12 @@ export interface AdminServer extends UntypedServiceImplementation {
   retryOutbox: handleUnaryCall<RefusedRowsRequest, RefusedRowsResponse>;
   /** Deletes refused rows of an outbox. */
   dropOutbox: handleUnaryCall<RefusedRowsRequest, RefusedRowsResponse>;
+  /** Shows the busiest tenants and resource values, and the kinds in use. */
+  getLoad: handleUnaryCall<GetLoadRequest, GetLoadResponse>;
+  /** Shows each pool's figures over the last hours. */
+  getHistory: handleUnaryCall<GetHistoryRequest, GetHistoryResponse>;
+  /** Lists leaders and standbys, and compares their settings. */
+  listServers: handleUnaryCall<Empty, ListServersResponse>;
 }
 
 export interface AdminClient extends Client {
@@ -4503,6 +5663,54 @@ export interface AdminClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,
+  ): ClientUnaryCall;
+  /** Shows the busiest tenants and resource values, and the kinds in use. */
+  getLoad(
+    request: GetLoadRequest,
+    callback: (error: ServiceError | null, response: GetLoadResponse) => void,
+  ): ClientUnaryCall;
+  getLoad(
+    request: GetLoadRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: GetLoadResponse) => void,
+  ): ClientUnaryCall;
+  getLoad(
+    request: GetLoadRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: GetLoadResponse) => void,
+  ): ClientUnaryCall;
+  /** Shows each pool's figures over the last hours. */
+  getHistory(
+    request: GetHistoryRequest,
+    callback: (error: ServiceError | null, response: GetHistoryResponse) => void,
+  ): ClientUnaryCall;
+  getHistory(
+    request: GetHistoryRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: GetHistoryResponse) => void,
+  ): ClientUnaryCall;
+  getHistory(
+    request: GetHistoryRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: GetHistoryResponse) => void,
+  ): ClientUnaryCall;
+  /** Lists leaders and standbys, and compares their settings. */
+  listServers(
+    request: Empty,
+    callback: (error: ServiceError | null, response: ListServersResponse) => void,
+  ): ClientUnaryCall;
+  listServers(
+    request: Empty,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ListServersResponse) => void,
+  ): ClientUnaryCall;
+  listServers(
+    request: Empty,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ListServersResponse) => void,
   ): ClientUnaryCall;
 }
 

@@ -390,6 +390,8 @@ export interface TaskInfo {
   starter: bigint;
   /** Rows in its journal. 0: it has none. */
   journal: number;
+  /** Name of the worker that runs it. Empty: it is not running, or the worker gave none. */
+  worker: string;
 }
 
 export interface TaskInfo_TagsEntry {
@@ -504,6 +506,12 @@ export interface TaskDetail {
   entries: JournalEntry[];
   /** How many of the oldest entries were left out. */
   entriesOmitted: number;
+  /** Its position in the queue. Absent: it is not ready. */
+  queue:
+    | QueuePosition
+    | undefined;
+  /** The signature of its message, see FailureGroup. Empty: it has not failed. */
+  signature: string;
 }
 
 /** Nothing: for calls that take or return nothing. */
@@ -564,6 +572,18 @@ export interface FeedEntry {
 export interface FeedEntries {
   /** The entries, in order. */
   entries: FeedEntry[];
+}
+
+/** Where a ready task stands in its pool's queue. */
+export interface QueuePosition {
+  /** Seconds since it became ready. */
+  waitedS: number;
+  /** Estimated number of tasks that start before it. Absent: the credential is bound to a tenant. */
+  ahead?:
+    | bigint
+    | undefined;
+  /** Estimated seconds until it starts. Absent: nothing can run it, or no run time is known yet. */
+  startInS?: number | undefined;
 }
 
 function createBaseTaskRef(): TaskRef {
@@ -1610,6 +1630,7 @@ function createBaseTaskInfo(): TaskInfo {
     schedule: "",
     starter: 0n,
     journal: 0,
+    worker: "",
   };
 }
 
@@ -1698,6 +1719,9 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     }
     if (message.journal !== 0) {
       writer.uint32(176).uint32(message.journal);
+    }
+    if (message.worker !== "") {
+      writer.uint32(186).string(message.worker);
     }
     return writer;
   },
@@ -1897,6 +1921,14 @@ export const TaskInfo: MessageFns<TaskInfo> = {
             message.journal = reader.uint32();
             continue;
           }
+          case 23: {
+            if (tag !== 186) {
+              break;
+            }
+
+            message.worker = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1962,6 +1994,7 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     message.schedule = object.schedule ?? "";
     message.starter = (object.starter !== undefined && object.starter !== null) ? BigInt(object.starter) : 0n;
     message.journal = object.journal ?? 0;
+    message.worker = object.worker ?? "";
     return message;
   },
 };
@@ -2592,7 +2625,17 @@ export const Parent: MessageFns<Parent> = {
 };
 
 function createBaseTaskDetail(): TaskDetail {
-  return { info: undefined, spec: undefined, attempts: [], parents: [], children: [], entries: [], entriesOmitted: 0 };
+  return {
+    info: undefined,
+    spec: undefined,
+    attempts: [],
+    parents: [],
+    children: [],
+    entries: [],
+    entriesOmitted: 0,
+    queue: undefined,
+    signature: "",
+  };
 }
 
 export const TaskDetail: MessageFns<TaskDetail> = {
@@ -2624,6 +2667,12 @@ export const TaskDetail: MessageFns<TaskDetail> = {
     }
     if (message.entriesOmitted !== 0) {
       writer.uint32(56).uint32(message.entriesOmitted);
+    }
+    if (message.queue !== undefined) {
+      QueuePosition.encode(message.queue, writer.uint32(66).fork()).join();
+    }
+    if (message.signature !== "") {
+      writer.uint32(74).string(message.signature);
     }
     return writer;
   },
@@ -2707,6 +2756,22 @@ export const TaskDetail: MessageFns<TaskDetail> = {
             message.entriesOmitted = reader.uint32();
             continue;
           }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.queue = QueuePosition.decode(reader, reader.uint32());
+            continue;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.signature = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2731,6 +2796,10 @@ export const TaskDetail: MessageFns<TaskDetail> = {
     message.children = object.children?.map((e) => BigInt(e)) || [];
     message.entries = object.entries?.map((e) => JournalEntry.fromPartial(e)) || [];
     message.entriesOmitted = object.entriesOmitted ?? 0;
+    message.queue = (object.queue !== undefined && object.queue !== null)
+      ? QueuePosition.fromPartial(object.queue)
+      : undefined;
+    message.signature = object.signature ?? "";
     return message;
   },
 };
@@ -3202,6 +3271,88 @@ export const FeedEntries: MessageFns<FeedEntries> = {
   fromPartial(object: DeepPartial<FeedEntries>): FeedEntries {
     const message = createBaseFeedEntries();
     message.entries = object.entries?.map((e) => FeedEntry.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseQueuePosition(): QueuePosition {
+  return { waitedS: 0, ahead: undefined, startInS: undefined };
+}
+
+export const QueuePosition: MessageFns<QueuePosition> = {
+  encode(message: QueuePosition, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.waitedS !== 0) {
+      writer.uint32(9).double(message.waitedS);
+    }
+    if (message.ahead !== undefined) {
+      if (BigInt.asUintN(64, message.ahead) !== message.ahead) {
+        throw new globalThis.Error("value provided for field message.ahead of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.ahead);
+    }
+    if (message.startInS !== undefined) {
+      writer.uint32(25).double(message.startInS);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): QueuePosition {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseQueuePosition();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 9) {
+              break;
+            }
+
+            message.waitedS = reader.double();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.ahead = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.startInS = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<QueuePosition>): QueuePosition {
+    return QueuePosition.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<QueuePosition>): QueuePosition {
+    const message = createBaseQueuePosition();
+    message.waitedS = object.waitedS ?? 0;
+    message.ahead = (object.ahead !== undefined && object.ahead !== null) ? BigInt(object.ahead) : undefined;
+    message.startInS = object.startInS ?? undefined;
     return message;
   },
 };

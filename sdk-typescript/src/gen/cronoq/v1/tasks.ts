@@ -42,6 +42,8 @@ export enum BulkAction {
   CANCEL = 1,
   /** RETRY - Redrive it. */
   RETRY = 2,
+  /** DELETE - Delete it, if it has ended and no live task depends on it. */
+  DELETE = 3,
 }
 
 /** One task to admit. */
@@ -155,6 +157,23 @@ export interface TaskFilter {
   tenants: string[];
   /** Made by the schedule of this name. Empty: no condition. */
   schedule: string;
+  /**
+   * Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
+   * characters. Empty: no condition.
+   */
+  text: string;
+  /** Search: ended at or after this instant, in Unix nanoseconds. Absent: no condition. */
+  endedSinceUnixNs?:
+    | bigint
+    | undefined;
+  /** Search: ended before this instant, in Unix nanoseconds. Absent: no condition. */
+  endedBeforeUnixNs?:
+    | bigint
+    | undefined;
+  /** Search: its message has this signature, see FailureGroup. Empty: no condition. */
+  signature: string;
+  /** Search: needs this resource, or any value of it. Empty: no condition. */
+  resource: string;
 }
 
 export interface TaskFilter_TagsEntry {
@@ -179,6 +198,11 @@ export interface BulkRequest {
   after: bigint;
   /** Whether to count only and change nothing. */
   dryRun: boolean;
+  /**
+   * Set this instead of `action` if the filter has a search field. A server that would ignore
+   * those fields, and change too many tasks, then refuses the call.
+   */
+  searchAction: BulkAction;
 }
 
 /** What one step of a bulk call did. */
@@ -233,6 +257,23 @@ export interface ListTasksRequest {
   schedule: string;
   /** Whether the highest ids come first; `after` then means: below this id. */
   newestFirst: boolean;
+  /**
+   * Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
+   * characters. Empty: no condition.
+   */
+  text: string;
+  /** Search: ended at or after this instant, in Unix nanoseconds. Absent: no condition. */
+  endedSinceUnixNs?:
+    | bigint
+    | undefined;
+  /** Search: ended before this instant, in Unix nanoseconds. Absent: no condition. */
+  endedBeforeUnixNs?:
+    | bigint
+    | undefined;
+  /** Search: its message has this signature, see FailureGroup. Empty: no condition. */
+  signature: string;
+  /** Search: needs this resource, or any value of it. Empty: no condition. */
+  resource: string;
 }
 
 export interface ListTasksRequest_TagsEntry {
@@ -248,6 +289,8 @@ export interface ListTasksResponse {
   nextAfter: bigint;
   /** Names of shards whose tasks are missing. Empty: none are. */
   unavailableShards: string[];
+  /** Whether search fields were applied. False: the request had none, or the server predates them. */
+  searched: boolean;
 }
 
 /** One task to wait for. */
@@ -442,6 +485,39 @@ export interface FeedPart {
   continues: boolean;
   /** The task, for going on by id after a read by key. */
   taskId: bigint;
+}
+
+/** Tasks of one kind whose messages have the same signature. */
+export interface FailureGroup {
+  /** Their kind. */
+  kind: string;
+  /** The line of the message that names the error, with numbers and ids replaced by `#`. */
+  signature: string;
+  /** That line as it is, of the task that ended last. */
+  example: string;
+  /** How many tasks. */
+  count: number;
+  /** The earliest end among them, in Unix nanoseconds. */
+  firstUnixNs: bigint;
+  /** The latest end among them, in Unix nanoseconds. */
+  lastUnixNs: bigint;
+  /** Tasks by tenant, without those that have none. */
+  tenants: Map<string, number>;
+}
+
+export interface FailureGroup_TenantsEntry {
+  key: string;
+  value: number;
+}
+
+/** The groups of one page. Add up groups of the same kind and signature over the pages. */
+export interface ListFailuresResponse {
+  /** The groups, largest first. */
+  groups: FailureGroup[];
+  /** Pass as `after` for the next page. 0: this was the last. */
+  nextAfter: bigint;
+  /** Names of shards whose tasks are missing. Empty: none are. */
+  unavailableShards: string[];
 }
 
 function createBaseSubmitRequest(): SubmitRequest {
@@ -1129,7 +1205,20 @@ export const RetryResponse: MessageFns<RetryResponse> = {
 };
 
 function createBaseTaskFilter(): TaskFilter {
-  return { pools: [], statuses: [], kinds: [], keys: [], tags: new Map(), tenants: [], schedule: "" };
+  return {
+    pools: [],
+    statuses: [],
+    kinds: [],
+    keys: [],
+    tags: new Map(),
+    tenants: [],
+    schedule: "",
+    text: "",
+    endedSinceUnixNs: undefined,
+    endedBeforeUnixNs: undefined,
+    signature: "",
+    resource: "",
+  };
 }
 
 export const TaskFilter: MessageFns<TaskFilter> = {
@@ -1158,6 +1247,27 @@ export const TaskFilter: MessageFns<TaskFilter> = {
     }
     if (message.schedule !== "") {
       writer.uint32(74).string(message.schedule);
+    }
+    if (message.text !== "") {
+      writer.uint32(90).string(message.text);
+    }
+    if (message.endedSinceUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.endedSinceUnixNs) !== message.endedSinceUnixNs) {
+        throw new globalThis.Error("value provided for field message.endedSinceUnixNs of type int64 too large");
+      }
+      writer.uint32(96).int64(message.endedSinceUnixNs);
+    }
+    if (message.endedBeforeUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.endedBeforeUnixNs) !== message.endedBeforeUnixNs) {
+        throw new globalThis.Error("value provided for field message.endedBeforeUnixNs of type int64 too large");
+      }
+      writer.uint32(104).int64(message.endedBeforeUnixNs);
+    }
+    if (message.signature !== "") {
+      writer.uint32(114).string(message.signature);
+    }
+    if (message.resource !== "") {
+      writer.uint32(122).string(message.resource);
     }
     return writer;
   },
@@ -1244,6 +1354,46 @@ export const TaskFilter: MessageFns<TaskFilter> = {
             message.schedule = reader.string();
             continue;
           }
+          case 11: {
+            if (tag !== 90) {
+              break;
+            }
+
+            message.text = reader.string();
+            continue;
+          }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.endedSinceUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.endedBeforeUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 14: {
+            if (tag !== 114) {
+              break;
+            }
+
+            message.signature = reader.string();
+            continue;
+          }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.resource = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1276,6 +1426,15 @@ export const TaskFilter: MessageFns<TaskFilter> = {
     })();
     message.tenants = object.tenants?.map((e) => e) || [];
     message.schedule = object.schedule ?? "";
+    message.text = object.text ?? "";
+    message.endedSinceUnixNs = (object.endedSinceUnixNs !== undefined && object.endedSinceUnixNs !== null)
+      ? BigInt(object.endedSinceUnixNs)
+      : undefined;
+    message.endedBeforeUnixNs = (object.endedBeforeUnixNs !== undefined && object.endedBeforeUnixNs !== null)
+      ? BigInt(object.endedBeforeUnixNs)
+      : undefined;
+    message.signature = object.signature ?? "";
+    message.resource = object.resource ?? "";
     return message;
   },
 };
@@ -1348,7 +1507,7 @@ export const TaskFilter_TagsEntry: MessageFns<TaskFilter_TagsEntry> = {
 };
 
 function createBaseBulkRequest(): BulkRequest {
-  return { filter: undefined, action: 0, limit: 0, after: 0n, dryRun: false };
+  return { filter: undefined, action: 0, limit: 0, after: 0n, dryRun: false, searchAction: 0 };
 }
 
 export const BulkRequest: MessageFns<BulkRequest> = {
@@ -1370,6 +1529,9 @@ export const BulkRequest: MessageFns<BulkRequest> = {
     }
     if (message.dryRun !== false) {
       writer.uint32(40).bool(message.dryRun);
+    }
+    if (message.searchAction !== 0) {
+      writer.uint32(48).int32(message.searchAction);
     }
     return writer;
   },
@@ -1427,6 +1589,14 @@ export const BulkRequest: MessageFns<BulkRequest> = {
             message.dryRun = reader.bool();
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.searchAction = reader.int32() as any;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1451,6 +1621,7 @@ export const BulkRequest: MessageFns<BulkRequest> = {
     message.limit = object.limit ?? 0;
     message.after = (object.after !== undefined && object.after !== null) ? BigInt(object.after) : 0n;
     message.dryRun = object.dryRun ?? false;
+    message.searchAction = object.searchAction ?? 0;
     return message;
   },
 };
@@ -1732,6 +1903,11 @@ function createBaseListTasksRequest(): ListTasksRequest {
     tenants: [],
     schedule: "",
     newestFirst: false,
+    text: "",
+    endedSinceUnixNs: undefined,
+    endedBeforeUnixNs: undefined,
+    signature: "",
+    resource: "",
   };
 }
 
@@ -1773,6 +1949,27 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
     }
     if (message.newestFirst !== false) {
       writer.uint32(80).bool(message.newestFirst);
+    }
+    if (message.text !== "") {
+      writer.uint32(90).string(message.text);
+    }
+    if (message.endedSinceUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.endedSinceUnixNs) !== message.endedSinceUnixNs) {
+        throw new globalThis.Error("value provided for field message.endedSinceUnixNs of type int64 too large");
+      }
+      writer.uint32(96).int64(message.endedSinceUnixNs);
+    }
+    if (message.endedBeforeUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.endedBeforeUnixNs) !== message.endedBeforeUnixNs) {
+        throw new globalThis.Error("value provided for field message.endedBeforeUnixNs of type int64 too large");
+      }
+      writer.uint32(104).int64(message.endedBeforeUnixNs);
+    }
+    if (message.signature !== "") {
+      writer.uint32(114).string(message.signature);
+    }
+    if (message.resource !== "") {
+      writer.uint32(122).string(message.resource);
     }
     return writer;
   },
@@ -1883,6 +2080,46 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
             message.newestFirst = reader.bool();
             continue;
           }
+          case 11: {
+            if (tag !== 90) {
+              break;
+            }
+
+            message.text = reader.string();
+            continue;
+          }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.endedSinceUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.endedBeforeUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 14: {
+            if (tag !== 114) {
+              break;
+            }
+
+            message.signature = reader.string();
+            continue;
+          }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.resource = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1918,6 +2155,15 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
     message.tenants = object.tenants?.map((e) => e) || [];
     message.schedule = object.schedule ?? "";
     message.newestFirst = object.newestFirst ?? false;
+    message.text = object.text ?? "";
+    message.endedSinceUnixNs = (object.endedSinceUnixNs !== undefined && object.endedSinceUnixNs !== null)
+      ? BigInt(object.endedSinceUnixNs)
+      : undefined;
+    message.endedBeforeUnixNs = (object.endedBeforeUnixNs !== undefined && object.endedBeforeUnixNs !== null)
+      ? BigInt(object.endedBeforeUnixNs)
+      : undefined;
+    message.signature = object.signature ?? "";
+    message.resource = object.resource ?? "";
     return message;
   },
 };
@@ -1990,7 +2236,7 @@ export const ListTasksRequest_TagsEntry: MessageFns<ListTasksRequest_TagsEntry> 
 };
 
 function createBaseListTasksResponse(): ListTasksResponse {
-  return { tasks: [], nextAfter: 0n, unavailableShards: [] };
+  return { tasks: [], nextAfter: 0n, unavailableShards: [], searched: false };
 }
 
 export const ListTasksResponse: MessageFns<ListTasksResponse> = {
@@ -2006,6 +2252,9 @@ export const ListTasksResponse: MessageFns<ListTasksResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(26).string(v!);
+    }
+    if (message.searched !== false) {
+      writer.uint32(32).bool(message.searched);
     }
     return writer;
   },
@@ -2047,6 +2296,14 @@ export const ListTasksResponse: MessageFns<ListTasksResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.searched = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2067,6 +2324,7 @@ export const ListTasksResponse: MessageFns<ListTasksResponse> = {
     message.tasks = object.tasks?.map((e) => TaskInfo.fromPartial(e)) || [];
     message.nextAfter = (object.nextAfter !== undefined && object.nextAfter !== null) ? BigInt(object.nextAfter) : 0n;
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.searched = object.searched ?? false;
     return message;
   },
 };
@@ -3442,6 +3700,303 @@ export const FeedPart: MessageFns<FeedPart> = {
   },
 };
 
+function createBaseFailureGroup(): FailureGroup {
+  return { kind: "", signature: "", example: "", count: 0, firstUnixNs: 0n, lastUnixNs: 0n, tenants: new Map() };
+}
+
+export const FailureGroup: MessageFns<FailureGroup> = {
+  encode(message: FailureGroup, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.kind !== "") {
+      writer.uint32(10).string(message.kind);
+    }
+    if (message.signature !== "") {
+      writer.uint32(18).string(message.signature);
+    }
+    if (message.example !== "") {
+      writer.uint32(26).string(message.example);
+    }
+    if (message.count !== 0) {
+      writer.uint32(32).uint32(message.count);
+    }
+    if (message.firstUnixNs !== 0n) {
+      if (BigInt.asIntN(64, message.firstUnixNs) !== message.firstUnixNs) {
+        throw new globalThis.Error("value provided for field message.firstUnixNs of type int64 too large");
+      }
+      writer.uint32(40).int64(message.firstUnixNs);
+    }
+    if (message.lastUnixNs !== 0n) {
+      if (BigInt.asIntN(64, message.lastUnixNs) !== message.lastUnixNs) {
+        throw new globalThis.Error("value provided for field message.lastUnixNs of type int64 too large");
+      }
+      writer.uint32(48).int64(message.lastUnixNs);
+    }
+    message.tenants.forEach((value, key) => {
+      FailureGroup_TenantsEntry.encode({ key: key as any, value }, writer.uint32(58).fork()).join();
+    });
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FailureGroup {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFailureGroup();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.kind = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.signature = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.example = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.count = reader.uint32();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.firstUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.lastUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            const entry7 = FailureGroup_TenantsEntry.decode(reader, reader.uint32());
+            if (entry7.value !== undefined) {
+              message.tenants.set(entry7.key, entry7.value);
+            }
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FailureGroup>): FailureGroup {
+    return FailureGroup.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FailureGroup>): FailureGroup {
+    const message = createBaseFailureGroup();
+    message.kind = object.kind ?? "";
+    message.signature = object.signature ?? "";
+    message.example = object.example ?? "";
+    message.count = object.count ?? 0;
+    message.firstUnixNs = (object.firstUnixNs !== undefined && object.firstUnixNs !== null)
+      ? BigInt(object.firstUnixNs)
+      : 0n;
+    message.lastUnixNs = (object.lastUnixNs !== undefined && object.lastUnixNs !== null)
+      ? BigInt(object.lastUnixNs)
+      : 0n;
+    message.tenants = (() => {
+      const m = new Map();
+      (object.tenants as Map<string, number> ?? new Map()).forEach((value, key) => {
+        if (value !== undefined) {
+          m.set(key, globalThis.Number(value));
+        }
+      });
+      return m;
+    })();
+    return message;
+  },
+};
+
+function createBaseFailureGroup_TenantsEntry(): FailureGroup_TenantsEntry {
+  return { key: "", value: 0 };
+}
+
+export const FailureGroup_TenantsEntry: MessageFns<FailureGroup_TenantsEntry> = {
+  encode(message: FailureGroup_TenantsEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.value !== 0) {
+      writer.uint32(16).uint32(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FailureGroup_TenantsEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFailureGroup_TenantsEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.value = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FailureGroup_TenantsEntry>): FailureGroup_TenantsEntry {
+    return FailureGroup_TenantsEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FailureGroup_TenantsEntry>): FailureGroup_TenantsEntry {
+    const message = createBaseFailureGroup_TenantsEntry();
+    message.key = object.key ?? "";
+    message.value = object.value ?? 0;
+    return message;
+  },
+};
+
+function createBaseListFailuresResponse(): ListFailuresResponse {
+  return { groups: [], nextAfter: 0n, unavailableShards: [] };
+}
+
+export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
+  encode(message: ListFailuresResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.groups) {
+      FailureGroup.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.nextAfter !== 0n) {
+      if (BigInt.asUintN(64, message.nextAfter) !== message.nextAfter) {
+        throw new globalThis.Error("value provided for field message.nextAfter of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.nextAfter);
+    }
+    for (const v of message.unavailableShards) {
+      writer.uint32(26).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ListFailuresResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseListFailuresResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.groups.push(FailureGroup.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.nextAfter = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.unavailableShards.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ListFailuresResponse>): ListFailuresResponse {
+    return ListFailuresResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ListFailuresResponse>): ListFailuresResponse {
+    const message = createBaseListFailuresResponse();
+    message.groups = object.groups?.map((e) => FailureGroup.fromPartial(e)) || [];
+    message.nextAfter = (object.nextAfter !== undefined && object.nextAfter !== null) ? BigInt(object.nextAfter) : 0n;
+    message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    return message;
+  },
+};
+
 /**
  * Submitting tasks, asking about them, waiting for them and ending them. Every answer shows only
  * what is durable.
@@ -3631,6 +4186,20 @@ export const TasksService = {
     responseSerialize: (value: FeedPart): Buffer => Buffer.from(FeedPart.encode(value).finish()),
     responseDeserialize: (value: Buffer): FeedPart => FeedPart.decode(value),
   },
+  /**
+   * Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
+   * missed and shed tasks.
+   */
+  listFailures: {
+    path: "/cronoq.v1.Tasks/ListFailures" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: ListTasksRequest): Buffer => Buffer.from(ListTasksRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ListTasksRequest => ListTasksRequest.decode(value),
+    responseSerialize: (value: ListFailuresResponse): Buffer =>
+      Buffer.from(ListFailuresResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ListFailuresResponse => ListFailuresResponse.decode(value),
+  },
 } as const;
 
 export interface TasksServer extends UntypedServiceImplementation {
@@ -3680,6 +4249,11 @@ export interface TasksServer extends UntypedServiceImplementation {
   signal: handleUnaryCall<SignalRequest, SignalResponse>;
   /** Reads a task's log or live output after a position, and waits if there is nothing yet. */
   readFeed: handleUnaryCall<ReadFeedRequest, FeedPart>;
+  /**
+   * Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
+   * missed and shed tasks.
+   */
+  listFailures: handleUnaryCall<ListTasksRequest, ListFailuresResponse>;
 }
 
 export interface TasksClient extends Client {
@@ -3923,6 +4497,25 @@ export interface TasksClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: FeedPart) => void,
+  ): ClientUnaryCall;
+  /**
+   * Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
+   * missed and shed tasks.
+   */
+  listFailures(
+    request: ListTasksRequest,
+    callback: (error: ServiceError | null, response: ListFailuresResponse) => void,
+  ): ClientUnaryCall;
+  listFailures(
+    request: ListTasksRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ListFailuresResponse) => void,
+  ): ClientUnaryCall;
+  listFailures(
+    request: ListTasksRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ListFailuresResponse) => void,
   ): ClientUnaryCall;
 }
 

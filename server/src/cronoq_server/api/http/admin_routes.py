@@ -16,6 +16,7 @@ from cronoq_server.api.http.requests import (
     NewSchedule,
     NextQuery,
     NoQuery,
+    RefusedRows,
     ResourceSize,
     SchedulePreview,
     ScheduleQuery,
@@ -36,6 +37,18 @@ class AdminRoutes:
         async def serve(call: Call) -> Response:
             call.query(NoQuery)
             return answers.json(to_json(await self._calls[method](task_pb2.Empty())))
+
+        return serve
+
+    def refused_rows(self, method: str) -> Handler:
+        """Retries or drops refused rows of an outbox."""
+
+        async def serve(call: Call) -> Response:
+            call.query(NoQuery)
+            rows = call.body(RefusedRows)
+            request = admin_pb2.RefusedRowsRequest(name=_name(call), keys=rows.keys, all=rows.all)
+            response = await self._calls[method](request)
+            return answers.json(responses.RowsChanged(changed=response.changed))
 
         return serve
 

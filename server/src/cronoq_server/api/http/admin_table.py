@@ -10,6 +10,7 @@ from cronoq_server.api.http.admin_routes import AdminRoutes
 from cronoq_server.api.http.routes import ID, NOW, Answers, Route, answered
 
 SCHEDULES: Final = "Recurring schedules"
+OUTBOXES: Final = "Outboxes"
 CAPACITY: Final = "Pools, resources, workers"
 
 DONE: Final = Answers(text="Done.")
@@ -36,7 +37,7 @@ NEW_SCHEDULE: Final = {
 def operator_routes(backend: Backend) -> list[Route]:
     """Every route of operators."""
     admin = AdminRoutes(backend)
-    return [*_schedules(admin), *_capacity(admin)]
+    return [*_schedules(admin), *_capacity(admin), *_outboxes(admin)]
 
 
 def _schedules(admin: AdminRoutes) -> list[Route]:
@@ -248,3 +249,34 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             mirrors=("Snapshot",),
         ),
     ]
+
+
+def _outboxes(admin: AdminRoutes) -> list[Route]:
+    listing = Route(
+        method="GET",
+        path="/v1/outboxes",
+        serve=admin.listing("ListOutboxes", serialize.outboxes),
+        summary="List the outboxes with their waiting and refused rows",
+        group=OUTBOXES,
+        answers=answered(responses.Outboxes, None, "All of them."),
+        mirrors=("ListOutboxes",),
+    )
+    changes = (
+        Route(
+            method="POST",
+            path=f"/v1/outboxes/{{name}}/{verb}",
+            serve=admin.refused_rows(method),
+            summary=summary,
+            group=OUTBOXES,
+            body=requests.RefusedRows,
+            example={"all": True},
+            answers=answered(responses.RowsChanged, {"changed": 3}, "How many."),
+            refusals=(404,),
+            mirrors=(method,),
+        )
+        for verb, method, summary in (
+            ("retry", "RetryOutbox", "Put refused rows back among the waiting ones"),
+            ("drop", "DropOutbox", "Delete refused rows"),
+        )
+    )
+    return [listing, *changes]

@@ -216,6 +216,13 @@ class ResourceSize(Request, kw_only=True):
     burst: Annotated[Uint32 | None, Meta(description="Most tokens of a bucket.")] = None
 
 
+class RefusedRows(Request, kw_only=True):
+    """Refused rows of an outbox: either `keys` or `all`."""
+
+    keys: Annotated[list[str], Meta(description="The rows with these keys.")] = []
+    all: Annotated[bool, Meta(description="Every refused row.")] = False
+
+
 # Queries
 
 

@@ -468,3 +468,35 @@ class Workers(Answer, kw_only=True):
 
     workers: list[Worker]
     unavailable_shards: Shards
+
+
+class RefusedRow(Answer, kw_only=True):
+    """A row of an outbox that did not become a task."""
+
+    key: str
+    pool: str
+    reason: str
+    message: str
+
+
+class Outbox(Answer, kw_only=True):
+    """One outbox, over the pools of all shards."""
+
+    name: str
+    error: Annotated[str | None, Meta(description="Why its rows cannot be relayed.")] = None
+    waiting: Counted
+    oldest_s: Annotated[float, Meta(description="Age of the oldest waiting row.")]
+    refused: Counted
+    refused_rows: Annotated[list[RefusedRow], Meta(description="The newest 20.")]
+
+
+class Outboxes(Answer, kw_only=True):
+    """The configured outboxes."""
+
+    outboxes: list[Outbox]
+
+
+class RowsChanged(Answer, kw_only=True):
+    """How many refused rows were put back or deleted."""
+
+    changed: Counted

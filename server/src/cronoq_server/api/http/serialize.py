@@ -283,3 +283,15 @@ snapshot: Final = _converter(
     totals=_converter(admin_pb2.Totals, responses.Totals),
     resources=_each(resource),
 )
+
+
+# Outboxes
+
+_outbox: Final = _converter(
+    admin_pb2.OutboxInfo,
+    responses.Outbox,
+    refused_rows=_each(_converter(admin_pb2.RefusedRow, responses.RefusedRow)),
+)
+outboxes: Final = _converter(
+    admin_pb2.ListOutboxesResponse, responses.Outboxes, outboxes=_each(_outbox)
+)
