@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cronoq._session import RunningAttempt, Session
+from cronoq._running import RunningAttempt
+from cronoq._session import Session
 
 
 def apply() -> None:

@@ -8,7 +8,7 @@
     - worker: {slots: 3}
       handlers: {work: {act: block}, fail: {act: fail, message: "no"}, nack: {act: reject}}
     - stream: a
-      register: {protocol_version: 4}
+      register: {protocol_version: {at_least: 4}}
       accept: {lease_ttl_s: 1.8}
     - fact: connected
     - lease: s

@@ -12,7 +12,7 @@
         slots: 7
         worker_name: the-name
         labels: {zone: eu, gpu: "yes"}
-        protocol_version: 4
+        protocol_version: {at_least: 4}
         sdk: {matches: "[a-z]+/[0-9]+[.][0-9]+[.][0-9]+.*"}
         kinds: {unordered: [a, b]}
         resume: {absent: true}

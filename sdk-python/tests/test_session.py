@@ -318,7 +318,6 @@ def test_a_word_of_progress_is_not_lost_to_the_beat_that_carries_the_one_before(
     (run,) = peer.lease(make_lease(1))
 
     class Racing(RunningAttempt):
-        __slots__ = ("said",)
         is_raced = False
 
         @property  # type: ignore[override]

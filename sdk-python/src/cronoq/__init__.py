@@ -9,6 +9,8 @@ cronoq.testing                         run a handler without a server
 """
 
 from ._endpoint import EndpointError
+from ._log_handler import LogHandler
+from ._outbox import outbox_text
 from ._pages import TaskPages
 from ._payload import Codec, JsonCodec, MsgpackCodec, Transform, TransformingCodec, ZlibTransform
 from ._version import __version__
@@ -34,6 +36,7 @@ from .options import (
     TlsOptions,
     WorkerOptions,
 )
+from .outcomes import ReceiveTimeoutError, StepFailedError, SubtaskFailedError, Suspended
 from .spec import (
     NO_PAYLOAD,
     BulkAction,
@@ -52,9 +55,13 @@ from .spec import (
     TaskStatus,
     new_key,
 )
+from .steps import Wait
 from .views import (
     AttemptRecord,
     BulkOutcome,
+    EntryKind,
+    EntryState,
+    JournalEntry,
     ParentRecord,
     ParentResult,
     Progress,
@@ -66,6 +73,16 @@ from .views import (
 from .worker import Worker
 
 __all__ = [
+    "LogHandler",
+    "outbox_text",
+    "ReceiveTimeoutError",
+    "StepFailedError",
+    "SubtaskFailedError",
+    "Suspended",
+    "Wait",
+    "EntryKind",
+    "EntryState",
+    "JournalEntry",
     "NO_PAYLOAD",
     "App",
     "AppHandle",

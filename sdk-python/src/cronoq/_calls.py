@@ -31,6 +31,9 @@ WATCH_BATCHES = Method("Tasks", "WatchBatches", tasks_pb2.StatusEvents)
 RETRY = Method("Tasks", "Retry", tasks_pb2.RetryResponse)
 BULK = Method("Tasks", "Bulk", tasks_pb2.BulkResponse)
 DELETE = Method("Tasks", "Delete", tasks_pb2.DeleteResponse)
+SUBMIT_COLUMNS = Method("Tasks", "SubmitColumns", tasks_pb2.SubmitColumnsResponse)
+SIGNAL = Method("Tasks", "Signal", tasks_pb2.SignalResponse)
+GET_JOURNAL = Method("Workers", "GetJournal", task_pb2.Journal)
 GET_OUTPUT = Method("Workers", "GetOutput", workers_pb2.Output)
 
 # A call with less time left than this is not made again, seconds.

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import msgspec
+
 from ._payload import Codec
 from ._proto import task_pb2, tasks_pb2
 from .errors import CronoqError, InvalidFieldError, PayloadError
@@ -25,11 +27,15 @@ from .spec import (
     RetryPolicy,
     Target,
     TaskFilter,
+    TaskOptions,
     TaskSpec,
     TaskStatus,
 )
 from .views import (
     AttemptRecord,
+    EntryKind,
+    EntryState,
+    JournalEntry,
     ParentRecord,
     Progress,
     StatusEvent,
@@ -103,6 +109,15 @@ def fill_ref(ref: task_pb2.TaskRef, target: Target) -> None:
         ref.key = target
     else:
         ref.id = task_id_of(target)
+
+
+def make_spec(task: str | TaskSpec, payload: Any, options: TaskOptions) -> TaskSpec:
+    """Returns the spec of a kind, or a spec with its payload and options replaced."""
+    if not isinstance(task, TaskSpec):
+        return TaskSpec(task, payload, **options)
+    if payload is not NO_PAYLOAD:
+        return msgspec.structs.replace(task, payload=payload, **options)
+    return msgspec.structs.replace(task, **options) if options else task
 
 
 def fill_spec(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:
@@ -290,6 +305,8 @@ def read_info(message: task_pb2.TaskInfo) -> TaskInfo:
         progress=read_progress(message.progress) if message.HasField("progress") else None,
         waiting_for=tuple(message.waiting_for),
         schedule=message.schedule,
+        starter=message.starter,
+        journal=message.journal,
     )
 
 
@@ -359,6 +376,24 @@ def _read_retry(message: task_pb2.RetryPolicy) -> RetryPolicy:
     )
 
 
+def read_entry(message: task_pb2.JournalEntry) -> JournalEntry:
+    """Returns a journal entry."""
+    return JournalEntry(
+        name=message.name,
+        kind=EntryKind(message.kind),
+        state=EntryState(message.state),
+        content=None if message.content_omitted else message.content,
+        content_type=message.content_type,
+        at=instant_of(message.at_unix_ns),
+        attempt=message.attempt,
+        limit_at=instant_of(message.limit_unix_ns) if message.HasField("limit_unix_ns") else None,
+        task_id=message.task_id,
+        status=STATUSES.get(message.status),
+        message=message.message,
+        signal=message.signal,
+    )
+
+
 def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
     """Returns all that the server told about a task."""
     return TaskDetail(
@@ -386,4 +421,6 @@ def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
             for parent in message.parents
         ],
         children=tuple(message.children),
+        entries=[read_entry(entry) for entry in message.entries],
+        entries_omitted=message.entries_omitted,
     )

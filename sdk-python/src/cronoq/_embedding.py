@@ -5,9 +5,10 @@ Another package imports these names: keep them working.
 
 from ._convert import fill_ref, fill_spec
 from ._handlers import Handler, type_hints
-from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome
+from ._journal import Journal
+from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord, Suspension
 from ._proto import task_pb2, workers_pb2
-from ._session import RunningAttempt, Stop
+from ._running import RunningAttempt, Stop
 from ._threads import HandlerThreads
 from .options import seconds
 
@@ -17,6 +18,9 @@ __all__ = [
     "Failed",
     "Handler",
     "HandlerThreads",
+    "Journal",
+    "StepRecord",
+    "Suspension",
     "Nacked",
     "Outcome",
     "RunningAttempt",

@@ -11,15 +11,18 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import traceback
 import typing
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome
+from ._log_handler import CURRENT, LogHandler
+from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, Suspension
 from ._payload import Codec
-from ._session import RunningAttempt, Stop
+from ._running import RunningAttempt, Stop
 from .attempt import Attempt, Cancel, Interceptor, Permanent, Reject, Retryable
 from .errors import PayloadError
+from .outcomes import Suspended
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -27,6 +30,7 @@ AnyHandler = Callable[..., Any]
 
 # Exceptions that one failure message names.
 CAUSES_MAX = 8
+_HANDLER_ENDS = (Exception, SystemExit, asyncio.CancelledError, Suspended, BaseExceptionGroup)
 
 
 class Handler:
@@ -49,22 +53,15 @@ class Handler:
         self._codec = codec
         self._interceptors = tuple(interceptors)
         self._roles, self._payload_type = signature or _read_signature(function)
+        self._payload_at = self._roles.index("payload") if "payload" in self._roles else None
 
-    def _arguments(self, attempt: Attempt) -> list[Any]:
-        arguments: list[Any] = []
-        for role in self._roles:
-            if role == "attempt":
-                arguments.append(attempt)
-            else:
-                arguments.append(
-                    self._codec.decode(attempt.payload, attempt.content_type, self._payload_type)
-                )
-        return arguments
-
-    def _readable(self, attempt: Attempt) -> list[Any] | Failed:
+    def _readable(self, attempt: Attempt, run: RunningAttempt) -> list[Any] | Failed:
         """The arguments, or how the attempt ends without them (WP-14)."""
+        arguments: list[Any] = [attempt] * len(self._roles)
+        if self._payload_at is None:
+            return arguments
         try:
-            return self._arguments(attempt)
+            payload = self._codec.decode(run.payload, run.content_type, self._payload_type)
         except PayloadError as error:
             logger.warning("task %d: %s", attempt.task_id, error)
             return Failed(str(error), permanent=True)
@@ -72,6 +69,8 @@ class Handler:
         except Exception as error:
             logger.exception("the codec failed")
             return Failed(f"payload not decodable: {_describe(error)}", permanent=True)
+        arguments[self._payload_at] = payload
+        return arguments
 
     def _completed(self, task_id: int, value: Any) -> Outcome:
         try:
@@ -90,36 +89,57 @@ class Handler:
 
     async def run_async(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
         """Runs an async handler to its end; cancellation is one of its ends."""
-        arguments = self._readable(attempt)
+        arguments = self._readable(attempt, run)
         if isinstance(arguments, Failed):
             return arguments
         # What an interceptor that takes in an exception leaves behind.
         value: Any = None
+        token = CURRENT.set(attempt) if LogHandler.is_used else None
         try:
             if self._interceptors:
                 with _around(self._interceptors, attempt):
                     value = await self._function(*arguments)
             else:
                 value = await self._function(*arguments)
-        except asyncio.CancelledError:
-            return _stopped(run)
         # Whatever a handler raises is its attempt's end, never the worker's.
-        except (Exception, SystemExit) as error:  # noqa: BLE001
-            return _outcome_of(error, run)
+        except _HANDLER_ENDS as error:
+            if run.journal is not None:
+                await run.journal.close()
+            return _raised(error, attempt, run)
+        finally:
+            if token is not None:
+                CURRENT.reset(token)
+        if run.journal is not None:
+            await run.journal.close()
+            if run.journal.verdict is not None:
+                return _raised(run.journal.verdict, attempt, run)
         return self._completed(run.task_id, value)
 
     def run_blocking(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
         """Runs a sync handler to its end, on the calling thread."""
-        arguments = self._readable(attempt)
+        arguments = self._readable(attempt, run)
         if isinstance(arguments, Failed):
             return arguments
         value: Any = None
+        token = CURRENT.set(attempt) if LogHandler.is_used else None
         try:
-            with _around(self._interceptors, attempt):
+            if self._interceptors:
+                with _around(self._interceptors, attempt):
+                    value = self._function(*arguments)
+            else:
                 value = self._function(*arguments)
         # Whatever a handler raises is its attempt's end, never the thread's.
         except BaseException as error:  # noqa: BLE001
-            return _outcome_of(error, run)
+            if run.journal is not None:
+                run.journal.close_blocking()
+            return _raised(error, attempt, run)
+        finally:
+            if token is not None:
+                CURRENT.reset(token)
+        if run.journal is not None:
+            run.journal.close_blocking()
+            if run.journal.verdict is not None:
+                return _raised(run.journal.verdict, attempt, run)
         return self._completed(run.task_id, value)
 
 
@@ -160,6 +180,25 @@ def _around(interceptors: Sequence[Interceptor], attempt: Attempt) -> typing.Ite
         for interceptor in interceptors:
             stack.enter_context(interceptor(attempt))
         yield
+
+
+def _raised(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outcome:
+    """The outcome of a handler that raised; the journal's verdict goes first."""
+    if run.journal is not None and run.journal.verdict is not None:
+        error = run.journal.verdict
+        if isinstance(error, Suspended):
+            return Suspension(run.journal.open_waits)
+    if isinstance(error, asyncio.CancelledError):
+        return _stopped(run)
+    outcome = _outcome_of(error, run)
+    keeps_log = LogHandler.is_used or (run.feeds is not None and run.feeds.has_logged)
+    if keeps_log and isinstance(outcome, Failed) and (feeds := attempt._feeds()) is not None:
+        try:
+            text = "".join(traceback.format_exception(error)).rstrip()
+        except Exception:  # noqa: BLE001 - formatting runs the exception's own code
+            text = outcome.message
+        feeds.log(text, logging.ERROR)
+    return outcome
 
 
 def _outcome_of(error: BaseException, run: RunningAttempt) -> Outcome:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 import msgspec
+
+from ._proto import workers_pb2
 
 MESSAGE_BYTES_MAX = 32 * 1024
 _CUT_MARK = " … (cut)"
@@ -39,16 +43,37 @@ class Cancelled(msgspec.Struct, frozen=True, gc=False):
     reason: str = ""
 
 
-Outcome = Completed | Failed | Nacked | Cancelled
+class Suspension(msgspec.Struct, frozen=True):
+    """The attempt ended to wait; without waits, the task goes on at once."""
+
+    waits: Sequence[workers_pb2.JournalWait]
+
+
+Outcome = Completed | Failed | Nacked | Cancelled | Suspension
+
+
+class StepRecord(msgspec.Struct, frozen=True):
+    """The result of a step, or its `failure` if that is not empty. The attempt goes on."""
+
+    name: str
+    output: bytes
+    content_type: str
+    failure: str
+    on_durable: Callable[[], None]
+
+
+def clean_utf8(text: str) -> bytes:
+    """Encodes text, with the replacement character for NUL and lone surrogates."""
+    if not text.isascii():
+        text = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    return text.replace("\0", "\ufffd").encode()
 
 
 def clean_message(text: str) -> str:
     """Returns text that every store can hold: no NUL, no lone surrogates, of bounded length."""
     if text.isascii() and len(text) <= MESSAGE_BYTES_MAX and "\0" not in text:
         return text
-    text = text.replace("\0", "\ufffd")
-    # A lone surrogate has no UTF-8 form; the replacement character stands in for it.
-    raw = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode()
+    raw = clean_utf8(text)
     if len(raw) > MESSAGE_BYTES_MAX:
         room = MESSAGE_BYTES_MAX - len(_CUT_MARK.encode())
         return raw[:room].decode("utf-8", "ignore") + _CUT_MARK

@@ -11,110 +11,44 @@ every method takes the lock; none waits for anything else.
 from __future__ import annotations
 
 import collections
-import enum
 import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from typing import assert_never
 
-from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, clean_message
+from ._feed_writer import FeedSender
+from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord
 from ._proto import workers_pb2
+from ._reports import Report, as_single, pack, split
+from ._running import PROGRESS_BYTES_MAX, RunningAttempt, Stop, from_columns
 from .options import MESSAGE_ROOM
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
+JOURNALS_SINCE = 5
 RECEIPTS_SINCE = 4  # Older servers know no batches, receipts or resume.
 LEASE_TTL_S = 30.0  # What a server that names none means.
 BEATS_PER_TTL = 3
 PROGRESS_EVERY_S = 1.0
-PROGRESS_BYTES_MAX = 1024
-REPORTS_PER_MESSAGE = 500
 RECENT_MAX = 4096
-REPORT_ROOM = 64  # Bytes around one report in its message.
 REPORT_SIZE_MIN = 256 * 1024
 # What one lease takes in a heartbeat, at most, and the progress of one beside its data.
 LEASE_ROOM = 10
 PROGRESS_ROOM = 64
 
 Write = Callable[[workers_pb2.WorkerMessage], None]
-
-
-class Stop(enum.Enum):
-    """Why a handler was told to stop."""
-
-    ABORTED = "aborted by the server"
-    EXPIRED = "lease expired: the server confirmed no heartbeat in time"
-    LOST = "lease lost: the server no longer holds it for this worker"
-    STOPPED = "worker stopped"
-
-    @property
-    def failure(self) -> Failed:
-        """The outcome of an attempt that ended for this reason."""
-        return Failed(self.value, interrupted=self is Stop.STOPPED)
-
-
-class RunningAttempt:
-    """One lease in this process, from its arrival until its report is written."""
-
-    __slots__ = (
-        "arrived_at",
-        "lease",
-        "message",
-        "progress",
-        "progress_is_new",
-        "stop",
-        "stop_reason",
-        "stop_signal",
-        "task_id",
-        "ttl",
-    )
-
-    def __init__(self, message: workers_pb2.Lease, arrived_at: float, ttl: float) -> None:
-        self.message = message
-        self.lease = message.lease
-        self.task_id = message.task_id
-        self.arrived_at = arrived_at
-        self.ttl = message.lease_ttl_s if message.HasField("lease_ttl_s") else ttl
-        self.stop: Stop | None = None
-        self.stop_reason = ""
-        self.stop_signal: threading.Event | None = None
-        self.progress: tuple[bytes, float | None] | None = None
-        self.progress_is_new = False
-
-    def tell(self, stop: Stop, reason: str = "") -> None:
-        """Tells the handler to stop."""
-        self.stop_reason = reason
-        self.stop = stop
-        if self.stop_signal is not None:
-            self.stop_signal.set()
-
-    def wait_stop(self, timeout: float | None) -> bool:
-        """Waits until the handler is told to stop; for handlers that run in threads."""
-        if self.stop_signal is None:
-            # Made by the first who waits; who tells after that finds it, who told before is seen.
-            self.stop_signal = threading.Event()
-        return self.stop is not None or self.stop_signal.wait(timeout)
+Reported = tuple[RunningAttempt, Outcome | StepRecord]
 
 
 class Received:
     """What one message of the server means for the worker."""
 
-    __slots__ = ("begun", "is_short_lived", "shutdown", "stopped")
+    __slots__ = ("begun", "durable", "is_short_lived", "shutdown", "stopped")
 
     def __init__(self) -> None:
         self.begun: list[RunningAttempt] = []
+        self.durable: list[StepRecord] = []
         self.is_short_lived = False  # Some lease wants heartbeats earlier than they were due.
         self.stopped: list[RunningAttempt] = []
         self.shutdown: workers_pb2.Shutdown | None = None
-
-
-class _Sent:
-    """A Reports message without receipt."""
-
-    __slots__ = ("message", "tasks")
-
-    def __init__(self, message: workers_pb2.WorkerMessage, tasks: dict[int, int]) -> None:
-        self.message = message
-        self.tasks = tasks  # lease → task id
 
 
 class Session:
@@ -129,9 +63,10 @@ class Session:
         self._ttl = LEASE_TTL_S
         self._max_message_bytes = max_message_bytes
         self._runs: dict[int, RunningAttempt] = {}
-        self._recent: collections.deque[int] = collections.deque()
-        self._recent_set: set[int] = set()
-        self._sent: dict[int, _Sent] = {}
+        self._recent: collections.deque[int] = collections.deque(maxlen=RECENT_MAX)
+        self._sent: dict[int, list[Report]] = {}  # Without receipt, by number of the message.
+        self._has_columns = False
+        self.feeds = FeedSender()
         self._report_number = 0
         self._confirmed_number = 0
         self._last_lease = 0
@@ -148,6 +83,20 @@ class Session:
         self.saw_not_leader = False
         self.has_progress = False
 
+    @property
+    def has_journals(self) -> bool:
+        """Whether the server takes step records and suspensions."""
+        return self._version >= JOURNALS_SINCE
+
+    @property
+    def max_output_bytes(self) -> int:
+        """The most that one report may carry."""
+        return self._max_message_bytes - MESSAGE_ROOM
+
+    def holds(self, run: RunningAttempt) -> bool:
+        """Whether a run is neither reported nor lost."""
+        return self._runs.get(run.lease) is run
+
     # --- the stream -----------------------------------------------------------------------------
 
     def opening(self, now: float) -> workers_pb2.WorkerMessage:
@@ -158,8 +107,7 @@ class Session:
                 resume = message.register.resume
                 resume.session_token = self._token
                 resume.leases.extend(self._runs)
-                for sent in self._sent.values():
-                    resume.leases.extend(sent.tasks)
+                resume.leases.extend(lease for lease, _, _ in self._unconfirmed_ends())
             self._opened_at = now
             self.saw_not_leader = False
             return message
@@ -175,12 +123,14 @@ class Session:
             if answer.max_message_bytes:
                 self._max_message_bytes = answer.max_message_bytes
             self.granted = answer.slots
+            self._has_columns = answer.columns
             self._write = write
             self._confirmed_at = self._opened_at
             self._beat_at = now
             self._beats.clear()
             self.is_registered = True
             self.is_serving = not self._is_draining
+            self.feeds.connected(write, answer.feeds)
             lost = self._lose_unadopted(set(answer.adopted))
             if not answer.adopted and not answer.reports_seen:
                 self._begin_anew()
@@ -191,12 +141,18 @@ class Session:
 
     def _lose_unadopted(self, adopted: set[int]) -> list[RunningAttempt]:
         """WP-32: what the server does not adopt is no longer ours; told are those that run on."""
+        if not self.has_journals:
+            # An older server would skip their records, and confirm them all the same.
+            adopted -= {lease for lease, run in self._runs.items() if run.journal is not None}
         lost = [run for lease, run in self._runs.items() if lease not in adopted]
         running = [run for run in lost if run.stop is None]
         for run in lost:
             run.tell(Stop.LOST)
             # Its id may come again, from a server that counts anew.
             del self._runs[run.lease]
+            if run.feeds is not None:
+                run.feeds.close()
+        self.feeds.flush()
         return running
 
     def _begin_anew(self) -> None:
@@ -206,7 +162,6 @@ class Session:
             self._sent.clear()
             self._confirmed_number = 0
         self._recent.clear()
-        self._recent_set.clear()
         self._last_lease = 0
 
     def _send_again(self, seen: int) -> None:
@@ -217,12 +172,13 @@ class Session:
             return
         for number, sent in self._sent.items():
             if number > seen:
-                self._write(sent.message)
+                self._write(pack(number, sent, columns=self._has_columns))
 
     def broken(self) -> None:
         """The stream is gone: nothing is written until the next `registered`."""
         with self._lock:
             self._write = None
+            self.feeds.broken()
             self.is_registered = False
             self.is_serving = False
 
@@ -231,12 +187,15 @@ class Session:
         received = Received()
         with self._lock:
             match message.WhichOneof("message"):
+                case "lease_columns":
+                    self._begin(from_columns(message.lease_columns, now, self._ttl), received)
                 case "leases":
-                    self._begin(message.leases.leases, received, now)
+                    leases = message.leases.leases
+                    self._begin([RunningAttempt(one, now, self._ttl) for one in leases], received)
                 case "receipt":
-                    self._confirm(message.receipt)
+                    self._confirm(message.receipt, received)
                 case "lease":
-                    self._begin((message.lease,), received, now)
+                    self._begin([RunningAttempt(message.lease, now, self._ttl)], received)
                 case "aborts":
                     self._abort(message.aborts.aborts, received)
                 case "abort":
@@ -249,16 +208,18 @@ class Session:
                     pass  # A newer server's message: not for us.
         return received
 
-    def _begin(self, leases: Iterable[workers_pb2.Lease], received: Received, now: float) -> None:
-        late: list[tuple[RunningAttempt, Outcome]] = []
-        runs, recent, ttl = self._runs, self._recent_set, self._ttl
-        for message in leases:
-            run = RunningAttempt(message, now, ttl)
+    def _begin(self, arrived: list[RunningAttempt], received: Received) -> None:
+        late: list[Reported] = []
+        runs, ttl = self._runs, self._ttl
+        recent: set[int] | None = None
+        for run in arrived:
             lease = run.lease
-            if lease in runs or lease in recent:
-                continue  # WP-12
             if lease > self._last_lease:
                 self._last_lease = lease
+            else:
+                recent = recent or set(self._recent)
+                if lease in runs or lease in recent:
+                    continue  # WP-12
             runs[lease] = run
             if run.ttl < ttl:
                 received.is_short_lived = True
@@ -277,7 +238,7 @@ class Session:
             run.tell(Stop.ABORTED, abort.reason)
             received.stopped.append(run)
 
-    def _confirm(self, receipt: workers_pb2.Receipt) -> None:
+    def _confirm(self, receipt: workers_pb2.Receipt, received: Received) -> None:
         """WP-22: reports are durable, and this heartbeat was read."""
         self._confirmed_number = max(self._confirmed_number, receipt.reports)
         sent = self._sent
@@ -285,14 +246,16 @@ class Session:
             number = next(iter(sent))  # Few entries: each is a message, not a task.
             if number > receipt.reports:
                 break
-            del sent[number]
+            received.durable += [one for _, _, one in sent.pop(number) if type(one) is StepRecord]
+        if receipt.feeds or receipt.feeds_read:
+            self.feeds.confirm(receipt)
         beats = self._beats
         while beats and beats[0][0] <= receipt.heartbeats:
             self._confirmed_at = max(self._confirmed_at, beats.popleft()[1])
 
     # --- reports --------------------------------------------------------------------------------
 
-    def report(self, ended: Sequence[tuple[RunningAttempt, Outcome]], now: float) -> None:
+    def report(self, ended: Sequence[Reported], now: float) -> None:
         """Reports how runs ended, in as few messages as fit (WP-20, WP-21)."""
         with self._lock:
             # WP-25: the last progress goes out before the report, in as many beats as it takes.
@@ -304,65 +267,56 @@ class Session:
     def _may_tell(self) -> bool:
         return self._write is not None and self._version >= RECEIPTS_SINCE
 
-    def _news_of(self, ended: Sequence[tuple[RunningAttempt, Outcome]]) -> list[RunningAttempt]:
+    def _news_of(self, ended: Sequence[Reported]) -> list[RunningAttempt]:
         """Those that end with progress that the server has not heard of."""
         runs = self._runs
         return [run for run, _ in ended if run.progress_is_new and runs.get(run.lease) is run]
 
-    def _report(self, ended: Sequence[tuple[RunningAttempt, Outcome]]) -> None:
-        message: workers_pb2.WorkerMessage | None = None
-        tasks: dict[int, int] = {}
-        left = room = self._room
+    def _report(self, ended: Sequence[Reported]) -> None:
+        reports: list[Report] = []
+        runs, limit = self._runs, self.max_output_bytes
+        remember, aborted = self._recent.append, Stop.ABORTED
         for run, outcome in ended:
-            if self._runs.get(run.lease) is not run:
+            lease = run.lease
+            if runs.get(lease) is not run:
                 continue  # Lost, or reported already by a stop that could not wait for it.
-            del self._runs[run.lease]
-            self._remember(run.lease)
-            if run.stop is Stop.ABORTED:
+            if type(outcome) is StepRecord:
+                if run.stop is not aborted:
+                    reports.append((lease, run.task_id, outcome))
+                continue
+            del runs[lease]
+            remember(lease)
+            if run.feeds is not None:
+                run.feeds.close()
+            if run.stop is aborted:
                 outcome = Cancelled()  # WP-16: whatever it came to, the task is cancelled.
-            outcome = self._sendable(outcome)
-            size = _size(outcome)
-            if message is not None and (size > left or len(tasks) >= REPORTS_PER_MESSAGE):
-                self._put_reports(message, tasks)
-                message = None
-            if message is None:
-                message, tasks, left = workers_pb2.WorkerMessage(), {}, room
-            fill_report(message.reports.reports.add(), run.lease, outcome)
-            tasks[run.lease] = run.task_id
-            left -= size
-        if message is not None:
-            self._put_reports(message, tasks)
+            elif type(outcome) is Completed and len(outcome.output) > limit:  # WP-18
+                text = f"output too large ({len(outcome.output)} > {limit})"
+                outcome = Failed(text, permanent=True)
+            reports.append((lease, run.task_id, outcome))
+        self.feeds.flush()
+        for part in split(reports, self._room):
+            self._put_reports(part)
 
     @property
     def _room(self) -> int:
         """What a message of many parts may take."""
         return max(REPORT_SIZE_MIN, self._max_message_bytes) - MESSAGE_ROOM // 2
 
-    def _sendable(self, outcome: Outcome) -> Outcome:
-        if type(outcome) is Completed:
-            limit = self._max_message_bytes - MESSAGE_ROOM
-            if len(outcome.output) > limit:  # WP-18
-                text = f"output too large ({len(outcome.output)} > {limit})"
-                return Failed(text, permanent=True)
-        return outcome
-
-    def _remember(self, lease: int) -> None:
-        self._recent.append(lease)
-        self._recent_set.add(lease)
-        if len(self._recent) > RECENT_MAX:
-            self._recent_set.discard(self._recent.popleft())
-
-    def _put_reports(self, message: workers_pb2.WorkerMessage, tasks: dict[int, int]) -> None:
+    def _put_reports(self, reports: list[Report]) -> None:
         if self._version < RECEIPTS_SINCE:
             if self._write is not None:
-                for report in message.reports.reports:
-                    self._write(_single(report))
+                for report in pack(0, reports, columns=False).reports.reports:
+                    self._write(as_single(report))
             return  # Forgotten once written: an old server knows no resume.
         self._report_number += 1
-        message.reports.number = self._report_number
-        self._sent[self._report_number] = _Sent(message, tasks)
+        self._sent[self._report_number] = reports
         if self._write is not None:
-            self._write(message)
+            self._write(pack(self._report_number, reports, columns=self._has_columns))
+
+    def _unconfirmed_ends(self) -> list[Report]:
+        sent = self._sent.values()
+        return [one for reports in sent for one in reports if type(one[2]) is not StepRecord]
 
     # --- time -----------------------------------------------------------------------------------
 
@@ -479,7 +433,7 @@ class Session:
     def unconfirmed_tasks(self) -> list[int]:
         """Returns the tasks whose report has no receipt yet."""
         with self._lock:
-            return [task for sent in self._sent.values() for task in sent.tasks.values()]
+            return [task_id for _, task_id, _ in self._unconfirmed_ends()]
 
     @property
     def is_settled(self) -> bool:
@@ -491,56 +445,6 @@ class Session:
     def owes_server(self) -> bool:
         """True while a broken stream is worth opening again during a stop."""
         return not self.is_settled
-
-
-def _size(outcome: Outcome) -> int:
-    if type(outcome) is Completed:
-        return len(outcome.output) + len(outcome.content_type) + REPORT_ROOM
-    if type(outcome) is Failed:
-        return 4 * len(outcome.message) + REPORT_ROOM
-    return REPORT_ROOM + 4 * len(outcome.reason)  # type: ignore[union-attr]
-
-
-def fill_report(report: workers_pb2.Report, lease: int, outcome: Outcome) -> None:
-    """Puts an outcome into a report."""
-    match outcome:
-        case Completed():
-            complete = report.complete
-            complete.lease = lease
-            complete.output = outcome.output
-            complete.content_type = outcome.content_type
-        case Failed():
-            fail = report.fail
-            fail.lease = lease
-            fail.message = clean_message(outcome.message)
-            fail.permanent = outcome.permanent
-            fail.interrupted = outcome.interrupted
-            if outcome.retry_after_s is not None:
-                fail.retry_after_s = outcome.retry_after_s
-        case Nacked():
-            report.nack.lease = lease
-            report.nack.reason = clean_message(outcome.reason)
-        case Cancelled():
-            report.cancelled.lease = lease
-        case _:
-            assert_never(outcome)
-
-
-def _single(report: workers_pb2.Report) -> workers_pb2.WorkerMessage:
-    """A report as the message that old servers know."""
-    message = workers_pb2.WorkerMessage()
-    match report.WhichOneof("report"):
-        case "complete":
-            message.complete.CopyFrom(report.complete)
-        case "fail":
-            message.fail.CopyFrom(report.fail)
-        case "nack":
-            message.nack.CopyFrom(report.nack)
-        case "cancelled":
-            message.cancelled.CopyFrom(report.cancelled)
-        case None:
-            pass
-    return message
 
 
 def _add_progress(beat: workers_pb2.Heartbeats, runs: Iterable[RunningAttempt], room: int) -> bool:

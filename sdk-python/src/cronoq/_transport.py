@@ -224,6 +224,18 @@ class Channel:
             raise self._closed() from error
         return answer  # type: ignore[no-any-return]
 
+    def read_stream(
+        self, method: Method[Response], request: _Message, timeout: float | None
+    ) -> list[Response]:
+        """Reads a whole stream on the calling thread; see `blocking_unary`."""
+        try:
+            call = self._callable("unary_stream", method)
+            return list(call(request, timeout=timeout, metadata=self._metadata))
+        except grpc.RpcError as error:
+            raise call_error(error) from error
+        except ValueError as error:
+            raise self._closed() from error
+
     def stream(
         self, method: Method[Response], request: _Message, timeout: float | None
     ) -> ServerStream[Response]:

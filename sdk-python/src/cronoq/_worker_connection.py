@@ -17,9 +17,10 @@ from typing import Any, Protocol
 
 import grpc
 
-from ._calls import GET_OUTPUT
+from ._calls import GET_JOURNAL, GET_OUTPUT
 from ._endpoint import Endpoint
-from ._proto import workers_pb2
+from ._outcome import StepRecord
+from ._proto import task_pb2, workers_pb2
 from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
 from ._reconnect import (
     FATAL_CODES,
@@ -36,9 +37,10 @@ from ._reconnect import (
     Stay,
     Wait,
 )
-from ._session import RunningAttempt, Session, Stop
+from ._running import RunningAttempt, Stop
+from ._session import Session
 from ._transport import SHARD_ENDPOINT_KEY, Channel, Dialer, Method, call_error
-from .errors import ErrorReason, UnavailableError
+from .errors import CronoqError, ErrorReason, UnavailableError
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -60,6 +62,9 @@ class Listener(Protocol):
 
     def stop_runs(self, runs: list[RunningAttempt]) -> None:
         """These handlers must stop."""
+
+    def recorded(self, records: list[StepRecord]) -> None:
+        """These steps are durable."""
 
     def connected(self, endpoint: str) -> None:
         """The server accepted the worker."""
@@ -251,6 +256,8 @@ class WorkerConnection:
             self._timer_wake.set()
         if received.stopped:
             self._listener.stop_runs(received.stopped)
+        if received.durable:
+            self._listener.recorded(received.durable)
         if received.shutdown is not None:
             logger.info("server is shutting down: %s", received.shutdown.reason)
         if self._is_closing:
@@ -330,7 +337,28 @@ class WorkerConnection:
         if call is not None:
             call.cancel()
 
-    # --- parents' outputs -----------------------------------------------------------------------
+    # --- journals and parents' outputs ----------------------------------------------------------
+
+    def fetch_journal(self, run: RunningAttempt, ends_at: float) -> list[task_pb2.JournalEntry]:
+        """Fetches a lease's journal on the calling thread.
+
+        Raises:
+            CronoqError: The last error, at `ends_at` or when the attempt is told to stop.
+        """
+        request = workers_pb2.GetJournalRequest(lease=run.lease)
+        failure: CronoqError = UnavailableError("no connection")
+        pause = OUTPUT_PAUSES_S[0]
+        while (left := ends_at - self._clock()) > 0 and run.stop is None:
+            if (channel := self._channel) is not None:
+                try:
+                    parts = channel.read_stream(GET_JOURNAL, request, left)
+                    return [entry for part in parts for entry in part.entries]
+                # Refusals too: a new leader knows the lease only after the resume.
+                except CronoqError as error:
+                    failure = error
+            run.wait_stop(min(pause, left))
+            pause = min(2 * pause, TICK_MAX_S)
+        raise failure
 
     async def fetch_output(self, lease: int, task_id: int) -> workers_pb2.Output:
         """Fetches the output of a parent of a lease; waits out a broken connection."""

@@ -11,19 +11,25 @@ import asyncio
 import collections
 import concurrent.futures
 import contextlib
+import contextvars
+import functools
 import logging
 import os
 import random
+import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from ._endpoint import Endpoint
+from ._feed_writer import AttemptFeeds, BufferedFeeds
 from ._handlers import Handler, Handlers
-from ._outcome import Failed, Nacked, Outcome
+from ._journal import Journal
+from ._outcome import Failed, Nacked, Outcome, StepRecord
 from ._proto import workers_pb2
 from ._reconnect import ReconnectPolicy, ReconnectSettings
-from ._session import PROTOCOL_VERSION, RunningAttempt, Session, Stop
+from ._running import RunningAttempt, Stop
+from ._session import PROTOCOL_VERSION, Reported, Session
 from ._threads import HandlerThreads
 from ._transport import Dialer, post
 from ._version import __version__
@@ -42,12 +48,25 @@ UNKNOWN_MAX = 1024
 STOP_GRACE_S = 1.0
 # Tasks that one line of the log names, so that it stays readable and no sink cuts it.
 NAMED_MAX = 50
+# How long a journal is asked for before its lease is handed back, and by how many threads.
+JOURNAL_PATIENCE_S = 20.0
+JOURNAL_THREADS = 16
+# How long a stop waits for the server to store the last log lines, seconds.
+FEEDS_GRACE_S = 2.0
+_INTERRUPTED = Failed("the handler was interrupted")
 
 
 def warn_of(text: str, tasks: Sequence[int]) -> None:
     """Warns of tasks by their ids, in as many lines as that takes."""
     for first in range(0, len(tasks), NAMED_MAX):
         logger.warning(text, ", ".join(str(task) for task in tasks[first : first + NAMED_MAX]))
+
+
+def _task_starter(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task[None]]:
+    """Eager tasks save a turn of the loop each; a program's own task factory goes first."""
+    if sys.version_info >= (3, 12) and loop.get_task_factory() is None:
+        return functools.partial(asyncio.Task, loop=loop, eager_start=True)
+    return loop.create_task
 
 
 class WorkerRun:
@@ -61,9 +80,11 @@ class WorkerRun:
         self.codec = options.codec
         self.session = Session(self._register(), self._options.max_message_bytes)
         self._threads = HandlerThreads(self._options.slots)
+        self._fetchers = HandlerThreads(JOURNAL_THREADS)
+        self._start_task = _task_starter(self._loop)
         self._backlog: collections.deque[RunningAttempt] = collections.deque()
         self._tasks: dict[RunningAttempt, asyncio.Task[None] | None] = {}
-        self._ended: collections.deque[tuple[RunningAttempt, Outcome]] = collections.deque()
+        self._ended: collections.deque[Reported] = collections.deque()
         self._is_flushing = False
         self._unknown: collections.OrderedDict[int, None] = collections.OrderedDict()
         self._change_event = asyncio.Event()
@@ -91,6 +112,7 @@ class WorkerRun:
             labels=options.labels,
             sdk=f"python/{__version__}",
             kinds=self._handlers.declared_kinds(),
+            columns=True,
         )
 
     def start(self, endpoint: Endpoint) -> None:
@@ -124,6 +146,9 @@ class WorkerRun:
     def stop_runs(self, runs: list[RunningAttempt]) -> None:
         post(self._loop, self._cancel, runs)
 
+    def recorded(self, records: list[StepRecord]) -> None:
+        post(self._loop, self._release_steps, records)
+
     def connected(self, endpoint: str) -> None:
         post(self._loop, self._hook, "on_connect", endpoint)
 
@@ -147,6 +172,29 @@ class WorkerRun:
 
     def is_gone(self) -> bool:
         return self._loop.is_closed()
+
+    # --- what attempts ask for (on any thread) --------------------------------------------------
+
+    @property
+    def has_journals(self) -> bool:
+        return self.session.has_journals
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._stopping is not None
+
+    @property
+    def max_output_bytes(self) -> int:
+        return self.session.max_output_bytes
+
+    def record(self, run: RunningAttempt, record: StepRecord) -> None:
+        self._report(run, record)
+
+    def open_feeds(self, run: RunningAttempt) -> AttemptFeeds | None:
+        sender = self.session.feeds
+        if not sender.is_enabled or not self.session.holds(run):
+            return None
+        return BufferedFeeds(sender, run.task_id, run.message.attempt, run.journal_rows > 0)
 
     def note_progress(self) -> None:
         self.connection.note_progress()
@@ -173,7 +221,7 @@ class WorkerRun:
     def _take(self, runs: list[RunningAttempt]) -> None:
         if self._stopping is not None:  # WP-41: they came while the stop was being made.
             for run in runs:
-                self._end(run, Nacked("worker is stopping"))
+                self._report(run, Nacked("worker is stopping"))
             return
         self._backlog.extend(runs)
         self._start_waiting()
@@ -185,19 +233,44 @@ class WorkerRun:
             if run.stop is None:
                 self._start(run)
             else:
-                self._end(run, Nacked("stopped before it began"))
+                self._report(run, Nacked("stopped before it began"))
 
     def _start(self, run: RunningAttempt) -> None:
-        handler = self._handlers.find(run.message.kind)
+        handler = self._handlers.find(run.kind)
         if handler is None:
-            self._end(run, self._unknown_kind(run))
+            self._report(run, self._unknown_kind(run))
+            return
+        if run.journal_rows and run.journal is None:
+            self._tasks[run] = None
+            ends_at = time.monotonic() + JOURNAL_PATIENCE_S
+            self._fetchers.submit(functools.partial(self._fetch_journal, run, ends_at))
             return
         attempt = Attempt(run, self)
         if handler.is_async:
-            self._tasks[run] = self._loop.create_task(self._run_async(handler, attempt, run))
+            self._tasks[run] = self._start_task(self._run_async(handler, attempt, run))
         else:
             self._tasks[run] = None
-            self._threads.submit(lambda: self._run_blocking(handler, attempt, run))
+            self._threads.submit(functools.partial(self._run_blocking, handler, attempt, run))
+
+    def _fetch_journal(self, run: RunningAttempt, ends_at: float) -> None:
+        try:
+            run.journal = Journal(run, self, self.connection.fetch_journal(run, ends_at))
+        except CronoqError as error:
+            if run.stop is None:
+                logger.warning("task %d: journal not available: %s", run.task_id, error)
+            self._report(run, Nacked(f"journal not available: {error}"))
+        else:
+            post(self._loop, self._start_fetched, run)
+
+    def _start_fetched(self, run: RunningAttempt) -> None:
+        if run.stop is None:
+            self._start(run)
+        else:
+            self._report(run, Nacked("stopped before it began"))
+
+    def _release_steps(self, records: list[StepRecord]) -> None:
+        for record in records:
+            record.on_durable()
 
     def _unknown_kind(self, run: RunningAttempt) -> Outcome:
         """Nacked the first time, since another worker may know it; permanent the second."""
@@ -210,36 +283,40 @@ class WorkerRun:
         return Nacked(text)
 
     async def _run_async(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:
-        outcome: Outcome = Failed("the handler was interrupted")
+        outcome: Outcome = _INTERRUPTED
         try:
             if run.stop is None:
                 outcome = await handler.run_async(attempt, run)
             else:
                 outcome = run.stop.failure
         finally:
-            self._end(run, outcome)
+            self._report(run, outcome)
 
     def _run_blocking(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:
-        self._ended.append((run, handler.run_blocking(attempt, run)))
-        if not self._is_flushing:
-            self._is_flushing = True
-            post(self._loop, self._flush)
+        self._report(run, handler.run_blocking(attempt, run))
 
-    def _end(self, run: RunningAttempt, outcome: Outcome) -> None:
+    def _report(self, run: RunningAttempt, outcome: Outcome | StepRecord) -> None:
+        """Queues a report for the next turn of the loop; callable from any thread."""
         self._ended.append((run, outcome))
         if not self._is_flushing:
             self._is_flushing = True
-            self._loop.call_soon(self._flush)
+            # The flush starts handlers, which must not inherit this one's context variables.
+            context = contextvars.Context()
+            if asyncio._get_running_loop() is self._loop:
+                self._loop.call_soon(self._flush, context=context)
+            else:
+                context.run(post, self._loop, self._flush)
 
     def _flush(self) -> None:
         """Reports all that ended since the last turn."""
         self._is_flushing = False
-        ended: list[tuple[RunningAttempt, Outcome]] = []
+        ended: list[Reported] = []
         while self._ended:
             ended.append(self._ended.popleft())
         tasks = self._tasks
-        for run, _ in ended:
-            tasks.pop(run, None)
+        for run, outcome in ended:
+            if type(outcome) is not StepRecord:
+                tasks.pop(run, None)
         self.session.report(ended, time.monotonic())
         self._start_waiting()
         if self._stopping is not None:
@@ -249,7 +326,7 @@ class WorkerRun:
         for run in runs:
             if run in self._backlog:
                 self._backlog.remove(run)
-                self._end(run, Nacked("stopped before it began"))
+                self._report(run, Nacked("stopped before it began"))
             elif run not in self._tasks:
                 continue  # It has just ended.
             task = self._tasks.get(run)
@@ -303,7 +380,7 @@ class WorkerRun:
             # No server takes what handlers come to, so nothing is worth waiting for.
             self._drain_ends_at = self._loop.time()
         while self._backlog:
-            self._end(self._backlog.popleft(), Nacked("worker is stopping"))
+            self._report(self._backlog.popleft(), Nacked("worker is stopping"))
         await self._until_drained(lambda: not self._tasks and not self._ended)
         if self._tasks:
             await self._cancel_rest()
@@ -315,8 +392,11 @@ class WorkerRun:
             lambda: not self.connection.is_registering, self._loop.time() + STOP_GRACE_S
         )
         await self._until_drained(lambda: self.session.is_settled or self.connection.is_over)
+        feeds_end_at = min(self._drain_ends_at, self._loop.time() + FEEDS_GRACE_S)
+        await self._until(lambda: self.session.feeds.is_settled, feeds_end_at)
         await self._close_connection()
         self._threads.close()
+        self._fetchers.close()
         self.is_stopped = True
         self._change_event.set()
 

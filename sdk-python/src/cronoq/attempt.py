@@ -6,83 +6,33 @@ A handler ends an attempt by returning a value or by raising: `Retryable`, `Perm
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Mapping, Sequence
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Protocol
 
 from ._convert import instant_of, read_progress, read_status
-from ._payload import Codec
+from ._feed_writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_WAIT_S, AttemptFeeds
+from ._journal import JournalHost
 from ._proto import workers_pb2
-from ._session import PROGRESS_BYTES_MAX, RunningAttempt
+from ._running import FIRST_USE, PROGRESS_BYTES_MAX, RunningAttempt
+from .errors import TooLargeError
 from .options import Seconds, seconds
+from .outcomes import Cancel, Permanent, Reject, Retryable
 from .spec import Priority, TaskStatus
+from .steps import JournalCalls
 from .views import ParentResult, Progress
 
-
-class Retryable(Exception):
-    """The attempt failed; another may succeed."""
-
-    # Of the class, for subclasses whose constructor does not call this one's.
-    message: str = ""
-    retry_after: Seconds | None = None
-    retry_after_s: float | None = None
-
-    def __init__(self, message: str = "", *, retry_after: Seconds | None = None) -> None:
-        """Ends the attempt as failed.
-
-        Args:
-            message: Why, for people.
-            retry_after: Wait before the next attempt, seconds; replaces the backoff.
-
-        Raises:
-            ValueError: The wait is negative or no number.
-        """
-        super().__init__(message)
-        self.message = message
-        self.retry_after = retry_after
-        self.retry_after_s = None if retry_after is None else seconds(retry_after)
-        if self.retry_after_s is not None and not 0 <= self.retry_after_s < math.inf:
-            raise ValueError(f"retry_after: {retry_after!r} is no time to wait")
+__all__ = ["Attempt", "Cancel", "Host", "Interceptor", "Permanent", "Reject", "Retryable"]
 
 
-class Permanent(Exception):
-    """The task failed for good; no further attempt."""
-
-    message: str = ""
-
-    def __init__(self, message: str = "", *args: object) -> None:
-        """Ends the task as failed, with a `message` for people."""
-        super().__init__(message, *args)
-        self.message = message
-
-
-class Cancel(Exception):
-    """The handler cancels its task."""
-
-    reason: str = ""
-
-    def __init__(self, reason: str = "", *args: object) -> None:
-        """Ends the task as cancelled; the `reason` is logged."""
-        super().__init__(reason, *args)
-        self.reason = reason
-
-
-class Reject(Exception):
-    """The handler gives the attempt back unrun, for another worker."""
-
-    reason: str = ""
-
-    def __init__(self, reason: str = "") -> None:
-        """Gives the attempt back; the `reason` is for people."""
-        super().__init__(reason)
-        self.reason = reason
-
-
-class Host(Protocol):
+class Host(JournalHost, Protocol):
     """What an attempt needs of the worker that runs it."""
 
-    codec: Codec
+    def open_feeds(self, run: RunningAttempt) -> AttemptFeeds | None:
+        """Returns where an attempt writes, or None if the server takes no feeds."""
 
     def note_progress(self) -> None:
         """An attempt has new progress."""
@@ -94,14 +44,16 @@ class Host(Protocol):
         """Fetches a parent's output on the calling thread."""
 
 
-class Attempt:
+class Attempt(JournalCalls):
     """One try of one task, while its handler runs.
 
     `task_id` and `number` together are the fencing token toward outside systems: a higher number
     of the same task is the newer attempt.
     """
 
-    __slots__ = ("_host", "_message", "_run")
+    __slots__ = ("_message",)
+
+    _host: Host
 
     def __init__(self, run: RunningAttempt, host: Host) -> None:
         self._run = run
@@ -114,7 +66,7 @@ class Attempt:
     @property
     def task_id(self) -> int:
         """Id of the task."""
-        return self._message.task_id
+        return self._run.task_id
 
     @property
     def number(self) -> int:
@@ -124,12 +76,12 @@ class Attempt:
     @property
     def kind(self) -> str:
         """Kind of the task."""
-        return self._message.kind
+        return self._run.kind
 
     @property
     def key(self) -> str:
         """Key of the task, empty if it has none."""
-        return self._message.key
+        return self._run.key
 
     @property
     def pool(self) -> str:
@@ -144,12 +96,12 @@ class Attempt:
     @property
     def payload(self) -> bytes:
         """The payload as it came."""
-        return self._message.payload
+        return self._run.payload
 
     @property
     def content_type(self) -> str:
         """Content type of the payload."""
-        return self._message.content_type
+        return self._run.content_type
 
     @property
     def tags(self) -> Mapping[str, str]:
@@ -232,6 +184,57 @@ class Attempt:
         run.progress = (raw, None if fraction is None else float(fraction))
         run.progress_is_new = True
         self._host.note_progress()
+
+    def log(self, text: object, level: int | str = logging.INFO) -> None:
+        """Adds a line to this attempt's log; never blocks.
+
+        If the server takes no logs, the line goes to the logger `cronoq.task`.
+
+        Args:
+            text: The line; above 16 KiB its middle is cut out.
+            level: A level of the `logging` module, or its name.
+        """
+        if isinstance(level, str):
+            level = logging.getLevelNamesMapping().get(level.upper(), logging.INFO)
+        if (feeds := self._feeds()) is not None:
+            feeds.log(str(text), level)
+        else:
+            logging.getLogger("cronoq.task").log(level, "task %d: %s", self.task_id, text)
+
+    async def emit(self, value: Any) -> None:
+        """Adds a chunk to the live output that `Client.follow` reads.
+
+        Waits up to 5 s while 256 KiB are unsent; then the oldest chunks are dropped.
+
+        Raises:
+            PayloadError: The value cannot be encoded.
+            TooLargeError: It takes more than 64 KiB.
+        """
+        for pause in self._emitting(value):
+            await asyncio.sleep(pause)
+
+    def emit_blocking(self, value: Any) -> None:
+        """`emit` for handlers that run in threads."""
+        for pause in self._emitting(value):
+            time.sleep(pause)
+
+    def _emitting(self, value: Any) -> Iterator[float]:
+        """Writes a chunk, after yielding the pauses to make until there is room."""
+        content, content_type = self._host.codec.encode(value)
+        if len(content) > CHUNK_BYTES_MAX:
+            raise TooLargeError(f"emit: chunk too large ({len(content)} > {CHUNK_BYTES_MAX})")
+        if (feeds := self._feeds()) is not None:
+            ends_at = time.monotonic() + EMIT_WAIT_S
+            while feeds.is_full() and time.monotonic() < ends_at and not self.is_cancelled:
+                yield EMIT_POLL_S
+            feeds.emit(content, content_type)
+
+    def _feeds(self) -> AttemptFeeds | None:
+        run = self._run
+        if run.feeds is None:
+            with FIRST_USE:
+                run.feeds = run.feeds or self._host.open_feeds(run)
+        return run.feeds
 
     async def output(self, parent: int, as_type: Any = Any) -> Any:
         """Returns the output of a parent, decoded.

@@ -24,6 +24,7 @@ from ._convert import (
     fill_filter,
     fill_ref,
     fill_spec,
+    make_spec,
     one_or_many,
     read_detail,
     read_info,
@@ -39,6 +40,7 @@ from ._watch import watch_events
 from .errors import (
     ClosedError,
     CronoqError,
+    InvalidFieldError,
     OutputUnavailableError,
     TaskFailedError,
     WaitTimeoutError,
@@ -63,6 +65,7 @@ from .spec import (
     TaskOptions,
     TaskSpec,
     TaskStatus,
+    new_key,
 )
 from .views import BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult
 
@@ -71,6 +74,7 @@ __all__ = ["Client", "TaskHandle", "TaskOptions"]
 T = TypeVar("T")
 # How many requests submit_many fills ahead of the two that are in flight.
 _FILL_AHEAD = 2
+_OUTBOX_POLL_S = 0.1
 
 
 class TaskHandle:
@@ -108,6 +112,10 @@ class TaskHandle:
     async def cancel(self) -> bool:
         """Cancels the task; True if it is cancelled now."""
         return await self._client.cancel(self.id)
+
+    async def signal(self, name: str, payload: Any = NO_PAYLOAD, *, id: str = "") -> bool:  # noqa: A002
+        """Sends the task a signal; see `Client.signal`."""
+        return await self._client.signal(self.id, name, payload, id=id)
 
 
 def _time_limit(timeout: Seconds | None) -> asyncio.Timeout:
@@ -236,12 +244,7 @@ class Client(AdminCalls):
             QueueFullError: There was no room before the deadline.
             InvalidRequestError: The task is refused.
         """
-        if not isinstance(task, TaskSpec):
-            spec = TaskSpec(task, payload, **options)
-        elif payload is not NO_PAYLOAD:
-            spec = msgspec.structs.replace(task, payload=payload, **options)
-        else:
-            spec = msgspec.structs.replace(task, **options) if options else task
+        spec = make_spec(task, payload, options)
         ends_at = self._ends_at(call_deadline)
         if self.options.on_submit is None:
             return await self._submit(self._traced(spec), ends_at)
@@ -429,12 +432,19 @@ class Client(AdminCalls):
             async with _time_limit(timeout):
                 if isinstance(target, str):
                     # Shared streams answer by id.
-                    target = (await self.get(target, call_deadline=FOREVER_S)).id
+                    target = await self._id_of(target)
                 return await self._wait_for_id(task_id_of(target))
         except TimeoutError as error:
             if isinstance(error, CronoqError):
                 raise
             raise self._wait_timeout(f"task {target} has not ended") from error
+
+    async def _id_of(self, key: str) -> int:
+        while True:
+            # A task whose row still waits in an outbox has no id yet.
+            if task_id := (await self.get(key, call_deadline=FOREVER_S)).id:
+                return task_id
+            await asyncio.sleep(_OUTBOX_POLL_S)
 
     def _wait_timeout(self, text: str) -> WaitTimeoutError:
         outage = self._caller.connection.reachability.outage
@@ -515,6 +525,46 @@ class Client(AdminCalls):
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(_calls.CANCEL, request, idempotent=True, ends_at=ends_at)
         return answer.cancelled
+
+    async def signal(
+        self,
+        target: Target,
+        name: str,
+        payload: Any = NO_PAYLOAD,
+        *,
+        id: str = "",  # noqa: A002
+        content_type: str = "",
+        call_deadline: Seconds | None = None,
+    ) -> bool:
+        """Sends a task a signal, which is kept until an `Attempt.receive` takes it.
+
+        Args:
+            target: Id, key or handle.
+            name: What the handler waits for.
+            payload: Value for the handler.
+            id: Makes sending it again harmless; the task remembers its last 100 ids.
+            content_type: Overrides the codec's, for payloads that are bytes already.
+            call_deadline: Time for this call, seconds.
+
+        Returns:
+            True if the signal is new, False if the task already had one with this `id`.
+
+        Raises:
+            TaskEndedError: The task has ended.
+            MailboxFullError: It has too many unread signals.
+        """
+        try:
+            # With an id of our own, a call whose answer was lost can be repeated.
+            request = tasks_pb2.SignalRequest(name=name, id=id or new_key())
+        except (TypeError, ValueError) as error:
+            raise InvalidFieldError("signal: name and id must be Unicode text") from error
+        fill_ref(request.task, target)
+        if payload is not NO_PAYLOAD:
+            request.payload, encoded_as = self.options.codec.encode(payload)
+            request.content_type = content_type or encoded_as
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(_calls.SIGNAL, request, idempotent=True, ends_at=ends_at)
+        return not (id and answer.duplicate)
 
     async def retry(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Puts a task that ended without success back, with fresh attempts.

@@ -16,10 +16,10 @@
     │       · ScheduleUnknownError · ResourceNotFoundError
     ├── ConflictError                  the present state forbids it (FAILED_PRECONDITION)
     │   └── ReservationConflictError · WrongShardError · KeyAmbiguousError · KeyInUseError
-    │       · DependencyImpossibleError · NotTerminalError
+    │       · DependencyImpossibleError · NotTerminalError · TaskEndedError
     ├── ExhaustedError                 a limit is reached, try later (RESOURCE_EXHAUSTED)
     │   └── QueueFullError · ShedNoneError · TooManyRequestsError · TooManyStreamsError
-    │       · RateLimitedError
+    │       · RateLimitedError · MailboxFullError
     ├── UnavailableError               nobody can serve it now (UNAVAILABLE)
     │   └── NotLeaderError · StoppingError · StoreUnavailableError · ShardUnavailableError
     ├── DeadlineError                  the caller's time is up (DEADLINE_EXCEEDED)
@@ -71,6 +71,7 @@ __all__ = [
     "KeyAmbiguousError",
     "KeyInUseError",
     "LabelNotAllowedError",
+    "MailboxFullError",
     "NotFoundError",
     "NotLeaderError",
     "NotTerminalError",
@@ -91,6 +92,7 @@ __all__ = [
     "ShedNoneError",
     "StoppingError",
     "StoreUnavailableError",
+    "TaskEndedError",
     "TaskFailedError",
     "TaskUnknownError",
     "TenantNotAllowedError",
@@ -157,6 +159,8 @@ class ErrorReason(str, enum.Enum):  # noqa: UP042 - StrEnum would change what st
     UNSUPPORTED = "unsupported"
     IDS_EXHAUSTED = "ids_exhausted"
     INTERNAL = "internal"
+    TASK_ENDED = "task_ended"
+    MAILBOX_FULL = "mailbox_full"
 
     @classmethod
     def from_wire(cls, word: str) -> ErrorReason | None:
@@ -392,6 +396,12 @@ class NotTerminalError(ConflictError):
     default_reason = ErrorReason.NOT_TERMINAL
 
 
+class TaskEndedError(ConflictError):
+    """The task has ended and takes no signals."""
+
+    default_reason = ErrorReason.TASK_ENDED
+
+
 class ExhaustedError(CronoqError):
     """A limit is reached; the same call may pass later."""
 
@@ -424,6 +434,12 @@ class RateLimitedError(ExhaustedError):
     """The credential's rate is used up."""
 
     default_reason = ErrorReason.RATE_LIMITED
+
+
+class MailboxFullError(ExhaustedError):
+    """The task has too many unread signals, or its journal is full."""
+
+    default_reason = ErrorReason.MAILBOX_FULL
 
 
 class UnavailableError(CronoqError):

@@ -18,6 +18,7 @@ from opentelemetry.propagate import extract, inject
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, Tracer
 from opentelemetry.util.types import AttributeValue
 
+from ._journal import AROUND_STEP
 from ._version import __version__
 from .attempt import Attempt, Interceptor
 from .errors import CronoqError
@@ -96,12 +97,16 @@ def tracing(tracer: Tracer | None = None) -> Interceptor:
 
     The span is the root of a trace of its own, since an attempt may run long after its submitter's
     trace has ended, and is linked to the span that submitted the task. What a handler raises is
-    recorded. The span is the current one while the handler runs.
+    recorded. The span is the current one while the handler runs. Each step that runs is a child
+    span; one that is replayed has none.
 
     Args:
         tracer: Makes the spans; the global provider's when None.
     """
     used = tracer or trace.get_tracer("cronoq", __version__)
+
+    def around_step(name: str) -> contextlib.AbstractContextManager[Span]:
+        return used.start_as_current_span("cronoq.step", attributes={"cronoq.step": name})
 
     @contextlib.contextmanager
     def around(attempt: Attempt) -> Iterator[None]:
@@ -120,6 +125,10 @@ def tracing(tracer: Tracer | None = None) -> Interceptor:
             attributes=attributes,
             links=links,
         ):
-            yield
+            token = AROUND_STEP.set(around_step)
+            try:
+                yield
+            finally:
+                AROUND_STEP.reset(token)
 
     return around

@@ -9,28 +9,42 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import shutil
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from ._calls import Caller
+from ._convert import instant_of, read_spec
 from ._endpoint import parse_configured
 from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from ._handlers import AnyHandler, Handler
-from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome
+from ._local_host import LocalHost
+from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, Suspension
 from ._payload import Codec, JsonCodec
 from ._proto import task_pb2, testing_pb2, workers_pb2
-from ._session import RunningAttempt
+from ._running import RunningAttempt
 from ._transport import Connection, Method
 from .attempt import Attempt
 from .options import ClientOptions, Seconds, seconds
-from .spec import NO_PAYLOAD, TaskStatus
-from .views import ParentResult, Progress
+from .spec import NO_PAYLOAD, TaskSpec
+from .views import Progress
+
+
+@dataclass(frozen=True, slots=True)
+class OpenWait:
+    """What a suspended handler waits for: a signal, a subtask, or else only its limit."""
+
+    signal: str = ""
+    subtask: TaskSpec | None = None
+    limit_s: float | None = None
+    limit_at: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +59,10 @@ class HandlerOutcome:
         retry_after_s: Wait that the handler asked for.
         is_cancelled: Whether the handler cancelled its task.
         rejection: Reason for which the handler gave the attempt back.
+        waits: What it is suspended for, by name; empty if it is not suspended.
+        journal: The given journal and the steps of this attempt, to pass to the next.
+        log: Its log lines.
+        chunks: Its live output, decoded.
     """
 
     codec: Codec
@@ -55,6 +73,10 @@ class HandlerOutcome:
     retry_after_s: float | None = None
     is_cancelled: bool = False
     rejection: str | None = None
+    waits: Mapping[str, OpenWait] = field(default_factory=dict, hash=False)
+    journal: dict[str, Any] = field(default_factory=dict, compare=False)
+    log: Sequence[str] = field(default=(), compare=False)
+    chunks: Sequence[Any] = field(default=(), compare=False)
 
     def value(self, as_type: Any = Any) -> Any:
         """Returns what a client would get as result.
@@ -67,68 +89,42 @@ class HandlerOutcome:
         return self.codec.decode(self.output, self.content_type, as_type)
 
 
-class _Host:
-    """Stands for the worker: knows outputs of parents, hears progress."""
-
-    def __init__(
-        self,
-        codec: Codec,
-        outputs: Mapping[int, Any],
-        on_progress: Callable[[Progress], object] | None,
-    ) -> None:
-        self.codec = codec
-        self._outputs = outputs
-        self._on_progress = on_progress
-        self.run: RunningAttempt | None = None
-
-    def note_progress(self) -> None:
-        if self._on_progress is not None and self.run is not None and self.run.progress:
-            self._on_progress(Progress(*self.run.progress))
-
-    async def fetch_output(self, lease: int, task_id: int) -> workers_pb2.Output:
-        return self.fetch_output_blocking(lease, task_id)
-
-    def fetch_output_blocking(self, _lease: int, task_id: int) -> workers_pb2.Output:
-        parent = self._outputs[task_id]
-        if not isinstance(parent, ParentResult):
-            parent = ParentResult(TaskStatus.SUCCEEDED, parent)
-        answer = workers_pb2.Output(status=parent.status)  # type: ignore[arg-type]
-        if parent.status is TaskStatus.SUCCEEDED:
-            answer.output, answer.content_type = self.codec.encode(parent.output)
-        return answer
-
-
 def _prepare(
-    handler: AnyHandler,
-    payload: Any,
-    codec: Codec,
-    outputs: Mapping[int, Any] | None,
-    on_progress: Callable[[Progress], object] | None,
-    fields: dict[str, Any],
+    handler: AnyHandler, payload: Any, host: LocalHost, fields: dict[str, Any]
 ) -> tuple[Handler, Attempt, RunningAttempt]:
     lease = workers_pb2.Lease(lease=1, task_id=1, attempt=1, kind="test", pool="default")
     if payload is not NO_PAYLOAD:
-        lease.payload, lease.content_type = codec.encode(payload)
+        lease.payload, lease.content_type = host.codec.encode(payload)
     names = {"number": "attempt"}
     lease.MergeFrom(workers_pb2.Lease(**{names.get(k, k): v for k, v in fields.items()}))
-    lease.parents.extend(outputs or ())
-    host = _Host(codec, outputs or {}, on_progress)
-    run = host.run = RunningAttempt(lease, 0.0, 30.0)
-    return Handler(handler, codec, ()), Attempt(run, host), run
+    run = host.begin(lease)
+    return Handler(handler, host.codec, ()), Attempt(run, host), run
 
 
-def _told(outcome: Outcome, codec: Codec) -> HandlerOutcome:
+def _told(outcome: Outcome, host: LocalHost) -> HandlerOutcome:
+    told = functools.partial(
+        HandlerOutcome, host.codec, journal=host.journal, log=host.lines, chunks=host.chunks
+    )
     match outcome:
         case Completed(output, content_type):
-            return HandlerOutcome(codec, output=output, content_type=content_type)
+            return told(output=output, content_type=content_type)
         case Failed(message, permanent, retry_after_s):
-            return HandlerOutcome(
-                codec, failure=message, is_permanent=permanent, retry_after_s=retry_after_s
-            )
+            return told(failure=message, is_permanent=permanent, retry_after_s=retry_after_s)
         case Nacked(reason):
-            return HandlerOutcome(codec, rejection=reason)
+            return told(rejection=reason)
         case Cancelled():
-            return HandlerOutcome(codec, is_cancelled=True)
+            return told(is_cancelled=True)
+        case Suspension(waits):
+            return told(waits={wait.name: _open_wait(wait) for wait in waits})
+
+
+def _open_wait(wait: workers_pb2.JournalWait) -> OpenWait:
+    return OpenWait(
+        wait.signal,
+        read_spec(wait.subtask) if wait.HasField("subtask") else None,
+        wait.limit_s if wait.HasField("limit_s") else None,
+        instant_of(wait.limit_unix_ns) if wait.HasField("limit_unix_ns") else None,
+    )
 
 
 async def run_handler(
@@ -138,6 +134,7 @@ async def run_handler(
     codec: Codec | None = None,
     outputs: Mapping[int, Any] | None = None,
     on_progress: Callable[[Progress], object] | None = None,
+    journal: Mapping[str, Any] | None = None,
     **fields: Any,
 ) -> HandlerOutcome:
     """Runs a handler as a worker would: a sync one in a thread.
@@ -148,13 +145,16 @@ async def run_handler(
         codec: JSON when None.
         outputs: Outputs of parents by task id; a `ParentResult` for one that did not succeed.
         on_progress: Called with each progress the handler tells.
+        journal: Results of steps and waits by name: a value, None for a sleep that is over, or a
+            `StepFailedError`, `ReceiveTimeoutError` or `SubtaskFailedError`. A wait that has the
+            name of an earlier step is given as `wait:NAME`.
         fields: What the attempt tells: `task_id`, `number`, `kind`, `key`, `tags` and so on.
     """
-    used = codec or JsonCodec()
-    prepared, attempt, run = _prepare(handler, payload, used, outputs, on_progress, fields)
+    host = LocalHost(codec or JsonCodec(), outputs or {}, on_progress, journal or {})
+    prepared, attempt, run = _prepare(handler, payload, host, fields)
     if not prepared.is_async:
-        return _told(await asyncio.to_thread(prepared.run_blocking, attempt, run), used)
-    return _told(await prepared.run_async(attempt, run), used)
+        return _told(await asyncio.to_thread(prepared.run_blocking, attempt, run), host)
+    return _told(await prepared.run_async(attempt, run), host)
 
 
 def run_handler_blocking(
@@ -164,12 +164,13 @@ def run_handler_blocking(
     codec: Codec | None = None,
     outputs: Mapping[int, Any] | None = None,
     on_progress: Callable[[Progress], object] | None = None,
+    journal: Mapping[str, Any] | None = None,
     **fields: Any,
 ) -> HandlerOutcome:
     """Runs a sync handler as a worker would, on the calling thread; see `run_handler`."""
-    used = codec or JsonCodec()
-    prepared, attempt, run = _prepare(handler, payload, used, outputs, on_progress, fields)
-    return _told(prepared.run_blocking(attempt, run), used)
+    host = LocalHost(codec or JsonCodec(), outputs or {}, on_progress, journal or {})
+    prepared, attempt, run = _prepare(handler, payload, host, fields)
+    return _told(prepared.run_blocking(attempt, run), host)
 
 
 _SERVING = "serving gRPC on "

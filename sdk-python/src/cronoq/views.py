@@ -5,6 +5,7 @@ Instants are aware UTC datetimes; None means not there (yet). Ids are ints of 64
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
@@ -27,7 +28,13 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A task as the server sees it."""
+    """A task as the server sees it.
+
+    Attributes:
+        id: 0 while its row still waits in an outbox.
+        starter: The task that started it as a subtask; 0 if none.
+        journal: Rows in its journal.
+    """
 
     id: int
     status: TaskStatus
@@ -49,6 +56,8 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     progress: Progress | None
     waiting_for: Sequence[str]
     schedule: str
+    starter: int = 0
+    journal: int = 0
 
 
 class TaskResult(msgspec.Struct, frozen=True, gc=False):
@@ -104,6 +113,51 @@ class ParentResult(msgspec.Struct, frozen=True):
     output_available: bool = False
 
 
+class EntryKind(enum.IntEnum):
+    """What a journal entry records; `SIGNAL` is one that no wait has taken."""
+
+    STEP = 1
+    SLEEP = 2
+    RECEIVE = 3
+    SUBTASK = 4
+    SIGNAL = 5
+
+
+class EntryState(enum.IntEnum):
+    """How a journal entry stands."""
+
+    OPEN = 1
+    DONE = 2
+    TIMED_OUT = 3
+    FAILED = 4
+
+
+class JournalEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """One step, wait or unread signal of a task.
+
+    Attributes:
+        content: Encoded result, payload or output; None if it was left out for its size.
+        at: When it reached its state.
+        limit_at: When a wait ends at the latest.
+        task_id: The subtask; 0 if none.
+        status: How the subtask ended.
+        signal: What a receive waits for.
+    """
+
+    name: str
+    kind: EntryKind
+    state: EntryState
+    content: bytes | None = b""
+    content_type: str = ""
+    at: datetime | None = None
+    attempt: int = 0
+    limit_at: datetime | None = None
+    task_id: int = 0
+    status: TaskStatus | None = None
+    message: str = ""
+    signal: str = ""
+
+
 class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
     """All that the server knows about a task. The payload in `spec` is its bytes."""
 
@@ -112,6 +166,8 @@ class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
     attempts: Sequence[AttemptRecord]
     parents: Sequence[ParentRecord]
     children: Sequence[int]
+    entries: Sequence[JournalEntry] = ()
+    entries_omitted: int = 0
 
 
 class StatusEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,6 +208,9 @@ __all__ = [
     "AttemptRecord",
     "BulkOutcome",
     "Dep",
+    "EntryKind",
+    "EntryState",
+    "JournalEntry",
     "ParentRecord",
     "ParentResult",
     "Progress",

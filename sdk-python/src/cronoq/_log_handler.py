@@ -1,0 +1,45 @@
+"""Routes records of the `logging` module to the log of the attempt that made them."""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+import os
+from typing import ClassVar
+
+from .attempt import Attempt
+
+CURRENT: contextvars.ContextVar[Attempt | None] = contextvars.ContextVar(
+    "cronoq_attempt", default=None
+)
+if hasattr(os, "register_at_fork"):
+    # A forked child has no connection, and may have inherited a held lock.
+    os.register_at_fork(after_in_child=lambda: CURRENT.set(None))
+
+
+class LogHandler(logging.Handler):
+    """Copies what is logged inside an attempt to that attempt's log.
+
+    Add it before the worker starts: `logging.getLogger().addHandler(cronoq.LogHandler())`.
+    It follows the context into asyncio tasks and `asyncio.to_thread`; other threads need
+    `contextvars.copy_context().run` or `Attempt.log`.
+    """
+
+    # Until one exists, attempts do not pay for setting the context variable.
+    is_used: ClassVar[bool] = False
+
+    def __init__(self, level: int | str = logging.NOTSET) -> None:
+        """Takes records from `level` on; the logger's own level applies first."""
+        super().__init__(level)
+        LogHandler.is_used = True
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Writes one record; never blocks on the server and never raises."""
+        attempt = CURRENT.get()
+        if attempt is None or record.name in ("cronoq.worker", "cronoq.task"):
+            return
+        try:
+            if (feeds := attempt._feeds()) is not None:
+                feeds.log(self.format(record), record.levelno)
+        except Exception:  # noqa: BLE001 - the contract of logging handlers
+            self.handleError(record)

@@ -1,0 +1,127 @@
+"""Packs outcomes and step records into Reports messages."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Any, assert_never
+
+from ._outcome import (
+    Cancelled,
+    Completed,
+    Failed,
+    Nacked,
+    Outcome,
+    StepRecord,
+    Suspension,
+    clean_message,
+)
+from ._proto import workers_pb2
+
+REPORTS_PER_MESSAGE = 500
+REPORT_ROOM = 64  # Bytes around one report in its message.
+
+# Lease, task id, and what to say.
+Report = tuple[int, int, Outcome | StepRecord]
+
+
+def split(reports: list[Report], room: int) -> Iterator[list[Report]]:
+    """Cuts reports into what fits one message each."""
+    first, left = 0, room
+    for index, (_, _, outcome) in enumerate(reports):
+        if isinstance(outcome, Completed):
+            size = REPORT_ROOM + len(outcome.output) + len(outcome.content_type)
+        else:
+            size = REPORT_ROOM + _size(outcome)
+        if (size > left and index > first) or index - first >= REPORTS_PER_MESSAGE:
+            yield reports[first:index]
+            first, left = index, room
+        left -= size
+    if reports:
+        yield reports[first:]
+
+
+def _size(outcome: Failed | Nacked | Cancelled | Suspension | StepRecord) -> int:
+    match outcome:
+        case Failed(text) | Nacked(text) | Cancelled(text):
+            return 4 * len(text)
+        case Suspension(waits):
+            return sum(wait.ByteSize() + REPORT_ROOM for wait in waits)
+        case StepRecord(name, output, content_type, failure):
+            return len(output) + len(content_type) + 4 * (len(name) + len(failure))
+
+
+def pack(number: int, reports: Sequence[Report], *, columns: bool) -> workers_pb2.WorkerMessage:
+    """Returns one message; with `columns`, successes in a row of one content type are joined."""
+    message = workers_pb2.WorkerMessage()
+    message.reports.number = number
+    add = message.reports.reports.add
+    for content_type, group in itertools.groupby(reports, _column_of):
+        rows: list[tuple[int, int, Any]] = list(group)
+        if columns and content_type is not None and len(rows) > 1:
+            completes = add().completes
+            completes.content_type = content_type
+            completes.leases.extend([row[0] for row in rows])
+            completes.outputs.extend([row[2].output for row in rows])
+        else:
+            for lease, _, outcome in rows:
+                fill_report(add(), lease, outcome)
+    return message
+
+
+def _column_of(report: Report) -> str | None:
+    outcome = report[2]
+    return outcome.content_type if type(outcome) is Completed else None
+
+
+def fill_report(report: workers_pb2.Report, lease: int, outcome: Outcome | StepRecord) -> None:
+    """Puts an outcome into a report."""
+    match outcome:
+        case Completed():
+            complete = report.complete
+            complete.lease = lease
+            complete.output = outcome.output
+            complete.content_type = outcome.content_type
+        case Failed():
+            fail = report.fail
+            fail.lease = lease
+            fail.message = clean_message(outcome.message)
+            fail.permanent = outcome.permanent
+            fail.interrupted = outcome.interrupted
+            if outcome.retry_after_s is not None:
+                fail.retry_after_s = outcome.retry_after_s
+        case Nacked():
+            report.nack.lease = lease
+            report.nack.reason = clean_message(outcome.reason)
+        case Cancelled():
+            report.cancelled.lease = lease
+        case Suspension():
+            report.suspend.lease = lease
+            report.suspend.waits.extend(outcome.waits)
+        case StepRecord():
+            record = report.record
+            record.lease = lease
+            record.name = outcome.name
+            record.output = outcome.output
+            record.content_type = outcome.content_type
+            if outcome.failure:
+                record.failure = outcome.failure
+        case _:
+            assert_never(outcome)
+
+
+def as_single(report: workers_pb2.Report) -> workers_pb2.WorkerMessage:
+    """A report as the message that old servers know."""
+    message = workers_pb2.WorkerMessage()
+    match report.WhichOneof("report"):
+        case "complete":
+            message.complete.CopyFrom(report.complete)
+        case "fail":
+            message.fail.CopyFrom(report.fail)
+        case "nack":
+            message.nack.CopyFrom(report.nack)
+        case "cancelled":
+            message.cancelled.CopyFrom(report.cancelled)
+        case _:
+            pass
+    return message

@@ -1,0 +1,108 @@
+"""The exceptions that end an attempt: those a handler raises, and those of its journal calls."""
+
+from __future__ import annotations
+
+import math
+
+from .options import Seconds, seconds
+from .spec import TaskStatus
+
+
+class Retryable(Exception):
+    """The attempt failed; another may succeed."""
+
+    # Of the class, for subclasses whose constructor does not call this one's.
+    message: str = ""
+    retry_after: Seconds | None = None
+    retry_after_s: float | None = None
+
+    def __init__(self, message: str = "", *, retry_after: Seconds | None = None) -> None:
+        """Ends the attempt as failed.
+
+        Args:
+            message: Why, for people.
+            retry_after: Wait before the next attempt, seconds; replaces the backoff.
+
+        Raises:
+            ValueError: The wait is negative or no number.
+        """
+        super().__init__(message)
+        self.message = message
+        self.retry_after = retry_after
+        self.retry_after_s = None if retry_after is None else seconds(retry_after)
+        if self.retry_after_s is not None and not 0 <= self.retry_after_s < math.inf:
+            raise ValueError(f"retry_after: {retry_after!r} is no time to wait")
+
+
+class Permanent(Exception):
+    """The task failed for good; no further attempt."""
+
+    message: str = ""
+
+    def __init__(self, message: str = "", *args: object) -> None:
+        """Ends the task as failed, with a `message` for people."""
+        super().__init__(message, *args)
+        self.message = message
+
+
+class Cancel(Exception):
+    """The handler cancels its task."""
+
+    reason: str = ""
+
+    def __init__(self, reason: str = "", *args: object) -> None:
+        """Ends the task as cancelled; the `reason` is logged."""
+        super().__init__(reason, *args)
+        self.reason = reason
+
+
+class Reject(Exception):
+    """The handler gives the attempt back unrun, for another worker."""
+
+    reason: str = ""
+
+    def __init__(self, reason: str = "") -> None:
+        """Gives the attempt back; the `reason` is for people."""
+        super().__init__(reason)
+        self.reason = reason
+
+
+class Suspended(BaseException):
+    """Unwinds a handler that waits. Catching it changes nothing: the attempt ends suspended."""
+
+
+class _EntryError(Permanent):
+    def __init__(self, message: str = "", name: str = "") -> None:
+        super().__init__(message)
+        self.name = name
+
+
+class StepFailedError(_EntryError):
+    """The step `name` raised `Permanent` with this `message`. Uncaught, it fails the task."""
+
+
+class ReceiveTimeoutError(_EntryError):
+    """No signal came in time for the wait `name`. Uncaught, it fails the task."""
+
+
+class SubtaskFailedError(_EntryError):
+    """The subtask of the wait `name` did not succeed. Uncaught, it fails the task.
+
+    Attributes:
+        task_id: The subtask.
+        status: How it ended.
+        task_message: Its own message.
+    """
+
+    def __init__(
+        self,
+        message: str = "",
+        name: str = "",
+        task_id: int = 0,
+        status: TaskStatus = TaskStatus.FAILED,
+        task_message: str = "",
+    ) -> None:
+        super().__init__(message, name)
+        self.task_id = task_id
+        self.status = status
+        self.task_message = task_message
