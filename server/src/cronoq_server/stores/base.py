@@ -28,6 +28,8 @@ import msgspec
 
 from cronoq_server.engine.model import Instant, TaskFilter
 from cronoq_server.engine.mutations import (
+    JournalAppended,
+    JournalEntry,
     Mutation,
     Output,
     OutputStored,
@@ -82,6 +84,10 @@ class Forgotten(StoreError):
     """Ends after the position asked for have been pruned: a reader would miss them."""
 
 
+class Unreadable(StoreError):
+    """A row of a journal is damaged or missing; trying again does not help."""
+
+
 class Unusable(StoreError):
     """This store must not be used as it is set up; the text says what to change.
 
@@ -110,11 +116,16 @@ class Capabilities(msgspec.Struct, frozen=True):
         survives_restart: Whether a new process finds what an old one wrote.
         spans_hosts: Whether replicas on several hosts can share it.
         remembers: Whether it knows finished tasks that the engine has forgotten.
+        journals: Whether it is a `JournalStore`; steps and signals need one.
+        searches: Whether pages heed `FinishedQuery.ended_until`, and a filter's `text`,
+            `ended_since` and `ended_before`.
     """
 
     survives_restart: bool
     spans_hosts: bool
     remembers: bool
+    journals: bool = False
+    searches: bool = False
 
 
 class Leadership(Protocol):
@@ -149,18 +160,29 @@ class Batch:
         inserted: New tasks in submission order.
         changed: The last change of each task, by id.
         outputs: Outputs by task id.
+        journal: New rows of journals, in order; empty unless the store keeps journals.
         others: All other mutations, in order.
         high_water: The highest id inserted, or 0.
-        size: Rough number of bytes of payloads and outputs.
+        size: Rough number of bytes of payloads, outputs and journal entries.
     """
 
-    __slots__ = ("changed", "high_water", "inserted", "others", "outputs", "position", "size")
+    __slots__ = (
+        "changed",
+        "high_water",
+        "inserted",
+        "journal",
+        "others",
+        "outputs",
+        "position",
+        "size",
+    )
 
     def __init__(self, position: int) -> None:
         self.position = position
         self.inserted: list[TaskInserted] = []
         self.changed: dict[int, StatusChanged] = {}
         self.outputs: dict[int, OutputStored] = {}
+        self.journal: list[JournalAppended] = []
         self.others: list[Mutation] = []
         self.high_water = 0
         self.size = 0
@@ -178,6 +200,9 @@ class Batch:
             elif kind is OutputStored:
                 self.outputs[mutation.task_id] = mutation  # type: ignore[union-attr,assignment]
                 self.size += len(mutation.output) + 50  # type: ignore[union-attr]
+            elif isinstance(mutation, JournalAppended):
+                self.journal.append(mutation)
+                self.size += len(mutation.entry.content) + 100
             else:
                 self.others.append(mutation)
         if inserted:
@@ -185,14 +210,15 @@ class Batch:
 
     def __len__(self) -> int:
         """How many rows the batch writes."""
-        return len(self.inserted) + len(self.changed) + len(self.outputs) + len(self.others)
+        of_tasks = len(self.inserted) + len(self.changed) + len(self.outputs)
+        return of_tasks + len(self.journal) + len(self.others)
 
 
 class FinishedQuery(msgspec.Struct, frozen=True):
     """Which finished tasks are looked for: by ids and keys, or a page by filter.
 
     A page is in id order, or, with `ended_after`, in order of (position, id): first the rest of
-    that position, then what ended later.
+    that position, then what ended later. With `ended_until` that order is reversed.
 
     Attributes:
         ids: Task ids.
@@ -202,6 +228,7 @@ class FinishedQuery(msgspec.Struct, frozen=True):
         limit: Most tasks returned by a page.
         newest_first: Direction of a page in id order.
         ended_after: Position from which on a page in order of ends begins, after the id `after`.
+        ended_until: The same for a page with the latest ends first; `LATEST` for the first page.
     """
 
     ids: tuple[int, ...] = ()
@@ -211,6 +238,25 @@ class FinishedQuery(msgspec.Struct, frozen=True):
     limit: int = 1000
     newest_first: bool = False
     ended_after: int | None = None
+    ended_until: int | None = None
+
+    @property
+    def is_by_end(self) -> bool:
+        """Whether a page is in order of ends."""
+        return self.ended_after is not None or self.ended_until is not None
+
+    def behind(self, page: FinishedPage) -> FinishedQuery:
+        """The query for the page after this one."""
+        return msgspec.structs.replace(
+            self,
+            after=page.next_after,
+            ended_after=None if self.ended_after is None else page.next_position,
+            ended_until=None if self.ended_until is None else page.next_position,
+        )
+
+
+LATEST = (1 << 63) - 1
+"""A position above that of any batch."""
 
 
 class FinishedPage(msgspec.Struct, frozen=True):
@@ -228,7 +274,7 @@ class FinishedPage(msgspec.Struct, frozen=True):
 
 
 LOOKED_AT_MAX = 10_000
-"""A page looks at no more than this many finished tasks; it may then be short."""
+"""A page may be short, or empty, once it has looked at this many finished tasks."""
 
 
 class Store(Protocol):
@@ -307,3 +353,18 @@ class Store(Protocol):
 
     async def close(self) -> None:
         """Lets go of files and connections; the store is not used again."""
+
+
+class JournalStore(Store, Protocol):
+    """A store that writes `Batch.journal` and keeps `StatusChanged.journal`.
+
+    Row 1 replaces any journal that its task had. A journal goes when its task is pruned or deleted.
+    """
+
+    async def load_journal(self, task_id: int) -> list[JournalEntry]:
+        """The rows of a task's journal in order; none for an unknown task.
+
+        Raises:
+            Unreadable: A row is damaged, or missing before the last one.
+            Unavailable: The store can't be reached.
+        """

@@ -9,7 +9,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator, Sequence
 
 from cronoq_server.engine.model import Instant
-from cronoq_server.engine.mutations import Output, RecoveredChunk, StoredTask
+from cronoq_server.engine.mutations import (
+    JournalEntry,
+    Output,
+    RecoveredChunk,
+    StoredTask,
+)
 from cronoq_server.stores.base import (
     Batch,
     Capabilities,
@@ -73,7 +78,13 @@ class MemoryStore:
     @property
     def capabilities(self) -> Capabilities:
         """See `Store.capabilities`."""
-        return Capabilities(survives_restart=False, spans_hosts=False, remembers=self._remembers)
+        return Capabilities(
+            survives_restart=False,
+            spans_hosts=False,
+            remembers=self._remembers,
+            journals=True,
+            searches=True,
+        )
 
     async def acquire_leadership(
         self, holder: str, now: Instant, time_base: TimeBase
@@ -136,9 +147,13 @@ class MemoryStore:
         disk = self._open_disk()
         if query.ids or query.keys:
             return FinishedPage(disk.named(query.ids, query.keys, self._base))
-        if query.ended_after is not None:
+        if query.is_by_end:
             return disk.page_by_end(query, self._base)
         return disk.page_by_id(query, self._base)
+
+    async def load_journal(self, task_id: int) -> list[JournalEntry]:
+        """See `JournalStore.load_journal`."""
+        return self._open_disk().journal(task_id, self._base)
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""

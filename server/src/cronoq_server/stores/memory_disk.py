@@ -19,6 +19,8 @@ from typing import assert_never
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, TaskFilter, TaskRef, TaskSpec
 from cronoq_server.engine.mutations import (
+    JournalAppended,
+    JournalEntry,
     Mutation,
     Output,
     OutputStored,
@@ -44,13 +46,14 @@ from cronoq_server.stores.base import (
 )
 from cronoq_server.stores.timebase import (
     shift_change,
+    shift_entry,
     shift_inserted,
     shift_schedule,
     shift_task,
 )
 
 PAYLOADS_MAX = 256 * 1024 * 1024
-"""Bytes of payloads of finished tasks that are kept."""
+"""Bytes of payloads and journals of finished tasks that are kept."""
 
 _TRIM_MIN = 4096
 
@@ -92,6 +95,8 @@ class MemoryDisk:
         self._outputs_order: deque[int] = deque()
         self._outputs_bytes = 0
         self._payloads_bytes = 0
+        self._journals: dict[int, dict[int, JournalEntry]] = {}
+        self._journal_bytes: dict[int, int] = {}  # of finished tasks, as counted among payloads
         self._needed: dict[TaskRef, int] = {}
         self._schedules: dict[str, StoredSchedule] = {}
         self._paused: dict[str, bool] = {}
@@ -123,6 +128,11 @@ class MemoryDisk:
             if row.spec.dependencies:
                 self._need(row.spec, 1)
         self._changes.update(changed)
+        for appended in batch.journal:
+            journal = self._journals.setdefault(appended.task_id, {})
+            if appended.row == 1:
+                journal.clear()
+            journal[appended.row] = shift_entry(appended.entry, base)
         self._write_ends(changed, batch.position)
         if batch.outputs:
             self._write_outputs(batch.outputs)
@@ -147,7 +157,7 @@ class MemoryDisk:
                 self._paused[pool] = paused
             case ResourceResized():
                 self._resized[mutation.name] = mutation
-            case TaskInserted() | StatusChanged() | OutputStored():
+            case TaskInserted() | StatusChanged() | OutputStored() | JournalAppended():
                 raise AssertionError(f"a batch keeps {mutation!r} elsewhere")
             case _:
                 assert_never(mutation)
@@ -181,13 +191,18 @@ class MemoryDisk:
             order.append((position, task_id))
             if spec.key:
                 keys[spec.key] = task_id
+        if self._journals:
+            for task_id in filter(self._journals.__contains__, ended):
+                size = sum(len(entry.content) + 200 for entry in self._journals[task_id].values())
+                payloads += size - self._journal_bytes.get(task_id, 0)
+                self._journal_bytes[task_id] = size
         self._payloads_bytes += payloads
 
     def _revive(self, task_id: int) -> None:
         """A finished task was put back."""
         del self._ends[task_id]
         spec = self._rows[task_id].spec
-        self._payloads_bytes -= len(spec.payload)
+        self._payloads_bytes -= len(spec.payload) + self._journal_bytes.pop(task_id, 0)
         self._need(spec, 1)
         if self._keys.get(spec.key) == task_id:
             del self._keys[spec.key]
@@ -262,6 +277,9 @@ class MemoryDisk:
         for task_id in victims:
             spec = rows.pop(task_id).spec
             del changes[task_id], ends[task_id]
+            if task_id in self._journals:
+                del self._journals[task_id]
+                self._payloads_bytes -= self._journal_bytes.pop(task_id, 0)
             if task_id in outputs:
                 self._outputs_bytes -= len(outputs.pop(task_id).output)
             self._payloads_bytes -= len(spec.payload)
@@ -311,6 +329,10 @@ class MemoryDisk:
         """A finished task's output, if it is still kept."""
         stored = self._outputs.get(task_id)
         return None if stored is None else Output(stored.output, stored.content_type)
+
+    def journal(self, task_id: int, base: int) -> list[JournalEntry]:
+        """The rows of a task's journal."""
+        return [shift_entry(entry, -base) for entry in self._journals.get(task_id, {}).values()]
 
     def settings(self, base: int) -> RecoveredChunk:
         """Schedules, paused pools and resized resources, by name."""
@@ -367,13 +389,17 @@ class MemoryDisk:
         Raises:
             Forgotten: An end that would be in it was pruned.
         """
-        position = query.ended_after
-        assert position is not None
-        if self.forgotten and self.forgotten >= position:
-            raise Forgotten
-        order, ends = self._order, self._ends
-        start = max(self._order_first, bisect_right(order, (position, query.after)))
-        walk = (order[i] for i in range(start, len(order)))
+        order, ends, first = self._order, self._ends, self._order_first
+        if query.ended_until is not None:
+            end = bisect_left(order, (query.ended_until, query.after or 1 << 64))
+            indexes = range(end - 1, first - 1, -1)
+        else:
+            position = query.ended_after
+            assert position is not None
+            if self.forgotten and self.forgotten >= position:
+                raise Forgotten
+            indexes = range(max(first, bisect_right(order, (position, query.after))), len(order))
+        walk = (order[i] for i in indexes)
         return self._page((e for e in walk if ends.get(e[1]) == e[0]), query, base)
 
     def _page(
@@ -386,6 +412,7 @@ class MemoryDisk:
             if looked_at == LOOKED_AT_MAX or len(tasks) == query.limit:
                 return FinishedPage(tasks, last[1], last[0])
             last = (position, task_id)
-            if passes(self._rows[task_id].spec, self._changes[task_id].status, wanted):
+            spec, end = self._rows[task_id].spec, self._changes[task_id]
+            if passes(spec, end.status, wanted, end.message, end.at - base):
                 tasks += self.tasks([task_id], base)
         return FinishedPage(tasks)

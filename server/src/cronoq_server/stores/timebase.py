@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from cronoq_server.engine.model import Duration, Instant, PastAttempt, TaskSpec
 from cronoq_server.engine.mutations import (
+    JournalEntry,
+    JournalState,
     StatusChanged,
     StoredSchedule,
     StoredTask,
@@ -42,6 +44,16 @@ def _shift_attempt(attempt: PastAttempt, by: int) -> PastAttempt:
     return replace(attempt, started_at=attempt.started_at + by, ended_at=attempt.ended_at + by)
 
 
+def shift_entry(entry: JournalEntry, by: int) -> JournalEntry:
+    """A journal entry moved by `by` nanoseconds."""
+    return replace(entry, at=entry.at + by, limit_at=_moved(entry.limit_at, by)) if by else entry
+
+
+def _shift_journal(state: JournalState, by: int) -> JournalState:
+    waits = tuple(replace(wait, limit_at=_moved(wait.limit_at, by)) for wait in state.waits)
+    return replace(state, waits=waits)
+
+
 def shift_change(row: StatusChanged, by: int) -> StatusChanged:
     """A change moved by `by` nanoseconds."""
     return replace(
@@ -50,6 +62,7 @@ def shift_change(row: StatusChanged, by: int) -> StatusChanged:
         started_at=_moved(row.started_at, by),
         retry_at=_moved(row.retry_at, by),
         history=tuple(_shift_attempt(attempt, by) for attempt in row.history),
+        journal=None if row.journal is None else _shift_journal(row.journal, by),
     )
 
 

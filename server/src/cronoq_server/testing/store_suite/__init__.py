@@ -26,6 +26,7 @@ from cronoq_server.testing.store_suite.commits import (
 )
 from cronoq_server.testing.store_suite.leadership import TestFencing, TestHolders, TestLeadership
 from cronoq_server.testing.store_suite.lookups import TestFindFinished, TestLoadTasks, TestOutputs
+from cronoq_server.testing.store_suite.optional import TestJournals, TestSearches
 from cronoq_server.testing.store_suite.place import Place as Place
 from cronoq_server.testing.store_suite.place import acquire as acquire
 from cronoq_server.testing.store_suite.place import all_pages as all_pages
@@ -52,6 +53,7 @@ __all__ = [
     "TestFindFinished",
     "TestHolders",
     "TestIds",
+    "TestJournals",
     "TestLeadership",
     "TestLoadTasks",
     "TestMergedChanges",
@@ -61,6 +63,7 @@ __all__ = [
     "TestRecovery",
     "TestRefusals",
     "TestRestart",
+    "TestSearches",
     "TestSettings",
     "TestText",
     "TestTimeBase",

@@ -117,8 +117,8 @@ class TestFindFinished:
         query = FinishedQuery(filter=TaskFilter(), limit=limit, newest_first=newest_first)
         assert await all_pages(store, query) == sorted(range(1, 11), reverse=newest_first)
 
-    async def test_a_page_looks_at_a_bounded_number_of_ends(self, place: Place) -> None:
-        """One that finds nothing there is empty and says where to go on."""
+    async def test_a_rare_task_is_found_behind_many_others(self, place: Place) -> None:
+        """A page may give up before it, and then says where to go on."""
         store, leadership = await opened(place)
         for position in (1, 2, 3):
             start = position * 10_000
@@ -126,9 +126,6 @@ class TestFindFinished:
             await store.commit(leadership, batch(position, *rows))
         await store.commit(leadership, batch(4, *finished(99_999, kind="rare")))
         rare = FinishedQuery(filter=TaskFilter(kinds=("rare",)))
-        page = await store.find_finished(rare)
-        assert page.tasks == []
-        assert page.next_after
         assert await all_pages(store, rare) == [99_999]
 
     async def test_a_page_begins_behind_its_cursor(self, place: Place) -> None:

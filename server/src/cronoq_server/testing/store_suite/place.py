@@ -12,7 +12,7 @@ from cronoq_server.engine.mutations import (
     StoredSchedule,
     StoredTask,
 )
-from cronoq_server.stores.base import FinishedPage, FinishedQuery, Leadership, Store, TimeBase
+from cronoq_server.stores.base import FinishedQuery, Leadership, Store, TimeBase
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted
 
 FOREVER_AGO = 0
@@ -115,16 +115,5 @@ async def all_pages(store: Store, query: FinishedQuery) -> list[int]:
         found += ids(page.tasks)
         if not page.next_after:
             return found
-        query = _behind(query, page)
+        query = query.behind(page)
     raise AssertionError("the pages have no end")
-
-
-def _behind(query: FinishedQuery, page: FinishedPage) -> FinishedQuery:
-    by_end = query.ended_after is not None
-    return FinishedQuery(
-        filter=query.filter,
-        after=page.next_after,
-        limit=query.limit,
-        newest_first=query.newest_first,
-        ended_after=page.next_position if by_end else None,
-    )

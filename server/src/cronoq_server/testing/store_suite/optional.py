@@ -1,0 +1,128 @@
+"""Optional capabilities. Of a store that does not claim one, its tests demand nothing."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import pytest
+from msgspec.structs import replace
+
+from cronoq_server.engine.model import EntryKind, EntryState, Status, TaskFilter
+from cronoq_server.engine.mutations import (
+    JournalAppended,
+    JournalEntry,
+    JournalState,
+    OpenWait,
+    TaskDeleted,
+    TasksPruned,
+)
+from cronoq_server.stores.base import LATEST, FinishedQuery, JournalStore, Rejected, Store
+from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted
+from cronoq_server.testing.store_suite.place import (
+    Place,
+    all_pages,
+    finished,
+    lead,
+    opened,
+    recovered,
+)
+
+STEP = JournalEntry(EntryKind.STEP, "charge", EntryState.DONE, EPOCH_START, 1, b"\0\xff", "a/b")
+WAIT = JournalEntry(
+    *(EntryKind.RECEIVE, "é", EntryState.FAILED, EPOCH_START, 2),
+    message="why",
+    limit_at=EPOCH_START + 9,
+    signal="approved",
+    signal_row=1,
+    subtask=(1 << 64) - 1,
+    status=Status.FAILED,
+)
+
+
+async def _journal(store: Store, task_id: int) -> list[JournalEntry]:
+    return await cast("JournalStore", store).load_journal(task_id)
+
+
+class TestJournals:
+    """`Capabilities.journals`."""
+
+    async def test_a_journal_and_its_state_come_back(self, place: Place) -> None:
+        """In order, to the next leader, with instants in its time base."""
+        store, term = await opened(place, base=5)
+        if not store.capabilities.journals:
+            return
+        task_id, wait = (1 << 63) + 1, OpenWait("é", EPOCH_START + 9, "approved", 7)
+        state = JournalState(2, 10, True, True, (wait,), ((1, "other", b"id"),), (b"id",))
+        asleep = changed(task_id, Status.READY, journal=state)
+        await store.commit(term, batch(1, inserted(task_id), JournalAppended(task_id, 1, STEP)))
+        await store.commit(term, batch(2, JournalAppended(task_id, 2, WAIT), asleep))
+        assert await _journal(store, task_id) == [STEP, WAIT]
+        assert await _journal(store, 1) == []
+        await store.release_leadership(term)
+        (task,) = (await recovered(store, await lead(store))).live
+        assert task.change is not None
+        later = EPOCH_START + 14
+        assert task.change.journal == replace(state, waits=(replace(wait, limit_at=later),))
+        assert (await _journal(store, task_id))[1] == replace(WAIT, at=WAIT.at + 5, limit_at=later)
+
+    async def test_journal_rows_are_part_of_their_batch(self, place: Place) -> None:
+        """A rejected batch adds none, a repeated one adds them once, and row 1 starts over."""
+        store, term = await opened(place)
+        if not store.capabilities.journals:
+            return
+        rows = [JournalAppended(1, row, STEP) for row in (1, 2)]
+        with pytest.raises(Rejected):
+            await store.commit(term, batch(1, inserted(1), *rows, changed(9)))
+        assert await _journal(store, 1) == []
+        for _ in range(2):
+            await store.commit(term, batch(1, inserted(1), *rows))
+        assert await _journal(store, 1) == [STEP, STEP]
+        await store.commit(term, batch(2, JournalAppended(1, 1, WAIT)))
+        assert await _journal(store, 1) == [WAIT]
+
+    async def test_a_journal_goes_with_its_task(self, place: Place) -> None:
+        """Deleted or pruned; a redriven task and a kept one keep theirs."""
+        store, term = await opened(place)
+        if not store.capabilities.journals:
+            return
+        rows = [m for n in (1, 2, 3, 4) for m in (*finished(n), JournalAppended(n, 1, STEP))]
+        await store.commit(term, batch(1, *rows))
+        await store.commit(term, batch(2, TaskDeleted(1), changed(3, Status.READY)))
+        await store.commit(term, batch(3, TasksPruned(EPOCH_START + 1, 100, (4,))))
+        assert [await _journal(store, n) for n in (1, 2, 3, 4)] == [[], [], [STEP], [STEP]]
+
+
+class TestSearches:
+    """`Capabilities.searches`."""
+
+    async def test_the_latest_ends_come_first(self, place: Place) -> None:
+        """Also within a span of time, whose end is excluded."""
+        store, term = await opened(place, base=1000)
+        if not store.capabilities.searches:
+            return
+        await store.commit(term, batch(1, *(inserted(n) for n in range(1, 7))))
+        for position, ended in enumerate(([5, 2], [6], [1, 3]), 2):
+            await store.commit(term, batch(position, *(changed(n, at=position) for n in ended)))
+        query = FinishedQuery(filter=TaskFilter(), limit=1, ended_until=LATEST)
+        assert await all_pages(store, query) == [3, 1, 6, 5, 2]
+        span = TaskFilter(ended_since=3, ended_before=4)
+        assert await all_pages(store, replace(query, filter=span)) == [6]
+
+    async def test_text_is_found_in_keys_kinds_tags_and_messages(self, place: Place) -> None:
+        """Nowhere else, and no character is a wildcard."""
+        store, term = await opened(place)
+        if not store.capabilities.searches:
+            return
+        text = "Zü\\r%ICH"
+        rows = [
+            *finished(1, key=f"in {text}"),
+            *finished(2, kind=text),
+            *finished(3, tags=(("city", f"{text}!"),), delay=0),
+            inserted(4),
+            changed(4, Status.FAILED, message=f"no {text}"),
+            *finished(5, tags=(("a", "b"),), labels=(("c", text),), payload=text.encode()),
+            *finished(6, key="zü\\r-ich"),
+        ]
+        await store.commit(term, batch(1, *rows))
+        for part, found in (("zü\\R%i", [1, 2, 3, 4]), ("CIT", [3]), ("tags", []), ("\0", [])):
+            assert await all_pages(store, FinishedQuery(filter=TaskFilter(text=part))) == found
