@@ -134,7 +134,7 @@ class Driver:
         self.store = store
         self.leadership = leadership
         self.meters = Meters()
-        self.inbox = Inbox(clock, Loader(store, self._relatives), settings.queued_max)
+        self.inbox = Inbox(clock, Loader(store, self._relatives, self._tell), settings.queued_max)
         self.sessions = Sessions(self.inbox)
         self.watchers = Watchers(
             self.inbox,
@@ -197,6 +197,9 @@ class Driver:
     def on_dispatched(self, tell: Callable[[Dispatch], object]) -> None:
         """Has `tell` called with every dispatch as it goes out; to be said once."""
         self._delivery.on_dispatched(tell)
+
+    def _tell(self, event: Event) -> None:
+        self.inbox.tell(event)
 
     async def _relatives(self, task: StoredTask) -> TaskDetail:
         detail = await self.inbox.ask_raw(lambda call: GetRelatives(call, task))

@@ -8,6 +8,7 @@ to its caller, so that a slow look-up holds up nobody else.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -15,6 +16,7 @@ from cronoq_server.engine.effects import (
     Answer,
     Done,
     FromStore,
+    JournalView,
     Page,
     PartPage,
     Result,
@@ -22,9 +24,11 @@ from cronoq_server.engine.effects import (
     TaskDetail,
     Wanted,
 )
-from cronoq_server.engine.events import Scope
-from cronoq_server.engine.model import Refusal, Status, TaskRef
-from cronoq_server.engine.mutations import StoredTask
+from cronoq_server.engine.events import JournalUnreadable, Scope
+from cronoq_server.engine.journal import fold
+from cronoq_server.engine.model import EntryKind, ErrorReason, Refusal, Status, TaskRef
+from cronoq_server.engine.mutations import JournalEntry, StoredTask
+from cronoq_server.engine.signals import answer_after_end
 from cronoq_server.engine.views import (
     merge_page,
     stored_detail,
@@ -33,7 +37,14 @@ from cronoq_server.engine.views import (
     stored_view,
 )
 from cronoq_server.runtime.refusals import Refused, task_unknown, unreachable
-from cronoq_server.stores.base import FinishedPage, FinishedQuery, Store, Unavailable
+from cronoq_server.stores.base import (
+    FinishedPage,
+    FinishedQuery,
+    JournalStore,
+    Store,
+    Unavailable,
+    Unreadable,
+)
 
 
 class Loader:
@@ -42,14 +53,18 @@ class Loader:
     Every method raises `Refused` with `store_unavailable` when the store can't be reached.
     """
 
-    __slots__ = ("_relatives", "_store")
+    __slots__ = ("_relatives", "_store", "_tell")
 
     def __init__(
-        self, store: Store, relatives: Callable[[StoredTask], Awaitable[TaskDetail]] | None = None
+        self,
+        store: Store,
+        relatives: Callable[[StoredTask], Awaitable[TaskDetail]] | None = None,
+        tell: Callable[[JournalUnreadable], None] | None = None,
     ) -> None:
-        """`relatives` asks the engine for the detail of a finished task."""
+        """`relatives` asks the engine for the detail of a finished task; `tell` informs it."""
         self._store = store
         self._relatives = relatives
+        self._tell = tell
 
     async def complete(self, answer: Answer) -> Answer:
         """Turns a `FromStore` into what it wants and a `PartPage` into a page.
@@ -62,7 +77,9 @@ class Loader:
         if type(answer) is PartPage:
             return await self._page(answer)
         if type(answer) is TaskDetail:
-            return await self._with_parents(answer)
+            return await self._with_journal(await self._with_parents(answer))
+        if type(answer) is JournalView:
+            return await self._journal(answer)
         return answer
 
     async def with_outputs(self, results: list[Result]) -> list[Result]:
@@ -134,11 +151,41 @@ class Loader:
             return stored_view(task)
         if answer.want is Wanted.CANCELLED:
             return Done(task.change.status == Status.CANCELLED)
+        if answer.want is Wanted.SIGNAL:
+            outcome = answer_after_end(task.change, answer.signal_id)
+            if isinstance(outcome, Refusal):
+                raise Refused(outcome)
+            return outcome
         if answer.want is Wanted.OUTPUT:
             return (await self.with_outputs([stored_result(task)]))[0]
         task = await self._with_payload(task)
         detail = stored_detail(task) if self._relatives is None else await self._relatives(task)
-        return await self._with_parents(detail)
+        return await self._with_journal(await self._with_parents(detail))
+
+    async def _entries(self, task_id: int, rows: int) -> tuple[JournalEntry, ...] | None:
+        """A journal as it was when it had so many rows; None if one is damaged or missing."""
+        if not rows:
+            return ()
+        try:
+            loaded = await cast("JournalStore", self._store).load_journal(task_id)
+        except Unavailable as error:
+            raise unreachable(error) from error
+        except Unreadable:
+            return None
+        return fold(loaded[:rows]) if len(loaded) >= rows else None
+
+    async def _with_journal(self, detail: TaskDetail) -> TaskDetail:
+        entries = await self._entries(detail.view.task_id, detail.view.journal_rows)
+        return replace(detail, journal=entries) if entries else detail
+
+    async def _journal(self, view: JournalView) -> JournalView:
+        entries = await self._entries(view.task_id, view.rows)
+        if entries is None:
+            if self._tell is not None:
+                self._tell(JournalUnreadable(view.lease))
+            message = f"the store can't read the journal of task {view.task_id}"
+            raise Refused(Refusal(ErrorReason.INTERNAL, message))
+        return replace(view, entries=tuple(e for e in entries if e.kind != EntryKind.SIGNAL))
 
     async def _with_parents(self, detail: TaskDetail) -> TaskDetail:
         """Adds the statuses of parents that only the store remembers."""
