@@ -22,7 +22,7 @@ Stores know the engine's values and mutations; they know nothing of how it decid
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from typing import Protocol
+from typing import Protocol, TypeAlias, runtime_checkable
 
 import msgspec
 
@@ -229,6 +229,7 @@ class FinishedQuery(msgspec.Struct, frozen=True):
         newest_first: Direction of a page in id order.
         ended_after: Position from which on a page in order of ends begins, after the id `after`.
         ended_until: The same for a page with the latest ends first; `LATEST` for the first page.
+        stop_at: A hint for a page in id order: it may end once it has looked at this id; 0 = none.
     """
 
     ids: tuple[int, ...] = ()
@@ -239,6 +240,7 @@ class FinishedQuery(msgspec.Struct, frozen=True):
     newest_first: bool = False
     ended_after: int | None = None
     ended_until: int | None = None
+    stop_at: int = 0
 
     @property
     def is_by_end(self) -> bool:
@@ -367,4 +369,22 @@ class JournalStore(Store, Protocol):
         Raises:
             Unreadable: A row is damaged, or missing before the last one.
             Unavailable: The store can't be reached.
+        """
+
+
+ServerReport: TypeAlias = tuple[str, float, bytes]
+"""A server's name, the age of its report in seconds, and the report."""
+
+REPORT_TTL_S = 3600
+
+
+@runtime_checkable
+class ServerRegistry(Protocol):
+    """A store through which its servers see each other; it needs no leadership and no fsync."""
+
+    async def report_server(self, name: str, report: bytes | None) -> list[ServerReport]:
+        """Replaces this server's report (None removes it); returns all within `REPORT_TTL_S`.
+
+        Raises:
+            Unavailable: The store can't be reached, or is not set up yet.
         """

@@ -11,9 +11,10 @@ import random
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
 from enum import StrEnum
+from typing import cast
 
 from cronoq_server.engine.model import Instant
-from cronoq_server.engine.mutations import Output, RecoveredChunk, StoredTask
+from cronoq_server.engine.mutations import JournalEntry, Output, RecoveredChunk, StoredTask
 from cronoq_server.runtime.manual_clock import ManualClock as ManualClock
 from cronoq_server.runtime.manual_clock import settle as settle
 from cronoq_server.stores.base import (
@@ -22,6 +23,7 @@ from cronoq_server.stores.base import (
     Fenced,
     FinishedPage,
     FinishedQuery,
+    JournalStore,
     Leadership,
     Rejected,
     Store,
@@ -200,6 +202,10 @@ class FaultyStore:
             self._search_faults -= 1
             raise Unavailable("a failed look-up, on purpose")
         return await self._inner.find_finished(query)
+
+    async def load_journal(self, task_id: int) -> list[JournalEntry]:
+        """See `JournalStore.load_journal`."""
+        return await cast("JournalStore", self._inner).load_journal(task_id)
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
