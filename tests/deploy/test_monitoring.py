@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -56,9 +57,10 @@ class Told(NamedTuple):
 
 
 @pytest.fixture
-async def told() -> Told:
-    """Samples of a leader that has pools and resources."""
-    async with serving(SEMAPHORE + BUCKET) as edge, browsing(edge) as web:
+async def told(tmp_path: Path) -> Told:
+    """Samples of a leader that has pools, resources and an outbox (which is down)."""
+    outbox = f"[[outboxes]]\nname = 'shop'\nurl = 'postgres:///shop?host={tmp_path}'\n"
+    async with serving(SEMAPHORE + BUCKET + outbox) as edge, browsing(edge) as web:
         text = (await web.get("/metrics")).text
     labels: dict[str, set[str]] = {"up": set()}
     values: dict[tuple[str, str], set[str]] = defaultdict(set)

@@ -128,3 +128,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the tasks that end have failed or are dead-lettered"
+
+      - alert: CronoqOutboxDown
+        expr: max by (namespace, release, shard, outbox) (cronoq_outbox_up) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Outbox {{ $labels.outbox }} cannot be relayed
+
+      - alert: CronoqOutboxLate
+        expr: max by (namespace, release, shard, outbox) (cronoq_outbox_oldest_seconds) > 120
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Outbox {{ $labels.outbox }} has a row that is {{ $value | humanizeDuration }} old
+
+      - alert: CronoqOutboxRefuses
+        expr: max by (namespace, release, shard, outbox) (cronoq_outbox_refused_rows) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Outbox {{ $labels.outbox }} has {{ $value }} refused rows

@@ -141,14 +141,16 @@ class Server:
             settings = msgspec.structs.replace(settings, grace=0)
         self._replica = Replica(self._store, self._clock, self._engine, settings, self)
         self.leader = self._replica.leader
+        self.api, self.peers = api_of(config, self.leader)
+        self.api.outboxes.configure(config.outboxes)
         self.metrics = Metrics(
             __version__,
             self.leader,
             lambda: self._replica.ready,
             self._shards_answering,
             self._process_gauges,
+            self.api.outboxes.gauges,
         )
-        self.api, self.peers = api_of(config, self.leader)
         self._tracing: Tracing | None = None
         if config.server.otlp_endpoint is not None:
             self.follow(Tracing.to_collector(config.server.otlp_endpoint, __version__))
@@ -266,6 +268,7 @@ class Server:
         self._http.replace_limits(config.limits)
         self._config = config
         self._tell_engine()
+        self.api.outboxes.configure(config.outboxes)
         log.info(
             "settings read again; changed: %s",
             ", ".join(taken) or "nothing",
@@ -332,6 +335,7 @@ class Server:
             if hooks:  # an HTTP client takes long to make, and callers wait
                 scalers = await stack.enter_async_context(Scalers(hooks, self._clock))
                 driver.on_scaled(scalers.want)
+            await stack.enter_async_context(self.api.outboxes.leading())
             assert self._leadership is not None
             told = told_of_leader(self._config, self._leadership.epoch, self.address)
             await self._listener.lead(told)

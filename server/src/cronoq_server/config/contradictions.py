@@ -191,12 +191,13 @@ def _reach_problems(
 ) -> list[Problem]:
     """What a credential is limited to and does not go with its role, or does not exist."""
     problems = []
-    for name, role in (("labels", "worker"), ("tenant", "client")):
+    for name, role in (("labels", "worker"), ("subtask_pools", "worker"), ("tenant", "client")):
         if getattr(credential, name) is not None and credential.role != role:
             message = f"belongs to the role {role}, this credential's is {credential.role}"
             problems.append(Problem(f"{path}.{name}", message))
-    for pool in sorted((credential.pools or frozenset()) - frozenset(pools)):
-        problems.append(Problem(f"{path}.pools", f"there is no pool {pool!r}"))
+    for name in ("pools", "subtask_pools"):
+        for pool in sorted((getattr(credential, name) or frozenset()) - frozenset(pools)):
+            problems.append(Problem(f"{path}.{name}", f"there is no pool {pool!r}"))
     return problems
 
 
@@ -221,7 +222,7 @@ def _same_names(auth: AuthConfig) -> list[Problem]:
     for path, one in credentials(auth):
         if one.name is None:
             continue
-        reach = (one.role, one.pools, one.labels, one.tenant)
+        reach = (one.role, one.pools, one.labels, one.subtask_pools, one.tenant)
         earlier, its_reach = first.setdefault(one.name, (path, reach))
         if reach != its_reach:
             message = (

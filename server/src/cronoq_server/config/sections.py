@@ -50,6 +50,7 @@ class ServerConfig:
     grpc_addr: Address = rules.entry(rules.address, GRPC_ADDRESS)
     http_addr: Address = rules.entry(rules.address, HTTP_ADDRESS)
     metrics_addr: Address | None = rules.entry(rules.address, None)
+    metrics_top: int = rules.entry(rules.whole(0, 1000), 0)
     shutdown_grace_s: float = rules.entry(rules.number(0, 86_400), 30.0)
     insecure_no_auth: bool = rules.entry(rules.boolean, False)
     log_level: str = rules.entry(rules.choice("debug", "info", "warning", "error"), "info")
@@ -73,6 +74,7 @@ class TokenConfig:
     name: str | None = rules.entry(rules.name, None)
     pools: frozenset[str] | None = rules.entry(rules.names, None)
     labels: rules.Labels | None = rules.entry(rules.labels, None)
+    subtask_pools: frozenset[str] | None = rules.entry(rules.names, None)
     tenant: str | None = rules.entry(rules.name, None)
 
 
@@ -85,6 +87,7 @@ class CertConfig:
     name: str | None = rules.entry(rules.name, None)
     pools: frozenset[str] | None = rules.entry(rules.names, None)
     labels: rules.Labels | None = rules.entry(rules.labels, None)
+    subtask_pools: frozenset[str] | None = rules.entry(rules.names, None)
     tenant: str | None = rules.entry(rules.name, None)
 
 
@@ -164,7 +167,7 @@ class LimitsConfig:
     max_batch_mutations: int = rules.entry(rules.whole(1, 1_000_000), 20_000)
     max_journal_rows: int = rules.entry(rules.whole(1, 1_000_000), 10_000)
     max_journal_bytes: int = rules.entry(rules.whole(1, 1024 * MIB), 16 * MIB)
-    max_waits: int = rules.entry(rules.whole(1, 100_000), 1000)
+    max_waits: int = rules.entry(rules.whole(1, 10_000), 1000)
     max_unread_signals: int = rules.entry(rules.whole(1, 100_000), 100)
 
 
@@ -245,6 +248,16 @@ class OutputsConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FeedsConfig:
+    """`[feeds]`: logs and live output of attempts."""
+
+    enabled: bool = rules.entry(rules.boolean, True)
+    feed_bytes: int = rules.entry(rules.whole(KIB, 64 * MIB), MIB)
+    memory_bytes: int = rules.entry(rules.whole(MIB, 1 << 40), 64 * MIB)
+    total_bytes: int = rules.entry(rules.whole(0, 1 << 44), 1024 * MIB)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ShardingConfig:
     """`[sharding]`: how servers of several shards deal with each other."""
 
@@ -289,6 +302,7 @@ class Config:
     pools: tuple[PoolConfig, ...] = rules.tables(PoolConfig, (PoolConfig(name="default"),))
     resources: tuple[ResourceConfig, ...] = rules.tables(ResourceConfig)
     outputs: OutputsConfig = rules.table(OutputsConfig)
+    feeds: FeedsConfig = rules.table(FeedsConfig)
     sharding: ShardingConfig = rules.table(ShardingConfig)
     shards: tuple[ShardConfig, ...] = rules.tables(ShardConfig)
     outboxes: tuple[OutboxConfig, ...] = rules.tables(OutboxConfig)

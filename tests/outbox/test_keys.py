@@ -1,0 +1,94 @@
+"""The key that `submit` returned works at once."""
+
+import asyncio
+
+import pytest
+
+from cronoq import Client, TaskFilter, TaskStatus, TaskUnknownError, Worker, errors
+from cronoq_server._proto import tasks_pb2
+from tests.api.web import browsing
+from tests.outbox.rig import POOLS, relaying, task_keys
+from tests.sharding.conftest import sharded
+
+
+async def test_calls_do_not_wait_for_the_next_poll(shop, hold):
+    """The relay polls once a minute."""
+    hold(30)
+    async with relaying(shop.outbox(poll_s=60)) as (edge, client), browsing(edge) as web:
+        assert (await client.get(await shop.submit())).id
+        assert (await client.detail(await shop.submit("mail"))).spec.kind == "mail"
+        assert await client.cancel(await shop.submit())
+        assert await client.submit("child", deps=[await shop.submit()])
+        assert [task async for task in client.list(TaskFilter(keys=[await shop.submit()]))]
+        with pytest.raises(TaskUnknownError):
+            await client.get("nobody")
+        with pytest.raises(errors.InvalidFieldError, match=r"outbox 'shop' refused .* knid"):
+            await client.wait((await shop.submit_many(1, knid="x"))[0])
+        worker = Worker(endpoint=str(edge.server.address))
+        worker.default_handler(lambda: 7)
+        async with worker:
+            assert await client.result(await shop.submit()) == 7
+            answer = await web.get("/v1/task-by-key/wait", params={"key": await shop.submit()})
+            assert '"succeeded"' in answer.text
+            watch = edge.tasks.Watch(tasks_pb2.WatchRequest(keys=[key := await shop.submit()]))
+            assert (await watch.read()).key == key
+            watch.cancel()
+
+
+async def test_a_row_at_a_full_pool_counts_as_a_task(shop, hold):
+    """It can be shown, waited for and cancelled."""
+    hold(0)
+    first, second, third = await shop.submit_many(3, pool="small", payload=1)
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        await shop.drained(left=2)
+        detail = await client.detail(second)
+        assert (detail.task.id, detail.task.status) == (0, TaskStatus.BLOCKED)
+        assert (detail.task.waiting_for, detail.spec.payload) == (("outbox shop",), b"1")
+        with pytest.raises(errors.NotTerminalError):
+            await client.retry(second)
+        child = {"deps": [{"target": {"key": second}}]}
+        answer = await edge.tasks.SubmitMany(tasks_pb2.SubmitManyRequest(tasks=[child]))
+        assert "still waits in outbox" in str(answer)
+        assert await client.cancel(third)
+
+        ended = await client.submit("job", key="ended")
+        await ended.cancel()
+        waiting = asyncio.create_task(client.result(second))
+        stream = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(keys=[second, "ended"]))
+        assert (await stream.read()).results[0].id == ended.id
+        worker = Worker(endpoint=str(edge.server.address), pool="small")
+        worker.default_handler(lambda: 7)
+        async with worker:
+            assert await waiting == 7
+            assert (await stream.read()).results[0].output == b"7"
+        await shop.drained()
+        assert await task_keys(client) == [first, "ended", second]
+
+
+@pytest.mark.parametrize("limit", ["pools = ['default']", "tenant = 'other'"])
+async def test_rows_are_hidden_like_tasks(shop, limit):
+    """A caller who may not see the task learns nothing of its row."""
+    token = "t" * 16
+    _, waiting = await shop.submit_many(2, pool="small", tenant="acme")
+    [refused] = await shop.submit_many(1, pool="small", tenant="acme", knid="x")
+    auth = f"[[auth.tokens]]\ntoken = '{token}'\nrole = 'client'\n{limit}\n"
+    async with relaying(POOLS + auth + shop.outbox(), token) as (_, client):
+        await shop.drained(left=1)
+        for call in client.get, client.cancel:
+            for key in waiting, refused:
+                with pytest.raises(TaskUnknownError):
+                    await call(key)
+
+
+async def test_shards_take_their_own_pools_and_know_all_keys(shop, hold):
+    """A row at another shard's full pool is cancelled there."""
+    hold(0)
+    [own], (other, waiting) = await shop.submit_many(1), await shop.submit_many(2, pool="llm")
+    async with (
+        sharded("[limits]\nmax_pending_total = 1\n" + shop.outbox()) as shards,
+        Client(shards.endpoint("web")) as client,
+    ):
+        await shop.drained(left=1)
+        assert [(await client.get(key)).id >> 56 for key in (own, other, waiting)] == [1, 2, 0]
+        assert await client.cancel(waiting)
+        assert (await shop.count(), await shop.count("refused")) == (0, 0)

@@ -1,0 +1,150 @@
+"""Every committed row becomes one task, or is set aside with its reason."""
+
+import asyncio
+import random
+import time
+
+import pytest
+
+from cronoq import Client, TaskStatus
+from cronoq_server.outbox import relay
+from cronoq_server.runtime.manual_clock import ManualClock
+from tests.api.conftest import serving
+from tests.outbox.rig import POOLS, eventually, relaying, task_keys
+
+
+async def refused(shop):
+    """The reasons of refused rows, by key."""
+    return dict(await shop.admin.fetch("SELECT key, reason FROM cronoq_outbox.refused"))
+
+
+async def test_bad_rows_do_not_hold_back_good_ones(shop):
+    """Three among a thousand; the rest keeps its order, with the pool named or not."""
+    good, bad = [], []
+    async with shop.app.transaction():
+        for fields in {"knid": "x"}, {"priority": "ü"}, {"payload_base64": "?"}:
+            good += await shop.submit_many(200) + await shop.submit_many(150, pool="default")
+            bad += await shop.submit_many(1, **fields)
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == good
+    assert await refused(shop) == dict.fromkeys(bad, "invalid_field")
+
+
+async def test_late_commit_under_an_old_snapshot(shop):
+    """Rows below ids already relayed are found, in their order."""
+    slow, reader = await shop.connect(), await shop.connect()
+    await reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+    async with relaying(shop.outbox()) as (_, client):
+        async with slow.transaction():
+            first = await shop.submit(on=slow)
+            between = await shop.submit_many(3000)
+            await shop.drained()
+            second = await shop.submit(on=slow)
+        await shop.drained()
+        assert await task_keys(client) == [*between, first, second]
+
+
+async def test_fifty_writers_while_connections_are_cut(shop):
+    """Transactions overlap at random, and a third of them roll back."""
+    chance, committed = random.Random(1), []
+    cut = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'"
+
+    async def write(connection):
+        for _ in range(6):
+            await connection.execute("BEGIN")
+            keys = [await shop.submit(on=connection)]
+            await connection.execute(f"SELECT pg_sleep({chance.random() / 10})")
+            keys.append(await shop.submit(on=connection))
+            if await connection.execute(chance.choice(["COMMIT", "COMMIT", "ABORT"])) == "COMMIT":
+                committed.append(keys)
+
+    async with relaying(shop.outbox()) as (_, client):
+        writing = asyncio.gather(*map(write, [await shop.connect() for _ in range(50)]))
+        while not (await asyncio.wait({writing}, timeout=0.1))[0]:
+            await shop.admin.execute(cut)
+        await writing
+        await shop.drained()
+        tasks = await task_keys(client)
+    assert sorted(tasks) == sorted(key for keys in committed for key in keys)
+    assert all(tasks.index(first) < tasks.index(second) for first, second in committed)
+
+
+async def test_full_pool_keeps_its_rows_and_their_children(shop, monkeypatch):
+    """The child of a waiting row outlasts the grace period; a cycle and unknown names do not."""
+    monkeypatch.setattr(relay, "GRACE_S", 0.05)
+    blocker, parent = await shop.submit_many(2, pool="small")
+    child = await shop.submit(deps=[parent])
+    hopeless = {
+        await shop.submit(key="a", deps=["b"]): "dependency_unknown",
+        await shop.submit(key="b", deps=["a"]): "dependency_unknown",
+        await shop.submit(pool="typo"): "pool_unknown",
+        await shop.submit(resources={"typo": 1}): "resource_unknown",
+    }
+    free = await shop.submit()
+    async with relaying(POOLS + shop.outbox()) as (_, client):
+        await shop.drained(left=2)
+        assert await refused(shop) == hopeless
+        assert set(await task_keys(client)) == {blocker, free}
+        await client.cancel(blocker)
+        await shop.drained()
+        assert (await task_keys(client))[2:] == [parent, child]
+
+
+async def test_deferred_rows_do_not_starve_those_behind(shop, monkeypatch):
+    """More than a batch waits for a parent that comes later."""
+    monkeypatch.setattr(relay, "BATCH_MAX", 10)
+    await shop.submit_many(50, deps=[{"key": "parent"}])
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.submit()
+        await shop.drained(left=50)
+        await shop.submit(key="parent")
+        await shop.drained()
+        assert len(await task_keys(client)) == 52
+
+
+async def test_own_keys_large_rows_and_limits_of_the_outbox(shop):
+    """A repeated key is one task; `pools` and `tenant` bind like a credential's."""
+    async with shop.app.transaction():
+        await shop.submit_many(2, key="parent")
+        child = await shop.submit(deps=["parent"], payload=bytes(3 << 20))
+    expected = {
+        await shop.submit(payload=bytes(5 << 20)): "too_large",
+        await shop.submit(pool="small"): "pool_not_allowed",
+        await shop.submit(tenant="other"): "tenant_not_allowed",
+    }
+    async with relaying(f"{POOLS}{shop.outbox()}pools = ['default']\ntenant = 't'") as (_, client):
+        await shop.drained()
+        assert [(t.key, t.tenant, t.status) async for t in client.list()] == [
+            ("parent", "t", TaskStatus.READY),
+            (child, "t", TaskStatus.BLOCKED),
+        ]
+    assert await refused(shop) == expected
+
+
+@pytest.mark.parametrize("offset_s", [-3600, 3600])
+async def test_relative_times_count_from_the_call(shop, offset_s):
+    """The row is 20 minutes old, and the server's clock is an hour off the database's."""
+    key = await shop.submit(delay=3000)
+    await shop.admin.execute("UPDATE cronoq_outbox.tasks SET at = at - interval '1200 s'")
+    clock = ManualClock(time.time_ns() + offset_s * 10**9, 0)
+    async with serving(shop.outbox(), clock=clock) as edge:
+        await shop.drained()
+        async with Client(str(edge.server.address)) as client:
+            task = await client.get(key)
+    assert 1700 < (task.next_run_at - task.created_at).total_seconds() <= 1800
+
+
+async def test_a_row_that_expired_is_missed_although_a_slot_is_free(shop):
+    """It never starts."""
+    async with relaying(shop.outbox()) as (edge, client):
+        worker = await edge.worker()
+        key = await shop.submit(expires_in=1e-6)
+        await shop.drained()
+
+        async def has_moved():
+            return (await client.get(key)).status != TaskStatus.SCHEDULED
+
+        await eventually(has_moved)
+        assert (await client.get(key)).status == TaskStatus.MISSED
+        await worker.close()
