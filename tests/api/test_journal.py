@@ -1,0 +1,103 @@
+"""Steps, waits and signals on the wire."""
+
+import pytest
+
+from cronoq_server._proto import task_pb2, workers_pb2
+from cronoq_server.api.access.auth import Principal, Role
+from cronoq_server.api.messages import journal
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.config import LimitsConfig
+from cronoq_server.engine import EntryKind, EntryState, JournalEntry
+from tests.api.web import refused
+
+WORKER = Principal("w", Role.WORKER, subtask_pools=frozenset({"granted"}))
+READER = journal.JournalReader(SpecReader(LimitsConfig(), ["own"]), WORKER, "own")
+
+
+async def test_a_task_records_waits_and_wakes(edge, web):
+    """The worker and an operator both see the step, the signal and the subtask."""
+    task_id = await edge.submit(key="k", priority=task_pb2.PRIORITY_HIGH)
+    worker = await edge.worker(protocol_version=5)
+    (first,) = await worker.leases(1)
+    record = {
+        "lease": first.lease,
+        "name": "charge",
+        "output": b"1",
+        "content_type": "application/json",
+    }
+    waits = [{"name": "ok", "signal": "approved"}, {"name": "ship", "subtask": {}}]
+    await worker.say(
+        reports={
+            "number": 1,
+            "reports": [{"record": record}, {"suspend": {"lease": first.lease, "waits": waits}}],
+        }
+    )
+    (subtask,) = await worker.leases(1)
+    shown = (await web.get(f"/v1/tasks/{subtask.task_id}")).json()
+    assert (shown["starter"], shown["priority"]) == (str(task_id), "high")
+    await worker.complete(2, subtask, output=b"parcel")
+    signal = {"name": "approved", "payload": True}
+    for path, status in ((f"tasks/{task_id}/signals", 201), ("task-by-key/signals?key=k", 200)):
+        answer = await web.post(f"/v1/{path}", json=signal, headers={"idempotency-key": "e"})
+        assert answer.status_code == status
+    (second,) = await worker.leases(1)
+    assert second.journal
+    stream = edge.workers.GetJournal(workers_pb2.GetJournalRequest(lease=second.lease))
+    contents = {entry.name: entry.content async for part in stream for entry in part.entries}
+    assert contents == {"charge": b"1", "ok": b"true", "ship": b"parcel"}
+    await worker.complete(3, second)
+    await worker.receipt(3)
+    await worker.close()
+    detail = (await web.get(f"/v1/tasks/{task_id}/detail")).json()
+    entries = {entry["kind"]: entry for entry in detail["entries"]}
+    assert (entries["step"]["content"], entries["receive"]["signal"]) == (1, "approved")
+    assert entries["subtask"]["task_id"] == str(subtask.task_id)
+    late = await web.post(f"/v1/tasks/{task_id}/signals", json=signal)
+    assert refused(late)[:2] == (409, "task_ended")
+    assert 'cronoq_journal_entries_total{kind="step"} 1' in (await web.get("/metrics")).text
+
+
+@pytest.mark.parametrize(
+    ("wait", "cause"),
+    [
+        ({"name": "", "limit_s": 1}, "wait name"),
+        ({}, "needs a limit"),
+        ({"limit_s": float("nan")}, "limit_s"),
+        ({"limit_s": 1e9}, "one year"),
+        ({"limit_s": 1, "limit_unix_ns": 1}, "excludes"),
+        ({"signal": ""}, "signal"),
+        ({"subtask": {"key": "k"}}, "no key"),
+        ({"subtask": {"pool": "other"}}, "subtask_pools"),
+    ],
+)
+def test_an_invalid_wait_fails_its_task(wait, cause):
+    """For good, with the cause."""
+    report = READER.suspend(workers_pb2.Suspend(lease=1, waits=[{"name": "w"} | wait]))
+    assert report.permanent
+    assert cause in report.message
+
+
+def test_subtasks_may_go_to_the_own_pool_and_granted_ones():
+    """An unset pool is left for the engine to fill in."""
+    pools = ["", "own", "granted"]
+    waits = [{"name": "w", "subtask": {"pool": pool}} for pool in pools]
+    assert [
+        wait.subtask.pool for wait in READER.suspend(workers_pb2.Suspend(waits=waits)).waits
+    ] == pools
+
+
+@pytest.mark.parametrize("limit", [1500, 10_000])
+def test_a_large_journal_is_split_for_workers_and_cut_for_details(limit):
+    """A detail says what it lacks."""
+    entries = [
+        JournalEntry(EntryKind.STEP, str(n), EntryState.DONE, 1, 1, bytes(1000)) for n in range(100)
+    ]
+    parts = list(journal.journal_messages(entries, limit))
+    assert sum(len(entry.content) for part in parts for entry in part.entries) == 100_000
+    detail = task_pb2.TaskDetail()
+    journal.add_entries(detail, entries, limit)
+    assert max(message.ByteSize() for message in (detail, *parts)) <= limit
+    assert [entry.name for entry in detail.entries] == [
+        entry.name for entry in entries[detail.entries_omitted :]
+    ]
+    assert all(entry.content_omitted != bool(entry.content) for entry in detail.entries)
