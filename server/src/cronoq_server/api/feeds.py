@@ -1,0 +1,157 @@
+"""`ReadFeed`, answered by this server's own shard.
+
+A feed is read only through its task, so that of a deleted or foreign task is unknown. All readers
+of a task share one wait for its end; while that stands, a read does not ask the engine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from typing import Final
+
+from cronoq_server._proto import tasks_pb2
+from cronoq_server.api.access.auth import Principal
+from cronoq_server.api.backend import Call
+from cronoq_server.api.call_context import call_context
+from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskRef, TaskView
+from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block, Position
+from cronoq_server.feeds.service import Feeds
+from cronoq_server.runtime.refusals import Refused, task_unknown
+
+PART_BYTES: Final = 192 * 1024
+"""Most bytes of entries in an answer; fits the lowest `max_message_bytes`."""
+
+END_WAIT: Final = 30 * SECOND
+"""How long the wait for a task's end stands before readers have to renew it."""
+
+DISABLED: Final = Refusal(
+    ErrorReason.UNSUPPORTED, "logs and live output are disabled on this server (feeds.enabled)"
+)
+NO_LOGS_FOR_TENANTS: Final = Refusal(
+    ErrorReason.TENANT_NOT_ALLOWED,
+    "this credential is bound to a tenant: it may read live output, but no logs",
+)
+
+
+class _Task:
+    """What readers know of a task; `ended` is its final status, or 0."""
+
+    __slots__ = ("ended", "key", "refusal", "tenant", "waiting")
+
+    def __init__(self, view: TaskView) -> None:
+        self.key = (view.task_id, view.spec.pool)
+        self.tenant = view.spec.tenant
+        self.ended = view.status if view.status >= Status.SUCCEEDED else 0
+        self.refusal: Refusal | None = None
+        self.waiting: asyncio.Task[None] | None = None
+
+
+class FeedCalls:
+    """`ReadFeed` of `cronoq.v1.Tasks`."""
+
+    def __init__(self, engine: EngineClient, reader: SpecReader, feeds: Feeds) -> None:
+        self._engine = engine
+        self._reader = reader
+        self._feeds = feeds
+        self._awaited: dict[TaskRef, _Task] = {}  # by id
+
+    def calls(self) -> dict[str, Call]:
+        """The calls by their names in the contract."""
+        return {"ReadFeed": self.read_feed}
+
+    async def read_feed(self, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:
+        """The entries after a position; waits for some, or for the task's end."""
+        feed = validators.choice(request.feed, (LOG, LIVE), "feed")
+        wait_s = feed_wait_s(self._reader, request)
+        who = call_context().who
+        if feed == LOG and who.tenant is not None:
+            raise Refused(NO_LOGS_FOR_TENANTS)
+        task = await self._find(who, self._reader.reference(request.task))
+        position = Position(request.attempt, min(request.after, NUMBER_MAX))
+        with self._engine.limiter.waiter():
+            if request.last:
+                tail = await self._feeds.before_last(feed, task.key, request.attempt, request.last)
+                position = max(position, tail)
+            max_bytes = min(request.max_bytes or PART_BYTES, PART_BYTES)
+            return await self._read(task, feed, position, max_bytes, wait_s)
+
+    async def _find(self, who: Principal, target: TaskRef) -> _Task:
+        task = self._awaited.get(target) or _Task(await self._engine.get(target, who.pools))
+        if not who.may_use(task.key[1]) or who.tenant not in (None, task.tenant):
+            raise Refused(task_unknown(target))
+        return task
+
+    async def _read(
+        self, task: _Task, feed: int, position: Position, max_bytes: int, wait_s: float
+    ) -> tasks_pb2.FeedPart:
+        loop, key = asyncio.get_running_loop(), task.key
+        until = loop.time() + wait_s
+        with self._feeds.subscribed(feed, key) as changed:
+            while True:
+                if not self._feeds.enabled:
+                    self._engine.leader()  # a server that no longer leads says that instead
+                    raise Refused(DISABLED)
+                changed.clear()
+                ended = task.ended  # before the read: entries arrive ahead of the end
+                block = await self._feeds.read(feed, key, position, max_bytes)
+                if block is not None:
+                    return _part(key[0], block, position)
+                if task.refusal is not None:
+                    raise Refused(task.refusal)
+                if ended or loop.time() >= until:
+                    return tasks_pb2.FeedPart(task_id=key[0], ended=ended)  # type: ignore[arg-type]
+                if not changed.is_set():
+                    task = self._await_end(task)
+                    timer = loop.call_at(until, changed.set)
+                    try:
+                        await changed.wait()
+                    finally:
+                        timer.cancel()
+
+    def _await_end(self, task: _Task) -> _Task:
+        """Makes sure that the task's end wakes its readers; returns what they share."""
+        task = self._awaited.setdefault(task.key[0], task)
+        if task.waiting is None:
+            task.waiting = asyncio.create_task(self._wait(task))
+        return task
+
+    async def _wait(self, task: _Task) -> None:
+        task_id = task.key[0]
+        try:
+            stream = self._engine.results((task_id,), (), END_WAIT, None, outputs=False)
+            async with aclosing(stream):
+                async for results in stream:
+                    for result in results.results:
+                        task.ended = result.status
+                    for _, refusal in results.refusals:
+                        task.refusal = refusal
+        except Refused as refused:
+            task.refusal = refused.refusal
+        finally:
+            task.waiting = None
+            del self._awaited[task_id]
+            self._feeds.wake(task.key)
+
+
+def feed_wait_s(reader: SpecReader, request: tasks_pb2.ReadFeedRequest) -> float:
+    """How long a read may wait, so that its empty answer arrives before the caller's deadline."""
+    wait_s = reader.timeout(request, "wait_s") / SECOND
+    within_s = call_context().answer_within_s()
+    return wait_s if within_s is None else min(wait_s, within_s)
+
+
+def _part(task_id: int, block: Block, position: Position) -> tasks_pb2.FeedPart:
+    seen = position.number if block.attempt == position.attempt else 0
+    return tasks_pb2.FeedPart(
+        task_id=task_id,
+        attempt=block.attempt,
+        first=block.first,
+        count=block.last - block.first + 1,
+        entries=block.entries,
+        missed=block.first - seen - 1,
+        continues=block.continues,
+    )

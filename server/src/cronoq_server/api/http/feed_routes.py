@@ -1,0 +1,252 @@
+"""The routes of logs and live output: JSON pages, plain text and server-sent events."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from starlette.responses import Response
+
+from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server.api.access.auth import UNAUTHENTICATED
+from cronoq_server.api.backend import Backend
+from cronoq_server.api.http import answers, names
+from cronoq_server.api.http import feed_shapes as shapes
+from cronoq_server.api.http.feed_shapes import FeedEntry, LiveQuery, LogQuery
+from cronoq_server.api.http.payload import TEXT_TYPE
+from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Route
+from cronoq_server.api.http.streams import EVENTS, Stream, Write, one_line, sse_error
+from cronoq_server.api.http.task_routes import TaskRoutes
+from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.engine import Refusal
+from cronoq_server.runtime.refusals import Refused
+
+KEEPALIVE_S = 15.0
+PART_BYTES: Final = 64 * 1024
+"""Bytes that are converted in one turn of the event loop."""
+
+PAGE_BYTES: Final = 512 * 1024
+END_ID: Final = "end"
+"""The id of the last event. A browser that reconnects with it is told to stop."""
+
+_POSITION: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,19})")
+
+
+class _Cursor:
+    """Reads a feed part by part, as a query asks.
+
+    Attributes:
+        request: The next read.
+        ended: The task's status, once it has ended and everything was read.
+        is_done: Whether nothing more can come.
+        has_more: Whether the last read found entries.
+        size: Bytes read.
+    """
+
+    def __init__(self, backend: Backend, task: task_pb2.TaskRef, query: LiveQuery) -> None:
+        self.is_log = isinstance(query, LogQuery)
+        self.request = tasks_pb2.ReadFeedRequest(
+            task=task,
+            feed=task_pb2.FEED_LOG if self.is_log else task_pb2.FEED_LIVE,
+            attempt=query.attempt,
+            last=query.last,
+            max_bytes=PART_BYTES,
+        )
+        self.ended: Any = None
+        self.is_done = self.has_more = False
+        self.size = 0
+        self._read_feed = backend.calls["ReadFeed"]
+        self._only = query.attempt
+        levels = list(shapes.LEVELS.values())
+        self._hidden = levels[: levels.index(query.level)] if isinstance(query, LogQuery) else []
+        self._missed = 0
+
+    def seek(self, position: str, field: str) -> None:
+        """Goes on after a position."""
+        found = _POSITION.fullmatch(position)
+        if found is None:
+            text = f"must be a position such as 2-17, not {validators.shown(position)}"
+            raise validators.invalid(field, text)
+        request = self.request
+        request.attempt, request.after = max((self._only, 0), (int(found[1]), int(found[2])))
+        request.last = 0
+
+    async def read(self, wait_s: float, limit: int = PART_BYTES) -> list[FeedEntry]:
+        """The next entries that the query lets through."""
+        request = self.request
+        request.wait_s = wait_s
+        part = await self._read_feed(request)
+        request.task.id, request.last = part.task_id, 0
+        if not part.count or 0 < self._only < part.attempt:
+            self.ended = names.STATUS_WORDS.get(part.ended) if part.ended else None
+            self.is_done, self.has_more = bool(part.count or part.ended), False
+            return []
+        entries = shapes.entries_of(part, limit, is_log=self.is_log)
+        if not self.is_log and not part.continues:
+            entries[0].first = part.attempt != request.attempt or not request.after
+        request.attempt, request.after = part.attempt, entries[-1].number
+        self.has_more = True
+        self.size += len(part.entries)
+        self._missed += part.missed
+        if self._hidden:
+            entries = [entry for entry in entries if entry.level not in self._hidden]
+        if entries:
+            entries[0].missed, self._missed = self._missed, 0
+        return entries
+
+
+class _Format(NamedTuple):
+    """How a stream writes entries (perhaps none), its end, and a refusal."""
+
+    media: str
+    entries: Callable[[list[FeedEntry]], bytes]
+    end: Callable[[str | None], bytes]
+    error: Callable[[Refusal], bytes]
+
+
+def _events(entries: list[FeedEntry]) -> bytes:
+    events = [b"id: %s\ndata: %s\n\n" % (one.position.encode(), one_line(one)) for one in entries]
+    return b"".join(events) or b": waiting\n\n"
+
+
+def _end_event(status: str | None) -> bytes:
+    value = f'"{status}"' if status else "null"
+    return f'event: end\nid: {END_ID}\ndata: {{"status":{value}}}\n\n'.encode()
+
+
+def _text(entries: list[FeedEntry]) -> bytes:
+    texts = [shapes.line_text(one) if one.level else shapes.chunk_text(one) for one in entries]
+    return "".join(texts).encode()
+
+
+_SSE: Final = _Format(EVENTS, _events, _end_event, lambda refusal: sse_error(refusal, ""))
+_TEXT: Final = _Format(
+    TEXT_TYPE, _text, lambda _: b"", lambda refusal: f"\n[cut off: {refusal.message}]\n".encode()
+)
+
+
+class _FeedStream(Stream):
+    """A stream that answers HEAD without waiting for the task."""
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["method"] == "HEAD":
+            self._produce = lambda write: write(b"")
+        await super().__call__(scope, receive, send)
+
+
+async def _serve(
+    backend: Backend, reader: SpecReader, shape: type[LiveQuery], call: Call
+) -> Response:
+    query = call.query(shape)
+    if isinstance(query, shapes.KeyLiveQuery | shapes.KeyLogQuery):
+        task = task_pb2.TaskRef(key=reader.key(query.key, "key"))
+    else:
+        task = TaskRoutes(backend, reader).path_id(call)
+    if query.after and query.last:
+        raise validators.conflict("after", "last")
+    cursor = _Cursor(backend, task, query)
+    # A browser reconnects with the same URL, so the header is the newer of the two.
+    if last_id := call.headers.get("last-event-id"):
+        if last_id == END_ID:
+            return answers.nothing()
+        cursor.seek(last_id, "last-event-id")
+    elif query.after:
+        cursor.seek(query.after, "after")
+    wanted = query.format or _accepted(call.headers.get("accept", "").lower())
+    if wanted == "json":
+        if query.follow:
+            raise validators.invalid("follow", "needs format=text or format=sse")
+        return answers.json(await _page(cursor, query))
+    form, follow = (_SSE, True) if wanted == "sse" else (_TEXT, query.follow)
+    first = await cursor.read(0)  # before the headers, so that a refusal has its status
+    return _FeedStream(form.media, partial(_stream, call, cursor, form, first, follow=follow))
+
+
+def _accepted(accept: str) -> str:
+    if EVENTS in accept:
+        return "sse"
+    return "text" if "text/plain" in accept and "application/json" not in accept else "json"
+
+
+async def _page(cursor: _Cursor, query: LiveQuery) -> shapes.FeedPage:
+    entries = await cursor.read(query.wait_s, query.limit)
+    while cursor.has_more and len(entries) < query.limit and cursor.size < PAGE_BYTES:
+        await asyncio.sleep(0)
+        entries += await cursor.read(0, query.limit - len(entries))
+    request = cursor.request
+    return shapes.FeedPage(
+        id=str(request.task.id),
+        entries=entries,
+        next_after=f"{request.attempt}-{request.after}",
+        more=cursor.has_more,
+        ended=cursor.ended,
+    )
+
+
+async def _stream(
+    call: Call,
+    cursor: _Cursor,
+    form: _Format,
+    first: list[FeedEntry],
+    write: Write,
+    *,
+    follow: bool,
+) -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    with call.holding(call.who, task.cancel) as hold:
+        try:
+            await write(form.entries(first))
+            while not cursor.is_done and (follow or cursor.has_more):
+                await asyncio.sleep(0)  # neither a read from memory nor a write has to yield
+                await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
+            last = form.end(cursor.ended)
+        except Refused as refused:
+            last = form.error(refused.refusal)
+        except asyncio.CancelledError:
+            if not hold.is_revoked:
+                raise
+            task.uncancel()
+            last = form.error(UNAUTHENTICATED)
+    await write(last)
+
+
+def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
+    """The routes of both feeds, by id and by key."""
+    entry = {"position": "1-1", "attempt": 1, "number": 1, "at_unix_ns": NOW, "missed": 0}
+    line = entry | {"level": "info", "text": "invoice 42 sent"}
+    chunk = entry | {"first": True, "content_type": "application/json", "value": "Hello"}
+    page = {"id": ID, "next_after": "1-1", "more": False, "ended": None}
+    rows: list[tuple[str, type[LiveQuery], str, object]] = [
+        ("tasks/{id}/log", LogQuery, "log of a task", line),
+        ("task-by-key/log", shapes.KeyLogQuery, "log of a task by its key", line),
+        ("tasks/{id}/live", LiveQuery, "live output of a task", chunk),
+        ("task-by-key/live", shapes.KeyLiveQuery, "live output of a task by its key", chunk),
+    ]
+    return [
+        Route(
+            method="GET",
+            path=f"/v1/{path}",
+            serve=partial(_serve, backend, reader, shape),
+            summary=f"Read the {what}",
+            group="Tasks",
+            query=shape,
+            headers={"Last-Event-ID": "The id of the last event that was read: resume after it."},
+            answers={
+                200: Answers(
+                    shape=shapes.FeedPage,
+                    text="One page; or plain text; or server-sent events, one per entry with its "
+                    "position as id, and last `end` with the task's status or `error`.",
+                    example=page | {"entries": [example]},
+                ),
+                204: Answers(text="`Last-Event-ID` is that of the `end` event."),
+            },
+            refusals=(404,),
+            mirrors=("ReadFeed",),
+        )
+        for path, shape, what, example in rows
+    ]

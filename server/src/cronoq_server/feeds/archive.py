@@ -1,0 +1,186 @@
+"""Stored logs: rows of blocks in a few volumes, of which the oldest is dropped whole.
+
+Writing a row twice changes nothing, so writes are simply repeated and need no fencing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final, Protocol, TypeAlias
+
+from cronoq_server.config import FeedsConfig
+from cronoq_server.feeds.blocks import Block, Extent, Key, Position, joined
+from cronoq_server.stores.base import StoreError, Unavailable
+
+VOLUMES: Final = 8
+"""Parts that `total_bytes` is divided into."""
+
+VOLUME_BYTES_MIN: Final = 128 * 1024
+ROWS_PER_READ: Final = 1000
+TRACKED_MAX: Final = 100_000
+TIMEOUT_S: Final = 10.0
+
+COLUMNS: Final = (
+    "(task bigint NOT NULL, pool text NOT NULL, attempt bigint NOT NULL, "
+    "first_number bigint NOT NULL, last_number bigint NOT NULL, entries {bytes} NOT NULL, "
+    "PRIMARY KEY (task, pool, attempt, last_number))"
+)
+Row: TypeAlias = tuple[int, str, int, int, int, bytes]
+
+_OF_TASK: Final = "FROM {table} WHERE task = $1 AND pool = $2"
+_EXTENTS: Final = f"SELECT attempt, first_number, last_number, length(entries) {_OF_TASK}"
+_NEXT: Final = (
+    f"{_EXTENTS} AND (attempt, last_number) > ($3, $4) ORDER BY attempt, last_number LIMIT $5"
+)
+_NEWEST: Final = (
+    f"{_EXTENTS} AND attempt BETWEEN $3 AND $4 ORDER BY attempt DESC, last_number DESC LIMIT $5"
+)
+_LOAD: Final = (
+    f"SELECT attempt, first_number, last_number, entries {_OF_TASK} "
+    "AND attempt = $3 AND last_number > $4 AND last_number <= $5"
+)
+_TRIM: Final = f"DELETE {_OF_TASK} AND attempt = $3 AND last_number <= $4"
+
+log = logging.getLogger(__name__)
+
+
+def stored_id(task_id: int) -> int:
+    """An unsigned id as a signed one of the same order."""
+    return task_id - (1 << 63)
+
+
+class Volumes(Protocol):
+    """Numbered tables of `COLUMNS`. Methods raise `StoreError`."""
+
+    async def prepare(self) -> None:
+        """Does what can't wait for the first use."""
+
+    async def sizes(self) -> dict[int, int]:
+        """The volumes that exist, with their bytes."""
+
+    async def insert(self, volume: int, rows: Sequence[Row]) -> int:
+        """Adds rows to a volume, which is created if needed; returns its bytes."""
+
+    async def query(self, volumes: Sequence[int], sql: str, *arguments: object) -> list[Any]:
+        """Runs a statement with `{table}` and `$1` in each volume; returns the rows of all."""
+
+    async def drop(self, volume: int) -> None:
+        """Removes a volume."""
+
+    async def close(self) -> None:
+        """Closes connections."""
+
+
+class Archive:
+    """Writes, trims and reads stored logs, one operation at a time. Methods raise `StoreError`."""
+
+    def __init__(self, volumes: Volumes, config: FeedsConfig) -> None:
+        self._volumes = volumes
+        self._config = config
+        self._lock = asyncio.Lock()
+        self._sizes: dict[int, int] = {}
+        self._is_listed = False
+        self._untrimmed: dict[tuple[Key, int], int] = {}  # bytes since an attempt's last trim
+
+    @property
+    def size(self) -> int:
+        """Bytes of all volumes; 0 before the first use."""
+        return sum(self._sizes.values())
+
+    @asynccontextmanager
+    async def _operation(self) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(TIMEOUT_S), self._lock:
+                if not self._is_listed:
+                    self._sizes = await self._volumes.sizes()
+                self._is_listed = False  # stays so if the operation fails
+                yield
+                self._is_listed = True
+        except TimeoutError as error:
+            raise Unavailable(f"no answer within {TIMEOUT_S:g} s") from error
+
+    async def append(self, blocks: Sequence[tuple[Key, Block]]) -> None:
+        """Stores blocks, then applies `feed_bytes` and `total_bytes`."""
+        rows = [
+            (stored_id(task_id), pool, block.attempt, block.first, block.last, block.entries)
+            for (task_id, pool), block in blocks
+        ]
+        full = max(VOLUME_BYTES_MIN, self._config.total_bytes // VOLUMES)
+        async with self._operation():
+            volume = max(self._sizes, default=1)
+            if self._sizes.get(volume, 0) >= full:
+                volume += 1
+            self._sizes[volume] = await self._volumes.insert(volume, rows)
+            await self._drop_oldest()
+        for key, attempt in self._grown(blocks):
+            await self._trim(key, attempt)
+
+    async def _drop_oldest(self) -> None:
+        while len(self._sizes) > 1 and self.size > self._config.total_bytes:
+            oldest = min(self._sizes)
+            try:
+                await self._volumes.drop(oldest)
+            except StoreError as error:  # a backup may hold it; the next write tries again
+                log.debug("a log volume stays: %s", error, extra={"action": "feed_volume_kept"})
+                return
+            del self._sizes[oldest]
+
+    def _grown(self, blocks: Sequence[tuple[Key, Block]]) -> list[tuple[Key, int]]:
+        """The attempts that have written a quarter of `feed_bytes` since they were trimmed."""
+        grown: dict[tuple[Key, int], None] = {}
+        if len(self._untrimmed) > TRACKED_MAX:
+            self._untrimmed.clear()
+        for key, block in blocks:
+            if block.first > 1:  # most attempts write one block, and need no bookkeeping
+                size = self._untrimmed.pop((key, block.attempt), 0) + len(block.entries)
+                if size >= self._config.feed_bytes // 4:
+                    grown[key, block.attempt] = None
+                else:
+                    self._untrimmed[key, block.attempt] = size
+        return list(grown)
+
+    async def _trim(self, key: Key, attempt: int) -> None:
+        async with self._operation():
+            size = 0
+            for extent in reversed(
+                await self._extents(f"{_EXTENTS} AND attempt = $3", key, attempt)
+            ):
+                if size >= self._config.feed_bytes:
+                    await self._query(_TRIM, key, attempt, extent.last)
+                    break
+                size += extent.size
+
+    async def read(self, key: Key, position: Position, max_bytes: int) -> Block | None:
+        """The next consecutive entries after a position, if there are any."""
+        async with self._operation():
+            extents = await self._extents(_NEXT, key, *position, ROWS_PER_READ)
+            if not extents:
+                return None
+            attempt, _, until, size = extents[0]
+            for extent in extents[1:ROWS_PER_READ]:
+                size += extent.size
+                if extent.attempt != attempt or size > max_bytes:
+                    break
+                until = extent.last
+            after = position.number if attempt == position.attempt else 0
+            rows = await self._query(_LOAD, key, attempt, after, until)
+        blocks = sorted((Block(*row) for row in rows), key=lambda block: (block.last, block.first))
+        return next(joined(blocks, after, max_bytes), None)
+
+    async def newest(self, key: Key, attempt: int, count: int) -> list[Extent]:
+        """Extents that cover the last `count` entries of an attempt, or with 0 of the task."""
+        async with self._operation():
+            return await self._extents(_NEWEST, key, attempt, attempt or 1 << 32, count)
+
+    async def _extents(self, sql: str, key: Key, *arguments: int) -> list[Extent]:
+        rows = await self._query(sql, key, *arguments)
+        return sorted({Extent(*row) for row in rows}, key=lambda e: (e.attempt, e.last))
+
+    async def _query(self, sql: str, key: Key, *arguments: int) -> list[Any]:
+        if not self._sizes:
+            return []
+        task_id, pool = key
+        return await self._volumes.query([*self._sizes], sql, stored_id(task_id), pool, *arguments)

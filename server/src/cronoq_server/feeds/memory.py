@@ -1,0 +1,119 @@
+"""Blocks in memory, for one kind of feed."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import Final
+
+from cronoq_server.feeds.blocks import Block, Extent, Key, Position, joined
+
+BLOCK_OVERHEAD: Final = 170
+FEED_OVERHEAD: Final = 450
+"""Approximate bytes that Python needs beside the entries; they count against the limit."""
+
+_ATTEMPT: Final = attrgetter("attempt")
+_LAST: Final = attrgetter("last")
+
+
+class _Feed:
+    """One attempt's blocks in order, and the bytes of their entries; never empty."""
+
+    __slots__ = ("attempt", "blocks", "size")
+
+    def __init__(self, attempt: int) -> None:
+        self.attempt = attempt
+        self.blocks: list[Block] = []
+        self.size = 0
+
+
+class Memory:
+    """The newest `feed_bytes` of each attempt, rounded up to a whole block.
+
+    Attributes:
+        size: Bytes in use.
+        dropped: Entries that were dropped for a limit.
+    """
+
+    def __init__(self, feed_bytes: int) -> None:
+        self.size = 0
+        self.dropped = 0
+        self._feed_bytes = feed_bytes
+        self._tasks: OrderedDict[Key, list[_Feed]] = OrderedDict()  # least recently written first
+
+    def add(self, key: Key, block: Block) -> None:
+        """Appends the entries that come after those already here."""
+        feeds = self._tasks.setdefault(key, [])
+        self._tasks.move_to_end(key)
+        index = bisect_left(feeds, block.attempt, key=_ATTEMPT)
+        if index < len(feeds) and feeds[index].attempt == block.attempt:
+            feed = feeds[index]
+            known = feed.blocks[-1].last
+            if block.last <= known:
+                return
+            block = block.after(known)
+        else:
+            feed = _Feed(block.attempt)
+            feeds.insert(index, feed)
+            self.size += FEED_OVERHEAD
+        feed.blocks.append(block)
+        feed.size += len(block.entries)
+        self.size += len(block.entries) + BLOCK_OVERHEAD
+        while feed.size - len(feed.blocks[0].entries) >= self._feed_bytes:
+            self._drop_oldest(key, feed)
+
+    def read(self, key: Key, position: Position, max_bytes: int) -> Block | None:
+        """The next consecutive entries after a position, if there are any."""
+        feeds = self._tasks.get(key, ())
+        start = bisect_left(feeds, position.attempt, key=_ATTEMPT)
+        for feed in feeds[start : start + 2]:
+            blocks = feed.blocks
+            after = position.number if feed.attempt == position.attempt else 0
+            if blocks[-1].last > after:
+                indexes = range(bisect_right(blocks, after, key=_LAST), len(blocks))
+                return next(joined(map(blocks.__getitem__, indexes), after, max_bytes))
+        return None
+
+    def extents(self, key: Key) -> Iterator[Extent]:
+        """What is here of a task."""
+        for feed in self._tasks.get(key, ()):
+            for block in feed.blocks:
+                yield Extent(block.attempt, block.first, block.last, len(block.entries))
+
+    def tasks(self) -> list[Key]:
+        """The tasks that have entries here."""
+        return list(self._tasks)
+
+    def blocks(self, key: Key, max_bytes: int) -> Iterator[Block]:
+        """All entries of a task, in few blocks."""
+        for feed in self._tasks.get(key, ()):
+            yield from joined(feed.blocks, 0, max_bytes)
+
+    def release(self, key: Key, stored: Block) -> None:
+        """Frees the entries up to the end of a block that was stored."""
+        for feed in self._tasks.get(key, ()):
+            if feed.attempt == stored.attempt:
+                self._remove(key, feed, bisect_right(feed.blocks, stored.last, key=_LAST))
+                return
+
+    def evict(self) -> None:
+        """Drops the oldest block of the task that has been silent for longest."""
+        key = next(iter(self._tasks))
+        self._drop_oldest(key, self._tasks[key][0])
+
+    def _drop_oldest(self, key: Key, feed: _Feed) -> None:
+        self.dropped += feed.blocks[0].last - feed.blocks[0].first + 1
+        self._remove(key, feed, 1)
+
+    def _remove(self, key: Key, feed: _Feed, count: int) -> None:
+        size = sum([len(block.entries) for block in feed.blocks[:count]])
+        del feed.blocks[:count]
+        feed.size -= size
+        self.size -= size + count * BLOCK_OVERHEAD
+        if not feed.blocks:
+            self.size -= FEED_OVERHEAD
+            self._tasks[key].remove(feed)
+            if not self._tasks[key]:
+                del self._tasks[key]

@@ -1,0 +1,81 @@
+"""Volumes as tables in the store's PostgreSQL schema, over a connection of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from cronoq_server.feeds.archive import COLUMNS, Row
+from cronoq_server.stores.postgres.session import (
+    Connection,
+    ManagedConnection,
+    PostgresSettings,
+    connect,
+)
+
+TABLE: Final = "cronoq_logs_"
+
+_SIZES: Final = f"""
+SELECT c.relname, pg_total_relation_size(c.oid)
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+WHERE n.nspname = $1 AND c.relkind = 'r' AND c.relname ~ '^{TABLE}[0-9]+$'
+"""
+_INSERT: Final = """
+INSERT INTO {table}
+SELECT * FROM unnest($1::int8[], $2::text[], $3::int8[], $4::int8[], $5::int8[], $6::bytea[])
+ON CONFLICT DO NOTHING
+"""
+
+
+class PostgresVolumes:
+    """See `Volumes`."""
+
+    def __init__(self, settings: PostgresSettings) -> None:
+        self._schema = settings.schema
+        url = settings.lock_url or settings.url  # `url` may lead through a pooler
+        self._connection = ManagedConnection(lambda: connect(settings, url, "cronoq logs"))
+        self._newest = 0
+
+    async def prepare(self) -> None:
+        """Has nothing to do: the tables are dropped and restored together with the store's."""
+
+    async def sizes(self) -> dict[int, int]:
+        """See `Volumes.sizes`."""
+        rows = await self._connection.run(lambda connection: connection.fetch(_SIZES, self._schema))
+        sizes = {int(name.removeprefix(TABLE)): size for name, size in rows if size is not None}
+        self._newest = max(sizes, default=0)
+        return sizes
+
+    async def insert(self, volume: int, rows: Sequence[Row]) -> int:
+        """See `Volumes.insert`."""
+        table = f"{TABLE}{volume}"
+
+        async def work(connection: Connection) -> int:
+            if volume != self._newest:
+                columns = COLUMNS.format(bytes="bytea")
+                await connection.execute(f"CREATE TABLE IF NOT EXISTS {table} {columns}")
+                self._newest = volume
+            await connection.execute(_INSERT.format(table=table), *zip(*rows, strict=True))
+            return int(await connection.fetchval(f"SELECT pg_total_relation_size('{table}')"))
+
+        return await self._connection.run(work)
+
+    async def query(self, volumes: Sequence[int], sql: str, *arguments: object) -> list[Any]:
+        """See `Volumes.query`."""
+        statements = [sql.format(table=f"{TABLE}{volume}") for volume in volumes]
+        if sql.startswith("SELECT"):
+            statements = [" UNION ALL ".join(f"({one})" for one in statements)]
+
+        async def work(connection: Connection) -> list[Any]:
+            return [row for one in statements for row in await connection.fetch(one, *arguments)]
+
+        return await self._connection.run(work)
+
+    async def drop(self, volume: int) -> None:
+        """See `Volumes.drop`; does not wait for a running `pg_dump`."""
+        sql = f"BEGIN; SET LOCAL lock_timeout = 100; DROP TABLE IF EXISTS {TABLE}{volume}; COMMIT"
+        await self._connection.run(lambda connection: connection.execute(sql))
+
+    async def close(self) -> None:
+        """See `Volumes.close`."""
+        self._connection.close()

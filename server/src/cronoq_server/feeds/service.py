@@ -1,0 +1,230 @@
+"""All feeds of a leader: adding, reading, waking readers, and moving logs to the archive.
+
+Rules a change must keep:
+
+1. Live output stays in memory. A log line is in memory until it is in the archive.
+2. A read looks into memory right after the archive answered, without yielding in between. The
+   archive does one thing at a time, so no line can slip through between the two.
+3. A failing archive pauses the storing, and nothing else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any, Final, NoReturn
+
+from cronoq_server.config import FeedsConfig
+from cronoq_server.feeds.archive import Archive, Volumes
+from cronoq_server.feeds.blocks import LIVE, LOG, Block, Key, Position, before_last
+from cronoq_server.feeds.memory import Memory
+from cronoq_server.runtime.refusals import unreachable
+from cronoq_server.stores.base import StoreError
+
+STORE_EVERY_S = 1.0
+CLOSE_WITHIN_S: Final = 1.0
+ROW_BYTES: Final = 64 * 1024
+BATCH_ROWS: Final = 500
+BATCH_BYTES: Final = 1024 * 1024
+
+log = logging.getLogger(__name__)
+
+
+class Feeds:
+    """Disabled and empty outside of `serving`.
+
+    Attributes:
+        unconfirmed: What to call, and with which number, once all lines so far are stored.
+    """
+
+    def __init__(self) -> None:
+        self._readers: dict[tuple[int, Key], set[asyncio.Event]] = {}
+        self._reset(FeedsConfig(enabled=False), None)
+
+    def _reset(self, config: FeedsConfig, archive: Archive | None) -> None:
+        self.unconfirmed: dict[Callable[[int], None], int] = {}
+        self._config = config
+        self._archive = archive
+        self._logs, self._live = Memory(config.feed_bytes), Memory(config.feed_bytes)
+        self._has_lines = asyncio.Event()
+        self._is_paused = False
+        self._entries = self._bytes = 0
+
+    @property
+    def enabled(self) -> bool:
+        """Whether entries are accepted."""
+        return self._config.enabled
+
+    @property
+    def stores_logs(self) -> bool:
+        """Whether log lines outlast this process."""
+        return self._archive is not None
+
+    def metrics(self) -> dict[str, float]:
+        """Values by the names of their metrics."""
+        if not self.enabled:
+            return {}
+        return {
+            "feed_entries": self._entries,
+            "feed_received_bytes": self._bytes,
+            "feed_entries_dropped": self._logs.dropped + self._live.dropped,
+            "feed_memory_bytes": self._logs.size + self._live.size,
+            "feed_stored_bytes": 0 if self._archive is None else self._archive.size,
+            "feed_storing_paused": int(self._is_paused),
+            "feed_readers": sum(map(len, self._readers.values())),
+        }
+
+    @asynccontextmanager
+    async def serving(
+        self,
+        config: FeedsConfig,
+        volumes: Volumes | None,
+        on_done: Callable[[asyncio.Task[Any]], object],
+    ) -> AsyncIterator[None]:
+        """Serves for one leadership; `on_done` is told when the storing task ends."""
+        storing = None
+        if volumes is not None and config.enabled and config.total_bytes:
+            archive = Archive(volumes, config)
+            self._reset(config, archive)
+            storing = asyncio.create_task(self._keep_storing(volumes, archive), name="feeds")
+            storing.add_done_callback(on_done)
+        else:
+            self._reset(config, None)
+        try:
+            yield
+        finally:
+            if storing is not None and volumes is not None:
+                storing.cancel()
+                await asyncio.wait({storing})
+                with suppress(StoreError, TimeoutError):  # workers resend what has no receipt
+                    await asyncio.wait_for(self._store(archive), CLOSE_WITHIN_S)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(volumes.close(), CLOSE_WITHIN_S)
+            self._reset(FeedsConfig(enabled=False), None)
+
+    # Writing
+
+    def add(self, feed: int, key: Key, block: Block) -> None:
+        """Takes a valid block."""
+        logs, live = self._logs, self._live
+        if feed == LOG:
+            logs.add(key, block)
+        else:
+            live.add(key, block)
+        self._entries += block.last - block.first + 1
+        self._bytes += len(block.entries)
+        while logs.size + live.size > self._config.memory_bytes:
+            (logs if logs.size > live.size else live).evict()
+        for reader in self._readers.get((feed, key), ()):
+            reader.set()
+
+    def store_soon(self, confirm: Callable[[int], None], number: int) -> None:
+        """Has the log lines added so far stored, and then `confirm` called with `number`."""
+        self.unconfirmed[confirm] = number
+        self._has_lines.set()
+
+    async def _keep_storing(self, volumes: Volumes, archive: Archive) -> NoReturn:
+        with suppress(StoreError):  # the first write meets and reports it
+            await volumes.prepare()
+        while True:
+            await self._has_lines.wait()
+            self._has_lines.clear()
+            try:
+                await self._store(archive)
+            except StoreError as error:
+                if not self._is_paused:
+                    text = "task logs stay in memory until they can be stored again: %s"
+                    log.warning(text, error, extra={"action": "feed_storing_paused"})
+                self._is_paused = True
+                self._has_lines.set()
+            else:
+                if self._is_paused:
+                    log.info("task logs are stored again", extra={"action": "feed_storing_resumed"})
+                self._is_paused = False
+            await asyncio.sleep(STORE_EVERY_S)
+
+    async def _store(self, archive: Archive) -> None:
+        covered = self.unconfirmed.copy()
+        for batch in self._batches():
+            await archive.append(batch)
+            for key, block in batch:
+                self._logs.release(key, block)
+        for confirm, number in covered.items():
+            if self.unconfirmed.get(confirm) == number:
+                del self.unconfirmed[confirm]
+            confirm(number)
+
+    def _batches(self) -> Iterator[list[tuple[Key, Block]]]:
+        batch: list[tuple[Key, Block]] = []
+        size = 0
+        row_bytes = min(ROW_BYTES, self._config.feed_bytes // 4)
+        for key in self._logs.tasks():
+            for block in self._logs.blocks(key, row_bytes):
+                batch.append((key, block))
+                size += len(block.entries)
+            if len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
+                yield batch
+                batch, size = [], 0
+        if batch:
+            yield batch
+
+    # Reading
+
+    @contextmanager
+    def subscribed(self, feed: int, key: Key) -> Iterator[asyncio.Event]:
+        """An event that is set by new entries, and by `wake`."""
+        event = asyncio.Event()
+        readers = self._readers.setdefault((feed, key), set())
+        readers.add(event)
+        try:
+            yield event
+        finally:
+            readers.remove(event)
+            if not readers:
+                del self._readers[feed, key]
+
+    def wake(self, key: Key) -> None:
+        """Wakes the readers of both feeds of a task."""
+        for feed in (LOG, LIVE):
+            for reader in self._readers.get((feed, key), ()):
+                reader.set()
+
+    async def read(self, feed: int, key: Key, position: Position, max_bytes: int) -> Block | None:
+        """The next consecutive entries after a position, if there are any.
+
+        Raises:
+            Refused: The archive can't be read.
+        """
+        memory = self._logs if feed == LOG else self._live
+        block = memory.read(key, position, max_bytes)
+        if feed == LOG and self._archive is not None and not _is_next(block, position):
+            try:
+                stored = await self._archive.read(key, position, max_bytes)
+            except StoreError as error:
+                raise unreachable(error) from error
+            found = filter(None, (stored, memory.read(key, position, max_bytes)))
+            block = min(found, key=lambda one: (one.attempt, one.first), default=None)
+        return None if block is None else block.within(max_bytes)
+
+    async def before_last(self, feed: int, key: Key, attempt: int, count: int) -> Position:
+        """The position before the last entries of an attempt, or with 0 of the task.
+
+        Raises:
+            Refused: The archive can't be read.
+        """
+        extents = []
+        if feed == LOG and self._archive is not None:
+            try:
+                extents = await self._archive.newest(key, attempt, count)
+            except StoreError as error:
+                raise unreachable(error) from error
+        memory = self._logs if feed == LOG else self._live
+        extents += [extent for extent in memory.extents(key) if attempt in (0, extent.attempt)]
+        return before_last(extents, count)
+
+
+def _is_next(block: Block | None, position: Position) -> bool:
+    """Whether nothing can lie between a position and a block."""
+    return block is not None and (block.attempt, block.first - 1) == max(position, (1, 0))

@@ -1,0 +1,124 @@
+"""Volumes as SQLite files in a directory beside the store's file, used from one thread."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import sqlite3
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from cronoq_server.feeds.archive import COLUMNS, Row, stored_id
+from cronoq_server.stores.base import Unavailable
+
+T = TypeVar("T")
+
+FREE_BYTES_MIN: Final = 64 * 1024 * 1024
+"""Disk space that logs leave to the store."""
+
+ROWS_PER_STATEMENT: Final = 500
+"""Each statement has to win the GIL back from a busy event loop, so there are few."""
+
+
+class SqliteVolumes:
+    """See `Volumes`."""
+
+    def __init__(self, store_path: str, high_water: int) -> None:
+        """Opens nothing yet; `high_water` is the highest task id that the store has given out."""
+        self._directory = Path(f"{os.path.realpath(store_path)}-logs")
+        self._stale_above: int | None = high_water
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="cronoq-logs")
+        self._connections: dict[int, sqlite3.Connection] = {}
+        self._is_used = False
+
+    async def prepare(self) -> None:
+        """Removes stale rows before the store gives out their ids again."""
+        if os.path.isdir(self._directory):  # noqa: ASYNC240 (one stat saves a thread)
+            await self.sizes()
+
+    async def sizes(self) -> dict[int, int]:
+        """See `Volumes.sizes`."""
+        return await self._run(self._sizes)
+
+    async def insert(self, volume: int, rows: Sequence[Row]) -> int:
+        """See `Volumes.insert`."""
+        return await self._run(lambda: self._insert(volume, rows))
+
+    async def query(self, volumes: Sequence[int], sql: str, *arguments: object) -> list[Any]:
+        """See `Volumes.query`."""
+        sql = sql.format(table="blocks")
+        named = {str(number): value for number, value in enumerate(arguments, 1)}
+        return await self._run(
+            lambda: [row for volume in volumes for row in self._open(volume).execute(sql, named)]
+        )
+
+    async def drop(self, volume: int) -> None:
+        """See `Volumes.drop`."""
+        await self._run(lambda: self._drop(volume))
+
+    async def close(self) -> None:
+        """See `Volumes.close`."""
+        if self._is_used:
+            closing = self._thread.submit(self._disconnect)
+            self._thread.shutdown(wait=False)
+            await asyncio.shield(asyncio.wrap_future(closing))
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        self._is_used = True
+        try:
+            return await asyncio.wrap_future(self._thread.submit(work))
+        except (OSError, sqlite3.Error) as error:
+            raise Unavailable(f"{self._directory}: {error}") from error
+
+    # In the thread
+
+    def _sizes(self) -> dict[int, int]:
+        self._disconnect()
+        volumes = [int(file.stem) for file in self._directory.glob("*.db") if file.stem.isdecimal()]
+        if self._stale_above is not None:
+            # A store that was deleted or restored from a backup gives out old ids again.
+            bound = stored_id(self._stale_above)
+            for volume in volumes:
+                self._open(volume).execute("DELETE FROM blocks WHERE task > ?", (bound,))
+            self._stale_above = None
+        return {volume: self._size(volume) for volume in volumes}
+
+    def _size(self, volume: int) -> int:
+        sql = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+        return int(self._open(volume).execute(sql).fetchone()[0])
+
+    def _insert(self, volume: int, rows: Sequence[Row]) -> int:
+        if shutil.disk_usage(self._directory.parent).free < FREE_BYTES_MIN:
+            raise OSError(f"less than {FREE_BYTES_MIN >> 20} MiB of the disk are free")
+        if volume not in self._connections:
+            self._disconnect()  # removes the write-ahead log of the full volume
+        for start in range(0, len(rows), ROWS_PER_STATEMENT):
+            some = rows[start : start + ROWS_PER_STATEMENT]
+            sql = "INSERT OR IGNORE INTO blocks VALUES " + ",".join(["(?,?,?,?,?,?)"] * len(some))
+            self._open(volume).execute(sql, [value for row in some for value in row])
+        return self._size(volume)
+
+    def _open(self, volume: int) -> sqlite3.Connection:
+        if volume not in self._connections:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            connection = self._connections[volume] = sqlite3.connect(
+                self._directory / f"{volume}.db", isolation_level=None, cached_statements=8
+            )
+            connection.executescript(
+                "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
+                f"CREATE TABLE IF NOT EXISTS blocks {COLUMNS.format(bytes='blob')}"
+            )
+        return self._connections[volume]
+
+    def _drop(self, volume: int) -> None:
+        if volume in self._connections:
+            self._connections.pop(volume).close()
+        for suffix in ("db-wal", "db-shm", "db"):
+            (self._directory / f"{volume}.{suffix}").unlink(missing_ok=True)
+
+    def _disconnect(self) -> None:
+        while self._connections:
+            self._connections.popitem()[1].close()
