@@ -3,14 +3,15 @@
 import pytest
 
 from cronoq_server._proto import task_pb2, workers_pb2
-from cronoq_server.api.access.auth import Principal, Role
+from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.messages import journal
 from cronoq_server.api.messages.read import SpecReader
-from cronoq_server.config import LimitsConfig
+from cronoq_server.config import AuthConfig, LimitsConfig, TokenConfig
 from cronoq_server.engine import EntryKind, EntryState, JournalEntry
 from tests.api.web import refused
 
-WORKER = Principal("w", Role.WORKER, subtask_pools=frozenset({"granted"}))
+TOKEN = TokenConfig(token="t" * 32, role="worker", subtask_pools=frozenset({"granted"}))
+WORKER = Authenticator(AuthConfig(tokens=(TOKEN,))).identify(f"Bearer {TOKEN.token}")
 READER = journal.JournalReader(SpecReader(LimitsConfig(), ["own"]), WORKER, "own")
 
 

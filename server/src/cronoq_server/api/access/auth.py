@@ -279,6 +279,7 @@ def _principal(credential: TokenConfig | CertConfig, name: str) -> Principal:
         None if labels is None else {label: frozenset(values) for label, values in labels},
         credential.tenant,
         by_certificate=isinstance(credential, CertConfig),
+        subtask_pools=credential.subtask_pools or frozenset(),
     )
 
 
