@@ -317,10 +317,10 @@ def test_a_word_of_progress_is_not_lost_to_the_beat_that_carries_the_one_before(
     """A handler's thread says it while the beat is being made (WP-25)."""
     (run,) = peer.lease(make_lease(1))
 
-    class Racing(RunningAttempt):
+    class Racing:
         is_raced = False
 
-        @property  # type: ignore[override]
+        @property
         def progress(self) -> tuple[bytes, float | None]:
             before = self.said
             if not Racing.is_raced:
@@ -332,8 +332,8 @@ def test_a_word_of_progress_is_not_lost_to_the_beat_that_carries_the_one_before(
             self.said = (word, None)
             self.progress_is_new = peer.session.has_progress = True
 
-    racing = Racing.__new__(Racing)
-    for name in RunningAttempt.__slots__:
+    racing = Racing()
+    for name in RunningAttempt.__struct_fields__:
         if name != "progress":
             setattr(racing, name, getattr(run, name))
     monkeypatch.setitem(peer.session._runs, 1, racing)

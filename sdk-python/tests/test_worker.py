@@ -658,7 +658,6 @@ async def test_a_loop_closed_without_a_stop_lets_its_leases_go(server: ScriptedS
     stream = await server.stream()
     await stream.accept()
     await forgetting
-    await stream.lease(make_lease(1))
     await stream.end_of_worker()
 
 

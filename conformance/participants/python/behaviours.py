@@ -8,8 +8,10 @@ import concurrent.futures
 import threading
 import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any
 
+from scripts import Script
 from values import JsonObject, sized, to_value, told
 
 from cronoq import Attempt, Cancel, Permanent, Reject, Retryable
@@ -85,6 +87,9 @@ class Behaviours:
             case "block":
                 ending = await asyncio.wrap_future(self.gates.wait(attempt.task_id))
                 return await self._act(ending, payload, attempt)
+            case "script":
+                script = Script(attempt, lambda one: self._act(one, payload, attempt), self._emit)
+                return await script.run(behaviour)
             case "parent_outputs":
                 return [await attempt.output(parent) for parent in attempt.parents]
             case "parent_statuses":
@@ -169,6 +174,8 @@ def end(behaviour: JsonObject, payload: Any) -> Any:
             return to_value(behaviour, "output", None)
         case "echo":
             return payload
+        case "native_values":
+            return (datetime(2030, 1, 2, tzinfo=UTC), None)
         case "fail":
             raise Retryable(message, retry_after=behaviour.get("retry_after"))
         case "permanent":

@@ -14,6 +14,7 @@ from values import (
     to_schedule,
     to_spec,
     to_target,
+    to_value,
     told,
     told_error,
 )
@@ -102,6 +103,25 @@ class ClientCalls:
     async def _do_delete(self, fields: JsonObject) -> JsonObject:
         target = to_target(fields["target"])
         return {"changed": await self.client.delete(target, **deadline(fields))}
+
+    async def _do_signal(self, fields: JsonObject) -> JsonObject:
+        is_new = await self.client.signal(
+            to_target(fields["target"]),
+            fields["name"],
+            to_value(fields, "payload", cronoq.NO_PAYLOAD),
+            id=fields.get("signal_id", ""),
+            **deadline(fields),
+        )
+        return {"duplicate": not is_new}
+
+    async def _do_follow(self, fields: JsonObject) -> JsonObject:
+        chunks = self.client.follow(to_target(fields["target"]), after=fields.get("after", ""))
+        return {"chunks": [{**told(one), "position": one.position} async for one in chunks]}
+
+    async def _do_logs(self, fields: JsonObject) -> JsonObject:
+        target, after = to_target(fields["target"]), fields.get("after", "")
+        lines = self.client.logs(target, after=after, follow=fields.get("follow", False))
+        return {"lines": [{**told(one), "position": one.position} async for one in lines]}
 
     async def _do_bulk(self, fields: JsonObject) -> JsonObject:
         outcome = await self.client.bulk(

@@ -138,6 +138,7 @@ class Participant:
 def main() -> None:
     """Runs the participant."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO)
+    logging.getLogger().addHandler(cronoq.LogHandler())
     participant = Participant()
     threading.Thread(target=participant.read_commands, daemon=True).start()
     participant.serve_main_thread()

@@ -12,7 +12,7 @@ from time import monotonic
 
 import grpc
 
-from . import steps_participant, steps_peers, steps_server
+from . import steps_participant, steps_peers, steps_scripts, steps_server
 from .certificates import make_certificates
 from .languages import ROOT, Language, build
 from .report import Known, Outcome
@@ -24,6 +24,7 @@ VERBS: Mapping[str, Step] = {
     **steps_participant.STEPS,
     **steps_server.STEPS,
     **steps_peers.STEPS,
+    **steps_scripts.STEPS,
 }
 
 # What a scenario that is written wrongly, or a server that does not start, comes to.

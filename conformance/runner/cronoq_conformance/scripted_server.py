@@ -51,6 +51,7 @@ class Exchange:
         self.ended_at: float | None = None
         self.confirms_heartbeats = True
         self.is_old = False
+        self.has_columns = False
         self.register: dict[str, Any] = {}
         self._descriptor = METHODS[method]
         self._response = message_factory.GetMessageClass(self._descriptor.output_type)
@@ -204,8 +205,10 @@ class Peer(grpc.GenericRpcHandler):
         *,
         credentials: grpc.ServerCredentials | None = None,
         is_old: bool = False,
+        has_columns: bool = False,
     ) -> None:
         self._host = host
+        self._has_columns = has_columns
         self._credentials = credentials
         self._server: grpc.aio.Server | None = None
         self._waiting: dict[str, collections.deque[Exchange]] = collections.defaultdict(
@@ -273,6 +276,8 @@ class Peer(grpc.GenericRpcHandler):
         path: str = details.method
         name = path.rpartition("/")[2]
         if path not in METHODS or (self.is_old and name not in OLD_METHODS):
+            return None
+        if name == "SubmitColumns" and not self._has_columns:
             return None
         request = message_factory.GetMessageClass(METHODS[path].input_type)
         return grpc.stream_stream_rpc_method_handler(

@@ -148,7 +148,12 @@ class Stage:
                 certificates.trusted.ca.read_bytes() if variant == "mtls" else None,
             )
         host = said.get("host", "127.0.0.1")
-        return Peer(host, credentials=credentials, is_old=said.get("old", False))
+        return Peer(
+            host,
+            credentials=credentials,
+            is_old=said.get("old", False),
+            has_columns=said.get("columns", False),
+        )
 
     def _address(self, name: str) -> tuple[str, int]:
         if name in self.peers:

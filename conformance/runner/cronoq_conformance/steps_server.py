@@ -50,6 +50,7 @@ async def accept(stage: Stage, name: Any, fields: Fields) -> None:
     exchange = exchange_of(stage, name)
     said = dict(fields.get("with") or {})
     exchange.confirms_heartbeats = said.pop("confirm_heartbeats", True)
+    exchange.has_columns = said.get("columns", False)
     await exchange.write({"registered": accepted(exchange.register, exchange.is_old, said)})
 
 
@@ -79,7 +80,8 @@ async def reports(stage: Stage, name: Any, fields: Fields) -> None:
         message = await exchange.next()
         if "reports" in message:
             numbers.append(message["reports"]["number"])
-            found.extend(message["reports"].get("reports", ()))
+            for report in message["reports"].get("reports", ()):
+                found += _rows(report) if exchange.has_columns else [report]
             if fields.get("confirm", True):
                 await exchange.write({"receipt": {"reports": numbers[-1]}})
         elif exchange.is_old and any(kind in message for kind in REPORTS):
@@ -89,6 +91,17 @@ async def reports(stage: Stage, name: Any, fields: Fields) -> None:
     check({"unordered": expected}, found)
     check(fields.get("numbers", {}), numbers)
     stage.saved[fields.get("as", "reports")] = {"numbers": numbers, "found": found}
+
+
+def _rows(report: Fields) -> list[Fields]:
+    """Successes in columns as the single reports that they stand for."""
+    if "completes" not in report:
+        return [report]
+    columns = report["completes"]
+    return [
+        {"complete": {"lease": one, "output": output, "content_type": columns.get("content_type")}}
+        for one, output in zip(columns["leases"], columns["outputs"], strict=True)
+    ]
 
 
 async def count_reports(stage: Stage, name: Any, fields: Fields) -> None:

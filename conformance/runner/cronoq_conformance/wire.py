@@ -1,7 +1,7 @@
 """Decides how protobuf messages stand in scenarios: as plain data, read and written both ways.
 
 Fields have their names of the proto files. Enum values are written in lower case without the enum's
-prefix, bytes as text (UTF-8), as `{zeros: N}`, `{random: N}` or `{b64: text}`.
+prefix, bytes as text (UTF-8), as `{zeros: N}`, `{feed: [entry, …]}` or `{b64: text}`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from google.protobuf.descriptor import EnumDescriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from cronoq_server._proto import admin_pb2, tasks_pb2, workers_pb2
+from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 
 M = TypeVar("M", bound=Message)
 
@@ -36,6 +36,8 @@ OLD_METHODS |= {"ListRecurring"}
 def to_bytes(value: Any) -> bytes:
     """Returns the bytes that a scenario means."""
     if isinstance(value, Mapping):
+        if "feed" in value:
+            return fill(task_pb2.FeedEntries(), {"entries": value["feed"]}).SerializeToString()
         if "zeros" in value:
             return bytes(value["zeros"])
         return base64.b64decode(value["b64"])

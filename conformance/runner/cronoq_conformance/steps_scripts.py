@@ -1,0 +1,103 @@
+"""The steps for journals, feeds and columns, at a scripted server."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from cronoq_server._proto import task_pb2, tasks_pb2
+
+from .scripted_server import make_lease, make_status
+from .stage import Stage, Step
+from .steps_participant import ask, check, worker
+from .steps_server import lease, reports, stream
+from .wire import fill, plain
+
+Fields = Mapping[str, Any]
+
+FEEDS_BYTES_MAX = 257 * 1024  # The entries and their framing.
+
+
+async def script_worker(stage: Stage, accept: Any, fields: Fields) -> None:
+    """Starts a worker that waits for scripts, and accepts it as stream `s` of peer `a`."""
+    await worker(stage, {"slots": 2, **fields}, {"handlers": {"work": {"act": "block"}}})
+    await stream(stage, "a", {"accept": {"protocol_version": 5, **accept}})
+
+
+async def script(stage: Stage, number: Any, fields: Fields) -> None:
+    """Sends a lease that makes these `calls`, serves its `journal`, and reads its `reports`."""
+    journal = fields.get("journal", ())
+    said = make_lease({"lease": number, "journal": len(journal)})
+    behaviour = {"act": "script", **{k: fields[k] for k in ("calls", "cleanup") if k in fields}}
+    command = {"task_id": str(said["task_id"]), "behaviour": behaviour}
+    await ask(stage, "finish_attempt", {"with": command})
+    await lease(stage, "s", {"leases": [said]})
+    if journal:
+        for _ in range(fields.get("unavailable", 0)):
+            (await stage.peers["a"].next_call("GetJournal")).end({"code": "UNAVAILABLE"})
+        exchange = await stage.peers["a"].next_call("GetJournal")
+        check({"lease": number}, await exchange.next())
+        for entry in journal:
+            usual = {"content_type": "application/json"} if "content" in entry else {}
+            await exchange.write({"entries": [{"kind": "step", "state": "done", **usual, **entry}]})
+        exchange.end({})
+    if "reports" in fields:
+        await reports(stage, "s", {"expect": fields["reports"]})
+
+
+async def feeds(stage: Stage, name: Any, fields: Fields) -> None:
+    """Reads Feeds up to a `report`, or up to a `count` of entries; compares `log` and `live`.
+
+    Entries have their `number` and their block's fields. `confirm` names the receipt's fields.
+    """
+    exchange = stage.exchanges[name]
+    found: dict[str, dict[int, Any]] = {"log": {}, "live": {}}
+    while "count" not in fields or sum(map(len, found.values())) < fields["count"]:
+        message = await exchange.next()
+        if "feeds" not in message:
+            check({"reports": {"reports": [fields.get("report")]}}, message)
+            await exchange.write({"receipt": {"reports": message["reports"]["number"]}})
+            break
+        for block in message["feeds"]["blocks"]:
+            entries = task_pb2.FeedEntries.FromString(block.pop("entries")).entries
+            check(len(entries), block["count"])
+            feed = found[block["feed"]]
+            for number, entry in enumerate(entries, block["first"]):
+                feed[number] = {**block, **plain(entry), "number": number}
+            check(sorted(feed), list(feed))
+        confirmed = fields.get("confirm", ("feeds", "feeds_read"))
+        await exchange.write({"receipt": dict.fromkeys(confirmed, message["feeds"]["number"])})
+    check({"at_most": FEEDS_BYTES_MAX}, max(exchange.sizes))
+    for kind, feed in found.items():
+        check(fields.get(kind, []), list(feed.values()))
+
+
+async def submit_columns(stage: Stage, peer: Any, fields: Fields) -> None:
+    """Answers SubmitColumns until these `tasks` have come; a task's id is its key."""
+    found: list[Any] = []
+    while len(found) < len(fields["tasks"]):
+        exchange = await stage.peers[peer].next_call("SubmitColumns")
+        request = await exchange.next()
+        check(fields.get("request", {}), request)
+        indexes = request.get("spec_indexes", [0] * len(request["payloads"]))
+        answer = fill(tasks_pb2.SubmitColumnsResponse(), {"ids": request["keys"]})
+        rows = zip(indexes, request["payloads"], request["keys"], strict=True)
+        for place, (index, payload, key) in enumerate(rows):
+            found.append({**request["specs"][index], "payload": payload, "key": key})
+            if key == fields.get("duplicate"):
+                answer.duplicates.append(place)
+            if key == fields.get("refused"):
+                answer.ids[place] = 0
+                status = make_status("INVALID_ARGUMENT", "refused", "invalid_field", {})
+                answer.errors.add(index=place, status=status)
+        await exchange.write_message(answer)
+        exchange.end({})
+    check({"unordered": fields["tasks"]}, found)
+
+
+STEPS: dict[str, Step] = {
+    "script_worker": script_worker,
+    "script": script,
+    "feeds": feeds,
+    "submit_columns": submit_columns,
+}

@@ -1,0 +1,143 @@
+# Logs and live output. `script: N` is lease N of task 1000 + N.
+
+- name: entries
+  title: Lines and chunks are numbered, cleaned and bounded, and precede the report
+  rules: [WP-60, WP-61]
+  steps:
+    - script_worker: {feeds: true}
+    - script: 1
+      calls:
+        - {op: log, text: "a\0é", level: debug}
+        - {op: emit, value: token}
+        - {op: log, text: captured, level: warning, captured: true}
+        - {op: log, text: "<é>", repeat: 1500000}
+        - {op: emit, value_bytes: 65537, catch: true}
+        - {op: emit, value_bytes: 65536}
+    - feeds: s
+      report: {complete: {output: {contains: error}}}
+      log:
+        - {task_id: 1001, attempt: 1, number: 1, level: debug, content: "a\uFFFDé", at_unix_ns: {present: true}}
+        - {number: 2, level: warning, content: {contains: captured}}
+        - {number: 3, level: info, content: {size: {at_least: 16000, at_most: 16384}, matches: "<é>[^\uFFFD]*<é>"}}
+      live:
+        - {number: 1, content: '"token"', content_type: application/json, continues: false}
+        - {number: 2, content: {zeros: 65536}, content_type: application/octet-stream}
+    - script: 2
+      calls: [{op: log, text: before}, {op: emit, value: 1}, {op: do, does: {act: throw, message: boom}}]
+      journal: [{name: nap, kind: sleep}]
+    - feeds: s
+      report: {fail: {lease: 2}}
+      log: [{number: 1, content: before}, {level: error, content: {contains: boom}}]
+      live: [{number: 1, continues: true}]
+    - script: 3
+      calls: []
+      reports: [{complete: {lease: 3}}]
+
+- name: flow-control
+  title: Emit waits for a server that reads; the log drops its oldest lines rather than wait for one that does not
+  rules: [WP-62]
+  steps:
+    - script_worker: {feeds: true}
+    - script: 1
+      calls: [{op: emit, value_bytes: 30000, count: 30}]
+    - feeds: s
+      report: {complete: {lease: 1}}
+      live: {size: 30}
+    - script: 2
+      calls: [{op: log, text: x, repeat: 16000, count: 700}, {op: log, text: last}]
+    - feeds: s
+      confirm: []
+      report: {complete: {lease: 2}}
+      log: {size: {at_most: 600}, some: {number: 701, content: last}}
+
+- name: sent-again
+  title: After a reconnect, unconfirmed lines and a running attempt's chunks are sent again
+  rules: [WP-63]
+  steps:
+    - script_worker: {feeds: true}
+    - script: 1
+      calls: [{op: log, text: kept}, {op: emit, value: 1}, &held {op: do, does: {act: block}}, {op: log, text: read}, *held]
+    - feeds: s
+      count: 2
+      log: [{number: 1}]
+      live: [{number: 1}]
+    - &go-on
+      ask: finish_attempt
+      with: {task_id: "1001", behaviour: {act: complete}}
+    - feeds: s
+      count: 1
+      confirm: [feeds_read]
+      log: [{number: 2}]
+    - end: s
+      code: UNAVAILABLE
+    - stream: a
+      accept: {protocol_version: 5, feeds: true, adopted: [1]}
+    - feeds: s
+      count: 2
+      log: [{number: 2, content: read}]
+      live: [{number: 1, content: "1"}]
+    - *go-on
+    - reports: s
+      expect: [{complete: {lease: 1}}]
+
+- name: follow-resumes
+  title: A reader continues from its position after a break, and tells gaps and restarts
+  steps:
+    - client: {}
+    - send: follow
+      with: {target: {id: "7"}}
+      as: read
+    - call: a
+      method: ReadFeed
+      request: {task: {id: 7}, feed: live, attempt: 0, after: 0}
+      answer: {task_id: 7, attempt: 1, first: 1, count: 2, entries: {feed: [&one {content: "1", content_type: application/json}, *one]}}
+    - call: a
+      method: ReadFeed
+      refuse: {code: UNAVAILABLE}
+    - for_each:
+        - {at: {attempt: 1, after: 2}, part: {task_id: 7}}
+        - {at: {attempt: 1, after: 2}, part: {task_id: 7, attempt: 2, first: 4, count: 1, missed: 3, entries: {feed: [*one]}}}
+        - {at: {attempt: 2, after: 4}, part: {task_id: 7, attempt: 3, first: 1, count: 1, continues: true, ended: succeeded, entries: {feed: [*one]}}}
+      steps:
+        - call: a
+          method: ReadFeed
+          request: "{at}"
+          answer: "{part}"
+    - await: read
+      expect:
+        chunks:
+          - {value: 1, position: 1-1, first: true, missed: 0}
+          - {position: 1-2, first: false}
+          - {position: 2-4, first: true, missed: 3}
+          - {position: 3-1, first: false}
+
+- name: real-server
+  title: What a failed and a successful attempt wrote is read back in order
+  cluster: {}
+  steps:
+    - client: {}
+    - ask: submit
+      with: {task: {kind: work, key: k, retry: {max_attempts: 2, initial_backoff: 0.01}}}
+    - send: follow
+      with: {target: {key: k}}
+      as: early
+    - worker: {}
+      handlers:
+        work:
+          act: script
+          calls:
+            - {op: log, text: grüße, level: warning}
+            - {op: emit, value: {a: 1}, count: 15}
+            - {op: do, does: {act: by_attempt, attempts: [{act: throw, message: boom}, {act: complete}]}}
+    - await: early
+      expect: {chunks: {size: 30, each: {value: {a: 1}, missed: 0}, some: {position: 2-1, first: true}}}
+    - ask: follow
+      with: {target: {key: k}, after: 2-14}
+      expect: {chunks: [{position: 2-15, first: false}]}
+    - ask: logs
+      with: {target: {key: k}}
+      expect:
+        lines:
+          - {position: 1-1, text: grüße, level: warning}
+          - {position: 1-2, text: {contains: boom}, level: error}
+          - {position: 2-1, text: grüße}
