@@ -73,12 +73,8 @@ ANSWERS = {
         "[h if isinstance(h, CronoqError) else self._told(h) for h in {}]"
     ),
     "TaskPages": "self._thread.iterate(aiter({}))",
-    "AsyncIterator[StatusEvent]": "self._thread.iterate({})",
 }
-ANNOTATIONS = {
-    "TaskPages": "Iterator[TaskInfo]",
-    "AsyncIterator[StatusEvent]": "Iterator[StatusEvent]",
-}
+ANNOTATIONS = {"TaskPages": "Iterator[TaskInfo]"}
 
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -111,6 +107,8 @@ def blocking_method(function: Function, inner: str) -> str:
     call = f"self.{inner}.{function.name}({call_of(function)})"
     if isinstance(function, ast.AsyncFunctionDef):
         call = f"self._thread.run({call})"
+    if returns.startswith("AsyncIterator["):
+        call, returns = f"self._thread.iterate({call})", returns.removeprefix("Async")
     told = ANSWERS.get(returns, "{}").format(call)
     decorator = "    @overload\n" if _is_overload(function) else ""
     head = f"{decorator}    def {function.name}({ast.unparse(function.args)}) -> "

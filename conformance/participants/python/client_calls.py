@@ -116,12 +116,12 @@ class ClientCalls:
 
     async def _do_follow(self, fields: JsonObject) -> JsonObject:
         chunks = self.client.follow(to_target(fields["target"]), after=fields.get("after", ""))
-        return {"chunks": [{**told(one), "position": one.position} async for one in chunks]}
+        return {"chunks": [told(one) async for one in chunks]}
 
     async def _do_logs(self, fields: JsonObject) -> JsonObject:
         target, after = to_target(fields["target"]), fields.get("after", "")
         lines = self.client.logs(target, after=after, follow=fields.get("follow", False))
-        return {"lines": [{**told(one), "position": one.position} async for one in lines]}
+        return {"lines": [told(one) async for one in lines]}
 
     async def _do_bulk(self, fields: JsonObject) -> JsonObject:
         outcome = await self.client.bulk(

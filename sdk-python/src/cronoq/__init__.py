@@ -9,6 +9,7 @@ cronoq.testing                         run a handler without a server
 """
 
 from ._endpoint import EndpointError
+from ._feed_reader import Chunk, LogLine
 from ._log_handler import LogHandler
 from ._outbox import outbox_text
 from ._pages import TaskPages
@@ -65,6 +66,7 @@ from .views import (
     ParentRecord,
     ParentResult,
     Progress,
+    QueuePosition,
     StatusEvent,
     TaskDetail,
     TaskInfo,
@@ -73,6 +75,9 @@ from .views import (
 from .worker import Worker
 
 __all__ = [
+    "Chunk",
+    "LogLine",
+    "QueuePosition",
     "LogHandler",
     "outbox_text",
     "ReceiveTimeoutError",

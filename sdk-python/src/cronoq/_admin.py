@@ -10,14 +10,16 @@ from typing import Any, TypeVar
 import msgspec
 
 from ._calls import Caller
-from ._convert import fill_spec, instant_of, read_spec, unix_ns
+from ._convert import fill_spec, instant_of, one_or_many, read_spec, unix_ns
 from ._proto import admin_pb2, task_pb2
 from ._transport import Method
 from .errors import ClosedError
 from .operations import (
     Backfill,
     Gathered,
+    OutboxInfo,
     PoolSnapshot,
+    RefusedRow,
     ResourceInfo,
     ScheduleDetail,
     ScheduleInfo,
@@ -44,6 +46,9 @@ PAUSE_POOL = Method("Admin", "PausePool", task_pb2.Empty)
 RESUME_POOL = Method("Admin", "ResumePool", task_pb2.Empty)
 LIST_RESOURCES = Method("Admin", "ListResources", admin_pb2.ListResourcesResponse)
 SET_RESOURCE = Method("Admin", "SetResource", admin_pb2.Resource)
+LIST_OUTBOXES = Method("Admin", "ListOutboxes", admin_pb2.ListOutboxesResponse)
+RETRY_OUTBOX = Method("Admin", "RetryOutbox", admin_pb2.RefusedRowsResponse)
+DROP_OUTBOX = Method("Admin", "DropOutbox", admin_pb2.RefusedRowsResponse)
 
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -283,21 +288,57 @@ class AdminCalls:
         permits: int | None = None,
         rate: float | None = None,
         burst: int | None = None,
+        restore: bool = False,
         call_deadline: Seconds | None = None,
     ) -> ResourceInfo:
         """Changes the size of a resource until its configured size changes.
 
         Args:
-            name: Which one.
+            name: Which one; `name:value` is one value of it.
             permits: Of a semaphore.
             rate: Of a token bucket, per second.
             burst: Of a token bucket.
+            restore: Go back to the configured size instead.
             call_deadline: Time for this call, seconds.
         """
-        request = admin_pb2.SetResourceRequest(name=name, permits=permits, rate=rate, burst=burst)
+        request = admin_pb2.SetResourceRequest(
+            name=name, permits=permits, rate=rate, burst=burst, restore=restore
+        )
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(SET_RESOURCE, request, idempotent=True, ends_at=ends_at)
         return _copied(ResourceInfo, answer)
+
+    async def outboxes(self, *, call_deadline: Seconds | None = None) -> Sequence[OutboxInfo]:
+        """Returns the configured outboxes with their waiting and refused rows."""
+        answer = await self._caller.call(
+            LIST_OUTBOXES, task_pb2.Empty(), idempotent=True, ends_at=self._ends_at(call_deadline)
+        )
+        return [_read_outbox(outbox) for outbox in answer.outboxes]
+
+    async def retry_outbox(
+        self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
+    ) -> int:
+        """Puts back an outbox's refused rows with these keys (None = all); returns how many."""
+        request, ends_at = _refused_rows(name, keys), self._ends_at(call_deadline)
+        answer = await self._caller.call(RETRY_OUTBOX, request, idempotent=False, ends_at=ends_at)
+        return answer.changed
+
+    async def drop_outbox(
+        self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
+    ) -> int:
+        """Deletes an outbox's refused rows with these keys (None = all); returns how many."""
+        request, ends_at = _refused_rows(name, keys), self._ends_at(call_deadline)
+        answer = await self._caller.call(DROP_OUTBOX, request, idempotent=False, ends_at=ends_at)
+        return answer.changed
+
+
+def _refused_rows(name: str, keys: Sequence[str] | None) -> admin_pb2.RefusedRowsRequest:
+    return admin_pb2.RefusedRowsRequest(name=name, keys=one_or_many(keys or ()), all=keys is None)
+
+
+def _read_outbox(message: admin_pb2.OutboxInfo) -> OutboxInfo:
+    rows = [_copied(RefusedRow, row) for row in message.refused_rows]
+    return msgspec.structs.replace(_copied(OutboxInfo, message), refused_rows=rows)
 
 
 def _copied(kind: type[S], message: Any) -> S:
@@ -308,6 +349,7 @@ def _copied(kind: type[S], message: Any) -> S:
 def _read_pool(message: admin_pb2.PoolSnapshot) -> PoolSnapshot:
     plain = {name: getattr(message, name) for name in PoolSnapshot.__struct_fields__}
     plain["pending_by_class"] = tuple(message.pending_by_class)
+    plain["waiting_for"] = tuple(message.waiting_for)
     plain["groups"] = [
         WorkerGroup(labels=dict(group.labels), capacity=group.capacity, busy=group.busy)
         for group in message.groups
@@ -330,6 +372,8 @@ def _read_schedule(message: admin_pb2.RecurringInfo) -> ScheduleInfo:
         gap=Gap(message.gap or Gap.RUN_AFTER),
         fold=Fold(message.fold or Fold.FIRST),
         catch_up=CatchUp(message.catch_up or CatchUp.LATEST),
+        skipped_at=instant_of(message.skipped_unix_ns) if message.skipped_unix_ns else None,
+        skip_reason=message.skip_reason,
     )
 
 

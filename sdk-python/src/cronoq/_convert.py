@@ -38,6 +38,7 @@ from .views import (
     JournalEntry,
     ParentRecord,
     Progress,
+    QueuePosition,
     StatusEvent,
     TaskDetail,
     TaskInfo,
@@ -244,15 +245,24 @@ def fill_filter(
     for name in TaskFilter.__struct_fields__:
         value = getattr(wanted, name)
         try:
-            if name == "schedule":
-                message.schedule = value
+            if name in ("schedule", "text", "signature", "resource"):
+                setattr(message, name, value)
+            elif name in ("ended_since", "ended_before"):
+                if value is not None:
+                    setattr(message, f"{name}_unix_ns", unix_ns(value))
             elif name == "tags":
                 message.tags.update(value or {})
             else:
                 getattr(message, name).extend(one_or_many(value))
-        except (TypeError, ValueError) as error:
+        except (TypeError, ValueError, InvalidFieldError) as error:
             text = f"filter: {name}: {_EXPECTED.get(name, error)}"
             raise InvalidFieldError(text, details={"field": name}) from error
+
+
+def is_search(message: tasks_pb2.TaskFilter | tasks_pb2.ListTasksRequest) -> bool:
+    """Whether a filter has a condition that older servers would silently ignore."""
+    by_time = message.HasField("ended_since_unix_ns") or message.HasField("ended_before_unix_ns")
+    return by_time or bool(message.text or message.signature or message.resource)
 
 
 def read_status(number: int) -> TaskStatus:
@@ -307,6 +317,7 @@ def read_info(message: task_pb2.TaskInfo) -> TaskInfo:
         schedule=message.schedule,
         starter=message.starter,
         journal=message.journal,
+        worker=message.worker,
     )
 
 
@@ -394,6 +405,14 @@ def read_entry(message: task_pb2.JournalEntry) -> JournalEntry:
     )
 
 
+def _read_position(message: task_pb2.QueuePosition) -> QueuePosition:
+    return QueuePosition(
+        waited_s=message.waited_s,
+        ahead=message.ahead if message.HasField("ahead") else None,
+        start_in_s=message.start_in_s if message.HasField("start_in_s") else None,
+    )
+
+
 def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
     """Returns all that the server told about a task."""
     return TaskDetail(
@@ -423,4 +442,6 @@ def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
         children=tuple(message.children),
         entries=[read_entry(entry) for entry in message.entries],
         entries_omitted=message.entries_omitted,
+        queue=_read_position(message.queue) if message.HasField("queue") else None,
+        signature=message.signature,
     )

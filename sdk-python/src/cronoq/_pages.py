@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from ._calls import BULK, LIST_TASKS, Caller
-from ._convert import read_info
+from ._convert import is_search, read_info
 from ._proto import tasks_pb2
-from .errors import CronoqError
+from .errors import CronoqError, UnsupportedError
 from .views import BulkOutcome, TaskInfo
 
 
@@ -38,6 +38,8 @@ class TaskPages:
     async def _page(self, request: tasks_pb2.ListTasksRequest) -> tasks_pb2.ListTasksResponse:
         ends_at = asyncio.get_running_loop().time() + self._deadline
         page = await self._caller.call(LIST_TASKS, request, idempotent=True, ends_at=ends_at)
+        if is_search(request) and not page.searched:
+            raise UnsupportedError("this server cannot filter by text, time, signature or resource")
         self.unavailable_shards.update(page.unavailable_shards)
         return page
 
@@ -58,6 +60,9 @@ async def run_bulk(
     caller: Caller, request: tasks_pb2.BulkRequest, ends_at: Callable[[], float]
 ) -> BulkOutcome:
     """Makes one request if it has a limit, else as many as it takes, each with its own deadline."""
+    if is_search(request.filter):
+        # An older server then refuses the call, instead of changing too many tasks.
+        request.search_action, request.action = request.action, tasks_pb2.BULK_ACTION_UNSPECIFIED
     matched = changed = 0
     unavailable: set[str] = set()
     while True:

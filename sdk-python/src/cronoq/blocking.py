@@ -14,11 +14,13 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 from . import client as _client
 from ._blocking import LoopThread
+from ._feed_reader import Chunk, LogLine
 from ._payload import Codec
 from .errors import CronoqError
 from .operations import (
     Backfill,
     Gathered,
+    OutboxInfo,
     PoolSnapshot,
     ResourceInfo,
     ScheduleDetail,
@@ -323,7 +325,7 @@ class Client:
         dry_run: bool = False,
         call_deadline: Seconds | None = None,
     ) -> BulkOutcome:
-        """Cancels or retries all tasks that a filter finds.
+        """Cancels, retries or deletes all tasks that a filter finds.
 
         Args:
             action: What to do.
@@ -367,6 +369,46 @@ class Client:
                     wanted, after=after, page_size=page_size, newest_first=newest_first
                 )
             )
+        )
+
+    def follow(self, target: Target, as_type: Any = Any, *, after: str = "") -> Iterator[Chunk]:
+        """Yields a task's live output until it has ended, through retries and reconnects.
+
+        Args:
+            target: Id, key or handle.
+            as_type: Type to decode each chunk into; whatever is there when not given.
+            after: The position of a chunk seen before; from the beginning when empty.
+
+        Raises:
+            TaskUnknownError: There is no such task.
+            UnsupportedError: The server is too old for it, or has feeds disabled.
+        """
+        return self._thread.iterate(self._client.follow(target, as_type, after=after))
+
+    def logs(
+        self,
+        target: Target,
+        *,
+        follow: bool = False,
+        after: str = "",
+        attempt: int = 0,
+        last: int = 0,
+    ) -> Iterator[LogLine]:
+        """Yields the log lines of a task's attempts, oldest first.
+
+        Args:
+            target: Id, key or handle.
+            follow: Go on until the task has ended, through retries and reconnects.
+            after: The position of a line seen before; from the beginning when empty.
+            attempt: Only this attempt; all when 0.
+            last: Start with the last so many lines; with all when 0.
+
+        Raises:
+            TaskUnknownError: There is no such task.
+            UnsupportedError: The server is too old for it, or has feeds disabled.
+        """
+        return self._thread.iterate(
+            self._client.logs(target, follow=follow, after=after, attempt=attempt, last=last)
         )
 
     def watch(
@@ -529,19 +571,42 @@ class Client:
         permits: int | None = None,
         rate: float | None = None,
         burst: int | None = None,
+        restore: bool = False,
         call_deadline: Seconds | None = None,
     ) -> ResourceInfo:
         """Changes the size of a resource until its configured size changes.
 
         Args:
-            name: Which one.
+            name: Which one; `name:value` is one value of it.
             permits: Of a semaphore.
             rate: Of a token bucket, per second.
             burst: Of a token bucket.
+            restore: Go back to the configured size instead.
             call_deadline: Time for this call, seconds.
         """
         return self._thread.run(
             self._client.set_resource(
-                name, permits=permits, rate=rate, burst=burst, call_deadline=call_deadline
+                name,
+                permits=permits,
+                rate=rate,
+                burst=burst,
+                restore=restore,
+                call_deadline=call_deadline,
             )
         )
+
+    def outboxes(self, *, call_deadline: Seconds | None = None) -> Sequence[OutboxInfo]:
+        """Returns the configured outboxes with their waiting and refused rows."""
+        return self._thread.run(self._client.outboxes(call_deadline=call_deadline))
+
+    def retry_outbox(
+        self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
+    ) -> int:
+        """Puts back an outbox's refused rows with these keys (None = all); returns how many."""
+        return self._thread.run(self._client.retry_outbox(name, keys, call_deadline=call_deadline))
+
+    def drop_outbox(
+        self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
+    ) -> int:
+        """Deletes an outbox's refused rows with these keys (None = all); returns how many."""
+        return self._thread.run(self._client.drop_outbox(name, keys, call_deadline=call_deadline))

@@ -31,6 +31,7 @@ from ._convert import (
     task_id_of,
 )
 from ._endpoint import parse_configured
+from ._feed_reader import Chunk, LogLine, read_chunks, read_logs
 from ._pages import TaskPages, run_bulk
 from ._payload import Codec
 from ._proto import tasks_pb2
@@ -602,7 +603,7 @@ class Client(AdminCalls):
         dry_run: bool = False,
         call_deadline: Seconds | None = None,
     ) -> BulkOutcome:
-        """Cancels or retries all tasks that a filter finds.
+        """Cancels, retries or deletes all tasks that a filter finds.
 
         Args:
             action: What to do.
@@ -639,6 +640,48 @@ class Client(AdminCalls):
         )
         fill_filter(request, wanted or TaskFilter())
         return TaskPages(self._caller, request, self._deadline)
+
+    def follow(
+        self, target: Target, as_type: Any = Any, *, after: str = ""
+    ) -> AsyncIterator[Chunk]:
+        """Yields a task's live output until it has ended, through retries and reconnects.
+
+        Args:
+            target: Id, key or handle.
+            as_type: Type to decode each chunk into; whatever is there when not given.
+            after: The position of a chunk seen before; from the beginning when empty.
+
+        Raises:
+            TaskUnknownError: There is no such task.
+            UnsupportedError: The server is too old for it, or has feeds disabled.
+        """
+        return read_chunks(self._caller, target, as_type, after)
+
+    def logs(
+        self,
+        target: Target,
+        *,
+        follow: bool = False,
+        after: str = "",
+        attempt: int = 0,
+        last: int = 0,
+    ) -> AsyncIterator[LogLine]:
+        """Yields the log lines of a task's attempts, oldest first.
+
+        Args:
+            target: Id, key or handle.
+            follow: Go on until the task has ended, through retries and reconnects.
+            after: The position of a line seen before; from the beginning when empty.
+            attempt: Only this attempt; all when 0.
+            last: Start with the last so many lines; with all when 0.
+
+        Raises:
+            TaskUnknownError: There is no such task.
+            UnsupportedError: The server is too old for it, or has feeds disabled.
+        """
+        return read_logs(
+            self._caller, target, follow=follow, after=after, attempt=attempt, last=last
+        )
 
     def watch(
         self,

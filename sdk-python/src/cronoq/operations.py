@@ -44,6 +44,7 @@ class PoolSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         desired: Slots that the autoscaler wants.
         pending_by_class: Waiting tasks from the highest class to the lowest.
         oldest_ready_s: How long the longest waiting ready task has waited.
+        waiting_for: What that task waits for.
     """
 
     name: str
@@ -68,6 +69,9 @@ class PoolSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     groups: Sequence[WorkerGroup]
     paused: bool
     oldest_ready_s: float
+    ready: int = 0
+    retrying: int = 0
+    waiting_for: Sequence[str] = ()
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,6 +159,8 @@ class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
     gap: Gap
     fold: Fold
     catch_up: CatchUp
+    skipped_at: datetime | None = None
+    skip_reason: str = ""
 
 
 class ScheduleDetail(msgspec.Struct, frozen=True, kw_only=True):
@@ -181,3 +187,23 @@ class Backfill(msgspec.Struct, frozen=True, kw_only=True):
 
     created: int
     next_at: datetime | None
+
+
+class RefusedRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A row of an outbox that did not become a task, and why."""
+
+    key: str
+    pool: str
+    reason: str
+    message: str
+
+
+class OutboxInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """One outbox; `error` is empty while it is up, and `refused_rows` has the newest 20."""
+
+    name: str
+    error: str
+    waiting: int
+    oldest_s: float
+    refused: int
+    refused_rows: Sequence[RefusedRow]

@@ -78,6 +78,7 @@ class BulkAction(enum.IntEnum):
 
     CANCEL = 1
     RETRY = 2
+    DELETE = 3
 
 
 class Overlap(enum.IntEnum):
@@ -251,6 +252,11 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
         tags: All of these pairs.
         tenants: Any of these tenants.
         schedule: Made by this schedule.
+        text: Part of a key, kind, tag or message; ASCII letters match in any case.
+        ended_since: Ended at or after this instant.
+        ended_before: Ended before this instant.
+        signature: Failed with this signature, see `TaskDetail`.
+        resource: Needs this resource, or any value of it.
     """
 
     pools: Sequence[str] = ()
@@ -260,6 +266,11 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     tags: Mapping[str, str] | None = None
     tenants: Sequence[str] = ()
     schedule: str = ""
+    text: str = ""
+    ended_since: datetime | None = None
+    ended_before: datetime | None = None
+    signature: str = ""
+    resource: str = ""
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):

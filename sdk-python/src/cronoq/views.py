@@ -34,6 +34,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         id: 0 while its row still waits in an outbox.
         starter: The task that started it as a subtask; 0 if none.
         journal: Rows in its journal.
+        worker: Name of the worker that runs it now.
     """
 
     id: int
@@ -58,6 +59,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     schedule: str
     starter: int = 0
     journal: int = 0
+    worker: str = ""
 
 
 class TaskResult(msgspec.Struct, frozen=True, gc=False):
@@ -158,8 +160,22 @@ class JournalEntry(msgspec.Struct, frozen=True, kw_only=True):
     signal: str = ""
 
 
+class QueuePosition(msgspec.Struct, frozen=True, kw_only=True):
+    """How long a ready task has waited, and the server's estimates where it has any."""
+
+    waited_s: float
+    ahead: int | None
+    start_in_s: float | None
+
+
 class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
-    """All that the server knows about a task. The payload in `spec` is its bytes."""
+    """All that the server knows about a task. The payload in `spec` is its bytes.
+
+    Attributes:
+        entries: Its journal, oldest first, without the oldest `entries_omitted`.
+        queue: Its position, while it is ready.
+        signature: Its error with numbers and ids masked; like failures share it.
+    """
 
     task: TaskInfo
     spec: TaskSpec
@@ -168,6 +184,8 @@ class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
     children: Sequence[int]
     entries: Sequence[JournalEntry] = ()
     entries_omitted: int = 0
+    queue: QueuePosition | None = None
+    signature: str = ""
 
 
 class StatusEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -214,6 +232,7 @@ __all__ = [
     "ParentRecord",
     "ParentResult",
     "Progress",
+    "QueuePosition",
     "StatusEvent",
     "TaskDetail",
     "TaskInfo",

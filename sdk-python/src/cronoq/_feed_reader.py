@@ -1,0 +1,153 @@
+"""Reads a task's log or live output by long polling, from the position of the last entry."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from ._calls import BackoffSeries, Caller
+from ._convert import fill_ref, instant_of
+from ._proto import task_pb2, tasks_pb2
+from ._transport import Method, is_unavailable
+from .errors import CronoqError, DeadlineError, ErrorReason, InvalidFieldError
+from .options import seconds
+from .spec import Target
+
+READ_FEED = Method("Tasks", "ReadFeed", tasks_pb2.FeedPart)
+
+WAIT_S = 25.0
+"""How long one read waits; below the idle timeouts of common proxies."""
+
+MARGIN_S = 15.0
+LEVELS = {1: "debug", 2: "info", 3: "warning", 4: "error"}
+
+_POSITION = re.compile(r"([0-9]{1,9})-([0-9]{1,19})")
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    position: str
+    attempt: int
+    number: int
+    at: datetime
+    missed: int
+
+
+class LogLine(_Entry, frozen=True):
+    """One line of an attempt's log.
+
+    Attributes:
+        position: Such as `2-17`; pass it as `after` to go on from here.
+        attempt: The attempt that wrote it.
+        number: Its number in that attempt's log, from 1.
+        at: When it was written, by the worker's clock.
+        missed: How many lines just before it were dropped.
+        level: `debug`, `info`, `warning` or `error`.
+        text: May have several lines.
+    """
+
+    level: str
+    text: str
+
+
+class Chunk(_Entry, frozen=True):
+    """One piece of an attempt's live output; positioned like a `LogLine`.
+
+    Attributes:
+        missed: How many chunks just before it were dropped.
+        first: The output starts again here: discard earlier chunks.
+        value: What the handler emitted, decoded.
+    """
+
+    first: bool
+    value: Any
+
+
+async def read_logs(
+    caller: Caller, target: Target, *, follow: bool, after: str, attempt: int, last: int
+) -> AsyncIterator[LogLine]:
+    """See `Client.logs`."""
+    request = _request(target, task_pb2.FEED_LOG, after, attempt, last)
+    async for head, entry, _ in _entries(caller, request, attempt, follow=follow):
+        yield LogLine(
+            *head, LEVELS.get(entry.level, "info"), entry.content.decode(errors="replace")
+        )
+
+
+async def read_chunks(
+    caller: Caller,
+    target: Target,
+    as_type: Any,
+    after: str = "",
+    *,
+    follow: bool = True,
+    attempt: int = 0,
+    last: int = 0,
+) -> AsyncIterator[Chunk]:
+    """See `Client.follow`."""
+    request = _request(target, task_pb2.FEED_LIVE, after, attempt, last)
+    decode = caller.options.codec.decode
+    async for head, entry, first in _entries(caller, request, attempt, follow=follow):
+        yield Chunk(*head, first, decode(entry.content, entry.content_type, as_type))
+
+
+def _request(
+    target: Target, feed: task_pb2.Feed, after: str, attempt: int, last: int
+) -> tasks_pb2.ReadFeedRequest:
+    found = _POSITION.fullmatch(after or "0-0")
+    if found is None:
+        raise InvalidFieldError(f"after: must be a position such as 2-17, not {after!r}")
+    if after and last:
+        raise InvalidFieldError("after: can't be combined with last")
+    for name, value in (("attempt", attempt), ("last", last)):
+        if not 0 <= value < 1 << 32:
+            raise InvalidFieldError(f"{name}: must be from 0 to {(1 << 32) - 1}, not {value}")
+    request = tasks_pb2.ReadFeedRequest(feed=feed, last=last)
+    request.attempt, request.after = max((attempt, 0), (int(found[1]), int(found[2])))
+    fill_ref(request.task, target)
+    return request
+
+
+async def _entries(
+    caller: Caller, request: tasks_pb2.ReadFeedRequest, only_attempt: int, *, follow: bool
+) -> AsyncIterator[tuple[tuple[str, int, int, datetime, int], task_pb2.FeedEntry, bool]]:
+    """Each entry with the fields of `_Entry`, and whether the output starts again with it."""
+    while True:
+        part = await (_wait_for_part if follow else _read_part)(caller, request)
+        request.task.id, request.last = part.task_id, 0
+        attempt, missed = part.attempt, part.missed
+        if part.count:
+            if 0 < only_attempt < attempt:
+                return
+            first = not part.continues and (attempt != request.attempt or not request.after)
+            entries = task_pb2.FeedEntries.FromString(part.entries).entries
+            for number, entry in enumerate(entries, part.first):
+                at = instant_of(entry.at_unix_ns)
+                yield (f"{attempt}-{number}", attempt, number, at, missed), entry, first
+                missed, first = 0, False
+            request.attempt, request.after = attempt, part.first + part.count - 1
+        if part.ended or not (follow or part.count):
+            return
+
+
+async def _read_part(caller: Caller, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:
+    request.wait_s = 0
+    ends_at = asyncio.get_running_loop().time() + seconds(caller.options.deadline)
+    return await caller.call(READ_FEED, request, idempotent=True, ends_at=ends_at)
+
+
+async def _wait_for_part(caller: Caller, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:
+    request.wait_s = WAIT_S
+    backoff = BackoffSeries(caller.options)
+    while True:
+        try:
+            return await caller.connection.channel().unary(READ_FEED, request, WAIT_S + MARGIN_S)
+        except CronoqError as error:
+            is_busy = error.reason == ErrorReason.TOO_MANY_REQUESTS
+            if not (is_unavailable(error) or is_busy or isinstance(error, DeadlineError)):
+                raise
+            await asyncio.sleep(backoff.next_delay(error))
