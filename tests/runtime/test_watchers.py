@@ -79,8 +79,8 @@ class Post:
 
     async def _answer(self) -> None:
         while True:
-            await self.inbox.bell.wait()
-            self.inbox.bell.clear()
+            await self.inbox.wakeup.wait()
+            self.inbox.wakeup.clear()
             for event in self.inbox.drain(1000):
                 self.seen.append(event)
                 if isinstance(event, Watch):

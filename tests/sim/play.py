@@ -304,7 +304,7 @@ class Play:
             pools=(chance.choice(self.draw.settings.pools).name,),
             kinds=chance.choice(((), ("default",))),
         )
-        await self.callers.bulk(wanted, chance.choice(tuple(BulkAction)))
+        await self.callers.bulk(wanted, chance.choice((BulkAction.CANCEL, BulkAction.RETRY)))
 
     def _plan_schedules(self) -> None:
         chance = self.chance

@@ -25,6 +25,7 @@ ENGINE_MAY_IMPORT = {
     "dataclasses",
     "enum",
     "functools",
+    "hashlib",
     "heapq",
     "itertools",
     "math",
@@ -36,6 +37,7 @@ ENGINE_MAY_IMPORT = {
 CALENDAR_MAY_IMPORT = {
     "cron.py": {"datetime"},
     "cron_pattern.py": {"croniter", "datetime", "re"},
+    "insight_signature.py": {"re"},
     "zones.py": {"datetime", "importlib", "zoneinfo"},
 }
 STORES_MAY_IMPORT_OF_ENGINE = {"filters", "ids", "model", "mutations"}

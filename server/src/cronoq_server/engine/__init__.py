@@ -28,6 +28,7 @@ from cronoq_server.engine.effects import (
     Joined,
     JournalView,
     Lease,
+    LoadView,
     NotJoined,
     Page,
     ParentView,
@@ -58,6 +59,7 @@ from cronoq_server.engine.events import (
     Failed,
     Get,
     GetJournal,
+    GetLoad,
     GetOutput,
     GetSchedule,
     HeartbeatsRead,
@@ -87,6 +89,7 @@ from cronoq_server.engine.events import (
     WorkerJoined,
 )
 from cronoq_server.engine.filters import SCHEDULE_TAG
+from cronoq_server.engine.insight_signature import headline, signature
 from cronoq_server.engine.lifecycle import InvariantError
 from cronoq_server.engine.model import (
     MILLISECOND,
@@ -158,6 +161,7 @@ __all__ = [
     "Gap",
     "Get",
     "GetJournal",
+    "GetLoad",
     "GetOutput",
     "GetSchedule",
     "HeartbeatsRead",
@@ -171,6 +175,7 @@ __all__ = [
     "ListSchedules",
     "ListTasks",
     "ListWorkers",
+    "LoadView",
     "MILLISECOND",
     "MissPolicy",
     "NEVER",
@@ -233,5 +238,7 @@ __all__ = [
     "WorkerJoined",
     "WorkerView",
     "YEAR",
+    "headline",
     "parse_cron",
+    "signature",
 ]

@@ -247,6 +247,8 @@ def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     del session.leases[attempt.lease]
     pool, used = state.pools[task.spec.pool], unit.now.mono - attempt.began
     pool.quality.count_run(used)
+    if task.spec.tenant:
+        pool.tenants.usage[task.spec.tenant].charge(used, unit.now.mono)
     if pool.settings.fair_share:
         state.placement.settle(task, used)
     task.lease = 0

@@ -2,7 +2,8 @@
 
 All are durable, but for what the configuration says. A resize holds until the configured size
 itself changes: recovery compares what the configuration said when the resize was made with what it
-says now, and a configuration that is read again does the same.
+says now, and a configuration that is read again does the same. The size of a single value holds
+until it is restored.
 """
 
 from __future__ import annotations
@@ -51,12 +52,16 @@ def set_pool_paused(unit: UnitOfWork, event: SetPoolPaused) -> None:
 
 
 def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
-    """Gives a resource another size; permits that are out stay out."""
+    """Gives a resource, or one value of it, another size; permits that are out stay out."""
     state = unit.state
-    rules = state.resources.configured(event.name)
-    if rules is None or event.name in state.orphans:
+    rules = _rules_of(state, event.name)
+    if rules is None or rules.name in state.orphans:
         message = f"name: there is no resource {event.name!r}"
         unit.refuse(event.call, ErrorReason.RESOURCE_NOT_FOUND, message)
+        return
+    if event.restore:
+        _restore_size(unit, event.name, rules)
+        unit.reply(event.call, _view(state, event.name))
         return
     wrong = _wrong_figure(rules, event)
     if wrong is not None:
@@ -69,13 +74,31 @@ def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
         rate=event.rate,
         burst=event.burst,
     )
-    changed = state.resources.configured(event.name)
+    changed = _rules_of(state, event.name)
     assert changed is not None
     size = _size(changed)
-    resized = ResourceResized(event.name, *size, _configured(state, event.name))
+    resized = ResourceResized(event.name, *size, _configured(state, rules.name))
     state.overrides[event.name] = resized
     unit.others.append(resized)
-    unit.reply(event.call, _rules_view(state, changed))
+    unit.reply(event.call, _view(state, event.name))
+
+
+def _rules_of(state: State, name: str) -> ResourceRules | None:
+    """The rules of a resource or of a value; either way they bear the resource's name."""
+    return state.resources.configured(name) or state.resources.rules_of(name)
+
+
+def _restore_size(unit: UnitOfWork, name: str, rules: ResourceRules) -> None:
+    state = unit.state
+    resized = state.overrides.pop(name, None)
+    if resized is None:
+        return
+    _end_resize(unit, resized)
+    shared = state.resources.configured(rules.name)
+    assert shared is not None
+    size = _configured(state, name) if name == rules.name else _size(shared)
+    _resize(unit, name, size, is_bucket=rules.permits is None)
+    state.resources.forget_size(name)
 
 
 def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
@@ -194,44 +217,34 @@ def list_resources(unit: UnitOfWork, event: ListResources) -> None:
     """All resources: configured ones, then counters made by first use."""
     state = unit.state
     state.resources.advance(unit.now.mono)
-    views = [_rules_view(state, rules) for rules in state.resources.all_rules()]
-    made = [_account_view(state, account) for account in state.resources.all() if account.template]
-    unit.reply(event.call, tuple(views + made))
+    made = [account_view(state, account) for account in state.resources.all() if account.template]
+    unit.reply(event.call, (*configured_views(state), *made))
 
 
-def _rules_view(state: State, rules: ResourceRules) -> ResourceView:
-    """A configured resource; one with counters per value shows no account of its own."""
-    account = state.resources.find(rules.name)
-    permits, rate, burst = _size(rules)
-    return ResourceView(
-        rules.name,
-        "token_bucket" if rules.permits is None else "semaphore",
-        permits,
-        rate,
-        burst,
-        account.held if account is not None else 0,
-        _tokens(state, account) if account is not None else 0,
-        account.waiting if account is not None else 0,
-        rules.name in state.overrides,
-        rules.per_value,
-    )
+def configured_views(state: State) -> list[ResourceView]:
+    """The configured resources; one with counters per value shows their sums."""
+    return [_view(state, rules.name) for rules in state.resources.all_rules()]
 
 
-def _account_view(state: State, account: Resource) -> ResourceView:
-    rules = state.resources.configured(account.template or account.name)
+def account_view(state: State, account: Resource) -> ResourceView:
+    """One value of a resource."""
+    return _view(state, account.name)
+
+
+def _view(state: State, name: str) -> ResourceView:
+    rules = _rules_of(state, name)
     assert rules is not None
-    permits, rate, burst = _size(rules)
+    account = state.resources.find(name)
+    accounts = [account] if account else [a for a in state.resources.all() if a.template == name]
     return ResourceView(
-        account.name,
-        "token_bucket" if account.is_bucket else "semaphore",
-        permits,
-        rate,
-        burst,
-        account.held,
-        _tokens(state, account),
-        account.waiting,
-        rules.name in state.overrides,
-        per_value=True,
+        name,
+        "token_bucket" if rules.permits is None else "semaphore",
+        *_size(rules),
+        sum(each.held for each in accounts),
+        _tokens(state, account) if account is not None else 0,
+        sum(each.waiting for each in accounts),
+        name in state.overrides or rules.name in state.overrides,
+        rules.per_value,
     )
 
 
@@ -252,10 +265,14 @@ def restore_capacity(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None
                 pool.paused = True
                 state.placement.set_paused(name, paused=True)
         for resized in chunk.resized:
-            rules = state.resources.configured(resized.name)
-            if rules is None or resized.name in state.orphans or resized.configured == ENDED:
+            rules = _rules_of(state, resized.name)
+            if rules is None or rules.name in state.orphans or resized.configured == ENDED:
                 continue
-            if _size(rules) != resized.configured:
+            if rules.name == resized.name:
+                still_fits = _size(rules) == resized.configured
+            else:  # unless the resource became one of the other kind
+                still_fits = (rules.permits is None) == (resized.burst > 0)
+            if not still_fits:
                 _end_resize(unit, resized)
                 continue
             state.overrides[resized.name] = resized

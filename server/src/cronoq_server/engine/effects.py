@@ -62,6 +62,15 @@ class TaskView(msgspec.Struct, frozen=True, gc=False):
     progress: Progress | None = None
     waiting_for: tuple[str, ...] = ()
     journal_rows: int = 0
+    worker: str = ""
+
+
+class QueuePosition(msgspec.Struct, frozen=True, gc=False):
+    """How long a ready task has waited, and estimates of what is to come; in nanoseconds."""
+
+    waited: int
+    ahead: int
+    start_in: int | None
 
 
 class ParentView(msgspec.Struct, frozen=True, gc=False):
@@ -80,6 +89,7 @@ class TaskDetail(msgspec.Struct, frozen=True, gc=False):
     parents: tuple[ParentView, ...]
     children: tuple[int, ...]
     journal: tuple[JournalEntry, ...] = ()
+    queue: QueuePosition | None = None
 
 
 class JournalView(msgspec.Struct, frozen=True, gc=False):
@@ -278,6 +288,8 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     lagged: Spread = Spread()
     suspended: int = 0
     woke: Spread = Spread()
+    by_status: tuple[int, ...] = (0,) * 13
+    waiting_for: tuple[str, ...] = ()
 
 
 class TotalsView(msgspec.Struct, frozen=True, gc=False):
@@ -311,11 +323,34 @@ class SnapshotView(msgspec.Struct, frozen=True, gc=False):
     workers_connected: int
 
 
+class TenantView(msgspec.Struct, frozen=True, gc=False):
+    """One tenant's tasks in one pool; `used` and `recent` are slot time in nanoseconds."""
+
+    tenant: str
+    pool: str
+    pending: int
+    ready: int
+    running: int
+    succeeded: int
+    failed: int
+    used: int
+    recent: int
+
+
+class LoadView(msgspec.Struct, frozen=True, gc=False):
+    """The busiest tenants, the resources with their busiest values, and the kinds in use."""
+
+    tenants: tuple[TenantView, ...]
+    resources: tuple[ResourceView, ...]
+    kinds: tuple[str, ...]
+
+
 Answer: TypeAlias = (
     Admitted
     | Done
     | TaskView
     | TaskDetail
+    | LoadView
     | JournalView
     | Page
     | Result

@@ -237,6 +237,16 @@ class ResizeResource(msgspec.Struct, frozen=True, gc=False):
     permits: int | None = None
     rate: int | None = None
     burst: int | None = None
+    restore: bool = False
+
+
+class GetLoad(msgspec.Struct, frozen=True, gc=False):
+    """The `limit` busiest tenants and resource values whose names contain `text`."""
+
+    call: int
+    limit: int
+    text: str = ""
+    scope: Scope = None
 
 
 class ListResources(msgspec.Struct, frozen=True, gc=False):
@@ -563,6 +573,7 @@ Event: TypeAlias = (
     | Forget
     | SnapshotQuery
     | ListWorkers
+    | GetLoad
     | GetOutput
     | Signal
     | GetJournal

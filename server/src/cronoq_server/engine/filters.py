@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cronoq_server.engine.insight_signature import signature
 from cronoq_server.engine.model import Instant, TaskFilter, TaskSpec
 
 SCHEDULE_TAG = "cronoq.schedule"
@@ -27,6 +28,8 @@ def passes(
         and (not wanted.schedule or (SCHEDULE_TAG, wanted.schedule) in spec.tags)
         and (since is None or (ended_at is not None and ended_at >= since))
         and (before is None or (ended_at is not None and ended_at < before))
+        and (not wanted.resource or _needs(spec, wanted.resource))
+        and (not wanted.signature or signature(message) == wanted.signature)
         and (not wanted.text or _mentions(spec, message, fold_case(wanted.text)))
     )
 
@@ -34,6 +37,10 @@ def passes(
 def fold_case(text: str) -> bytes:
     """A text as searches compare it. Only ASCII is folded, which every database does alike."""
     return text.encode(errors="replace").lower()
+
+
+def _needs(spec: TaskSpec, resource: str) -> bool:
+    return any(name == resource or name.startswith(f"{resource}:") for name, _ in spec.resources)
 
 
 def _mentions(spec: TaskSpec, message: str, part: bytes) -> bool:

@@ -134,6 +134,7 @@ class BulkAction(IntEnum):
 
     CANCEL = 1
     RETRY = 2
+    DELETE = 3
 
 
 class Overflow(StrEnum):
@@ -332,6 +333,8 @@ class TaskFilter(msgspec.Struct, frozen=True):
         text: Part of a key, kind, tag name, tag value or message; ASCII letters match in any case.
         ended_since: Only tasks that ended at or after this wall instant.
         ended_before: Only tasks that ended before this wall instant.
+        signature: Of the message, see `insight_signature`.
+        resource: Only tasks that need this resource, or any value of it.
     """
 
     pools: tuple[str, ...] = ()
@@ -344,6 +347,8 @@ class TaskFilter(msgspec.Struct, frozen=True):
     text: str = ""
     ended_since: Instant | None = None
     ended_before: Instant | None = None
+    signature: str = ""
+    resource: str = ""
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -191,6 +191,8 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
         paused_by_put: Whether the pause came with a put; only then does another put end it.
         latest_at: The latest instant it created. A clock that passes it again creates nothing,
             even if the key is forgotten.
+        skipped_at: Wall instant at which it last skipped an occurrence; 0 = never.
+        skip_reason: Why, for people.
     """
 
     spec: ScheduleSpec
@@ -204,6 +206,8 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     skipped: int = 0
     paused_by_put: bool = False
     latest_at: Instant = 0
+    skipped_at: Instant = 0
+    skip_reason: str = ""
 
 
 class ScheduleSaved(msgspec.Struct, frozen=True, gc=False):

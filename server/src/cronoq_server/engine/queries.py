@@ -34,6 +34,7 @@ from cronoq_server.engine.events import (
     Wait,
     Watch,
 )
+from cronoq_server.engine.insight_queue import position
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     ErrorReason,
@@ -60,9 +61,11 @@ def get(unit: UnitOfWork, event: Get) -> None:
     """What is known of a task."""
     state = unit.state
     found = state.resolve(event.target, event.scope)
-    if isinstance(found, Task):
-        view = task_detail if event.detail else task_view
-        unit.reply(event.call, view(state, found))
+    if isinstance(found, Task) and event.detail:
+        queue = position(state, found, unit.now.mono)
+        unit.reply(event.call, msgspec.structs.replace(task_detail(state, found), queue=queue))
+    elif isinstance(found, Task):
+        unit.reply(event.call, task_view(state, found))
     elif found is None and is_hidden(state, event.target):
         refuse_unknown(unit, event.call, event.target)
     else:

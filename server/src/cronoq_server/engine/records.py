@@ -16,6 +16,7 @@ from cronoq_server.engine.autoscale import Autoscaler
 from cronoq_server.engine.bookings import Bookings
 from cronoq_server.engine.cron import Calendar
 from cronoq_server.engine.index import IdIndex
+from cronoq_server.engine.insight_tenants import Tenants
 from cronoq_server.engine.model import (
     DEFAULT_RETRY,
     Instant,
@@ -312,6 +313,7 @@ class Pool:
         "retry",
         "settings",
         "suspended",
+        "tenants",
     )
 
     def __init__(self, settings: PoolSettings, leases: ExpiryList) -> None:
@@ -321,6 +323,7 @@ class Pool:
         self.by_class: tuple[IdIndex, ...] = ()
         self.bookings = Bookings()
         self.quality = Quality()
+        self.tenants = Tenants()
         self.autoscaler = Autoscaler(settings.autoscale, settings.max, 0)
         self.arrived = 0
         self.mean: int | None = None

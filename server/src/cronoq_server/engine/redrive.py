@@ -225,9 +225,11 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
 
 
 def bulk(unit: UnitOfWork, event: Bulk) -> None:
-    """Cancels or puts back one page of what a filter lets through."""
+    """Cancels, deletes or puts back one page of what a filter lets through."""
     if event.action == BulkAction.CANCEL:
         unit.reply(event.call, _cancel_page(unit, event))
+    elif event.action == BulkAction.DELETE:
+        unit.reply(event.call, _delete_page(unit, event))
     else:
         unit.reply(event.call, _redrive_page(unit, event))
 
@@ -241,6 +243,29 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> Bulked:
             if task.status < FIRST_TERMINAL:
                 cancel_task(unit, task)
     return Bulked(len(found), 0 if event.dry_run else len(found), following)
+
+
+def _delete_page(unit: UnitOfWork, event: Bulk) -> Bulked:
+    state, wanted = unit.state, within(event.filter, event.scope)
+    matched = changed = 0
+    for stored in event.found or ():
+        task_id, change = stored.task_id, stored.change
+        if change is None or task_id in state.tasks or task_id in state.deleted:
+            continue
+        ended = state.finished.get(task_id)
+        if ended is not None and (ended.status, ended.attempt) != (change.status, change.attempt):
+            continue  # redriven and ended again since the look-up
+        if not passes(stored.spec, change.status, wanted, change.message, change.at):
+            continue
+        matched += 1
+        if event.dry_run or task_id in state.pinned:
+            continue
+        if ended is not None:
+            state.drop_finished(ended)
+        state.forget_deleted(task_id)
+        unit.others.append(TaskDeleted(task_id))
+        changed += 1
+    return Bulked(matched, changed, event.found_next)
 
 
 def _redrive_page(unit: UnitOfWork, event: Bulk) -> Bulked:

@@ -120,6 +120,7 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
 def _carry_over(old: StoredSchedule, new: StoredSchedule) -> StoredSchedule:
     """Keeps what a put must not undo: applications put their schedules at every start."""
     new = replace(new, last_task=old.last_task, skipped=old.skipped, latest_at=old.latest_at)
+    new = replace(new, skipped_at=old.skipped_at, skip_reason=old.skip_reason)
     if old.paused and not old.paused_by_put:
         new = replace(new, paused=True, paused_by_put=False)
     is_behind = old.next_at is not None and old.next_at <= new.put_at
@@ -318,6 +319,11 @@ def _fire(unit: UnitOfWork, schedule: Schedule, calendar: Calendar, as_of: Insta
         lag = max(0, unit.now.wall - instant)
         unit.state.pools[spec.template.pool].quality.lagged.count(lag)
     stored = schedule.stored
+    if skipped:
+        reason = "it was paused or no server was leading, and catch_up left it out"
+        if skipped > due.skipped:
+            reason = "the previous occurrence had not ended, and overlap is skip"
+        stored = replace(stored, skipped_at=as_of, skip_reason=reason)
     schedule.stored = replace(
         stored,
         processed_at=due.processed,

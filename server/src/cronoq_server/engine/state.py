@@ -12,7 +12,7 @@ Rules a change must keep:
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Iterator
 
 from cronoq_server.engine import ids
@@ -63,7 +63,7 @@ _UNSTARTED = (Status.BLOCKED, Status.SCHEDULED, Status.READY)
 CHILDREN_GONE_MIN = 64
 """So many children may end before their parent without its list of them being swept."""
 
-DELETED_MAX = 1000
+DELETED_MAX = 50_000
 """Deleted tasks remembered: more than can be deleted while a look-up is under way."""
 
 
@@ -107,7 +107,7 @@ class State:
                 pool.by_class = tuple(IdIndex(self.sheddable) for _ in range(len(Priority) + 1))
         self.keys: dict[str, int] = {}
         self.finished: dict[int, Finished] = {}
-        self.deleted: dict[int, None] = {}
+        self.deleted: OrderedDict[int, None] = OrderedDict()
         self.retention: deque[tuple[Instant, int]] = deque()
         self.children: dict[int, list[tuple[Task, int]]] = {}
         self.children_gone: dict[int, int] = {}
@@ -353,7 +353,7 @@ class State:
         """Notes that a task was deleted, for events whose look-ups came before."""
         self.deleted[task_id] = None
         if len(self.deleted) > DELETED_MAX:
-            del self.deleted[next(iter(self.deleted))]
+            self.deleted.popitem(last=False)
 
     def park(self, event: Submit) -> None:
         """Keeps a call that waits for room; what it names is remembered until it gets in.

@@ -137,6 +137,8 @@ class UnitOfWork:
         counts = pool.counts
         counts[before] -= 1
         counts[after] += 1
+        if task.spec.tenant:
+            pool.tenants.moved(task.spec.tenant, before, after)
         change = _PENDING[after] - _PENDING[before]
         if change:
             if change < 0:

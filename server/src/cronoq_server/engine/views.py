@@ -27,6 +27,7 @@ from cronoq_server.engine.effects import (
 )
 from cronoq_server.engine.events import Scope
 from cronoq_server.engine.filters import passes
+from cronoq_server.engine.insight_queue import crowded_out, ready_ids
 from cronoq_server.engine.journal import JOURNAL_LABEL
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -66,6 +67,7 @@ def task_view(state: State, task: Task) -> TaskView:
         task.progress,
         waiting_for(state, task),
         state.journal_rows(task.id),
+        worker=state.sessions[task.session].name if task.status == Status.RUNNING else "",
     )
 
 
@@ -74,7 +76,8 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
     if task.status != Status.RUNNING and (missing := _unconfigured(state, task.spec)):
         return tuple(f"{name} is not in the configuration" for name in missing)
     if task.status == Status.READY:
-        return tuple(_PLAIN_WORDS.get(lack, lack) for lack in state.placement.waiting_for(task))
+        lacks = tuple(_PLAIN_WORDS.get(lack, lack) for lack in state.placement.waiting_for(task))
+        return lacks + crowded_out(state, task) if task.spec.tenant else lacks
     journal = state.journals.get(task.id)
     if journal is not None and journal.suspended:
         return tuple(map(_describe, journal.waits.values()))
@@ -200,7 +203,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
     counts = pool.counts
     name = pool.settings.name
     since = [
-        task.since
+        (task.since, task.id)
         for priority in (1, 2, 3, 4)
         if (task := state.placement.longest_waiting(name, priority)) is not None
     ]
@@ -219,7 +222,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         counts[Status.FAILED] + counts[Status.DEAD_LETTERED],
         tuple(WorkerGroupView(labels, group[0], group[1]) for labels, group in groups.items()),
         pool.paused,
-        min(since) - now.mono + now.wall if since else None,
+        min(since)[0] - now.mono + now.wall if since else None,
         state.placement.held(name),
         pool.autoscaler.desired,
         pool.bookings.total,
@@ -234,6 +237,8 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         quality.lagged.spread(),
         pool.suspended,
         quality.woke.spread(),
+        by_status=tuple(counts),
+        waiting_for=waiting_for(state, state.tasks[min(since)[1]]) if since else (),
     )
 
 
@@ -356,6 +361,11 @@ def scan(
 
 def _candidates(state: State, wanted: TaskFilter, after: int, newest_first: bool) -> Iterable[int]:
     """Ids, from a cursor on and in the page's order, among which is all that a filter wants."""
+    pools = [name for name in state.pools if not wanted.pools or name in wanted.pools]
+    live = [s for s in range(1, FIRST_TERMINAL) if not wanted.statuses or s in wanted.statuses]
+    count = sum(state.pools[name].counts[status] for name in pools for status in live)
+    if not count or wanted.ended_since is not None or wanted.ended_before is not None:
+        return ()
     if wanted.keys:
         named = [task_id for key in wanted.keys if (task_id := state.keys.get(key)) is not None]
     elif wanted.statuses == (Status.RUNNING,):
@@ -363,12 +373,25 @@ def _candidates(state: State, wanted: TaskFilter, after: int, newest_first: bool
         named = [attempt.task.id for s in sessions for attempt in s.leases.values()]
     elif wanted.schedule:
         named = list(state.occurrences.get(wanted.schedule, ()))
+    elif count <= LOOKED_AT_MAX < len(state.tasks) and (few := _few(state, pools, live, count)):
+        named = few
     else:
         narrowest = state.postings.narrowest(wanted)
         order = state.index if narrowest is None else narrowest
         return order.walk(after, newest_first)
     behind = [i for i in named if not after or (i < after if newest_first else i > after)]
     return sorted(behind, reverse=newest_first)
+
+
+def _few(state: State, pools: list[str], statuses: list[int], count: int) -> list[int]:
+    """The `count` tasks with these pools and statuses, if queues and sessions hold them all."""
+    found: list[int] = []
+    if Status.READY in statuses:
+        found += (task_id for name in pools for task_id in ready_ids(state, name))
+    if Status.RUNNING in statuses:
+        sessions = (s for s in state.sessions.values() if s.pool in pools)
+        found += (attempt.task.id for s in sessions for attempt in s.leases.values())
+    return found if len(found) == count else []
 
 
 def merge_page(part: PartPage, stored: Sequence[StoredTask], stored_next: int) -> Page:

@@ -143,7 +143,7 @@ class Driver:
             position=leadership.position,
             buffer_max=settings.watch_buffer,
         )
-        self._wakeup = self.inbox.bell
+        self._wakeup = self.inbox.wakeup
         self.recovering = Recovering(engine, store, leadership)
         self._engine = engine
         self._delivery = EffectDelivery(self.inbox, self.sessions, self.watchers)

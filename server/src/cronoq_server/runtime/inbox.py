@@ -32,8 +32,12 @@ from cronoq_server.engine.events import (
     Event,
     Forget,
     HeartbeatsRead,
+    Recorded,
+    Report,
     Scope,
+    Signal,
     Submit,
+    Suspended,
     Wait,
     Watch,
 )
@@ -50,6 +54,9 @@ CALLS: Final = frozenset(
 
 PULL_MAX = 128
 """Most results handed to a waiting caller at once, since their outputs are loaded together."""
+
+PULL_LOADED_MAX = 2000
+"""The same when no output has to be loaded."""
 
 
 def weight(event: Event) -> int:
@@ -70,8 +77,16 @@ def size_of(event: Event) -> int:
     if kind is Submit:
         return sum([len(spec.payload) for spec in event.specs])  # type: ignore[union-attr,misc]
     if isinstance(event, AttemptsReported):
-        return sum([len(one.output) for one in event.reports if isinstance(one, Completed)])
-    return 0
+        return sum(
+            [len(one.output) if type(one) is Completed else _size(one) for one in event.reports]
+        )
+    return len(event.payload) if isinstance(event, Signal) else 0
+
+
+def _size(report: Report) -> int:
+    if isinstance(report, Suspended):
+        return sum(len(wait.subtask.payload) for wait in report.waits if wait.subtask is not None)
+    return len(report.output) if isinstance(report, Recorded) else 0
 
 
 class _Call:
@@ -193,8 +208,10 @@ class ResultStream:
                 return told
 
     def _take(self) -> Results:
-        taken, unknown = self._results[:PULL_MAX], self._unknown[:PULL_MAX]
-        del self._results[:PULL_MAX], self._unknown[:PULL_MAX]
+        taken, unknown = self._results[:PULL_LOADED_MAX], self._unknown[:PULL_MAX]
+        if self._with_outputs and any(result.fetch for result in taken):
+            del taken[PULL_MAX:]
+        del self._results[: len(taken)], self._unknown[:PULL_MAX]
         refusals = tuple(self._refusals)
         self._refusals.clear()
         return Results(self._number, taken, refusals, tuple(unknown), self._scope)
@@ -241,12 +258,12 @@ class Inbox:
     """The bounded queue of one leadership.
 
     Attributes:
-        bell: Set whenever something arrives; the driver waits for it.
+        wakeup: Set whenever something arrives; the driver waits for it.
         loader: Loads bytes that answers lack.
     """
 
     def __init__(self, clock: Clock, loader: Loader, queued_max: int = 100_000) -> None:
-        self.bell = asyncio.Event()
+        self.wakeup = asyncio.Event()
         self.loader = loader
         self._clock = clock
         self._queued_max = queued_max
@@ -351,7 +368,7 @@ class Inbox:
             self._reports += 1
         if self._told >= self._queued_max:
             self._room.clear()
-        self.bell.set()
+        self.wakeup.set()
 
     async def room(self) -> None:
         """Returns once the queue takes reports again; a stream reads nothing before."""

@@ -25,6 +25,7 @@ from cronoq_server.engine.effects import (
     Wanted,
 )
 from cronoq_server.engine.events import JournalUnreadable, Scope
+from cronoq_server.engine.filters import passes
 from cronoq_server.engine.journal import fold
 from cronoq_server.engine.model import EntryKind, ErrorReason, Refusal, Status, TaskRef
 from cronoq_server.engine.mutations import JournalEntry, StoredTask
@@ -213,4 +214,10 @@ class Loader:
             newest_first=part.newest_first,
         )
         page = await self.find(query)
-        return merge_page(part, page.tasks, page.next_after)
+        tasks = [  # a custom store may not know every field of the filter
+            task
+            for task in page.tasks
+            if (end := task.change) is not None
+            and passes(task.spec, end.status, part.filter, end.message, end.at)
+        ]
+        return merge_page(part, tasks, page.next_after)

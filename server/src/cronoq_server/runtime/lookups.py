@@ -89,7 +89,7 @@ class Lookups:
     def _is_held(self, event: Event) -> bool:
         if type(event) in LOOKED_UP:
             return any(self._engine.wants(event))
-        return isinstance(event, Bulk) and event.action is BulkAction.RETRY
+        return isinstance(event, Bulk) and event.action is not BulkAction.CANCEL
 
     def _ask(self, durable: int) -> None:
         """Begins to look up what may be looked up now; by name only one query at a time."""
@@ -115,7 +115,7 @@ class Lookups:
 
     def _begin(self, ask: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(self._until_answered(ask))
-        task.add_done_callback(lambda _: self._inbox.bell.set())
+        task.add_done_callback(lambda _: self._inbox.wakeup.set())
         return task
 
     async def _until_answered(self, ask: Callable[[], Awaitable[T]]) -> T:
@@ -154,8 +154,12 @@ class Lookups:
         return found
 
     async def _page(self, event: Bulk) -> Page:
-        """A page of whole tasks that could be put back."""
+        """A page of tasks to delete, or of whole tasks that could be put back."""
         wanted = within(event.filter, event.scope)
+        if event.action is BulkAction.DELETE:
+            query = FinishedQuery(filter=wanted, after=event.after, limit=event.limit)
+            page = await self._store.find_finished(query)
+            return list(page.tasks), page.next_after, {}
         statuses = tuple(s for s in REDRIVABLE if not wanted.statuses or s in wanted.statuses)
         if not statuses:
             return [], 0, {}

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Sequence
 
 from cronoq_server.engine.placement.dispatcher import Dispatcher
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
-from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, is_waiting
+from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, Queue, is_waiting
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.urgency import deadline_window
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, WaitingTask
@@ -317,6 +317,14 @@ class Placement:
         """Returns how many tasks wait in each class, critical first."""
         queues = self._by_name[pool_name].queues
         return len(queues[1]), len(queues[2]), len(queues[3]), len(queues[4])
+
+    def queues_of(self, pool_name: str) -> Sequence[Queue]:
+        """Returns the queues of a pool by priority, for reading."""
+        return self._by_name[pool_name].queues
+
+    def is_queued(self, task: WaitingTask) -> bool:
+        """Returns whether a task is queued; one that became ready in this step is not yet."""
+        return is_waiting(task)
 
     def demands(self, pool_name: str) -> Iterable[Demand]:
         """Returns what the tasks of a pool ask for."""

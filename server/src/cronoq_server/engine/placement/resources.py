@@ -119,6 +119,7 @@ class Resources:
     def __init__(self, rules: Iterable[ResourceRules] = (), mono: int = 0) -> None:
         self._rules: dict[str, ResourceRules] = {}
         self._accounts: dict[str, Resource] = {}
+        self._value_rules: dict[str, ResourceRules] = {}  # of values with a size of their own
         self._mono = mono
         # Accounts whose amounts changed other than by take(): placement looks at them again.
         self.touched: list[Resource] = []
@@ -128,6 +129,8 @@ class Resources:
 
     def rules_of(self, name: str) -> ResourceRules | None:
         """Returns the rules that `name` or `name:value` falls under, None if there are none."""
+        if name in self._value_rules:
+            return self._value_rules[name]
         rules = self._rules.get(name)
         if rules is not None:
             return None if rules.per_value else rules
@@ -239,14 +242,14 @@ class Resources:
         rate: int | None = None,
         burst: int | None = None,
     ) -> bool:
-        """Changes a configured resource, and with `per_value` every account made from it.
+        """Changes a configured resource, with its values that have no own size; or one value.
 
         Permits that are out stay out: a semaphore that shrank gives none until enough came back.
 
         Returns:
             False if there is no such resource.
         """
-        rules = self._rules.get(name)
+        rules = self._rules.get(name) or self.rules_of(name)
         if rules is None:
             return False
         if rules.permits is not None:
@@ -258,11 +261,21 @@ class Resources:
                 rate=rules.rate if rate is None else rate,
                 burst=rules.burst if burst is None else burst,
             )
+        if name != rules.name:
+            self._value_rules[name] = changed
+            value = self._accounts.get(name) or self._open_account(name, changed, rules.name)
+            self._resize_account(value, changed, mono)
+            return True
         self._rules[name] = changed
         for account in self._accounts.values():
-            if account.name == name or account.template == name:
+            if name in (account.name, account.template) and account.name not in self._value_rules:
                 self._resize_account(account, changed, mono)
         return True
+
+    def forget_size(self, name: str) -> None:
+        """Lets a value follow its resource again; the caller has resized it to match."""
+        if self._value_rules.pop(name, None) is not None and not self._accounts[name].refs:
+            self._drop_if_idle(self._accounts[name])
 
     def _resize_account(self, account: Resource, rules: ResourceRules, mono: int) -> None:
         if rules.permits is not None:
@@ -284,7 +297,7 @@ class Resources:
 
     def _drop_if_idle(self, account: Resource) -> None:
         """Drops an account made by first use, unless that would forget what was taken."""
-        if account.template is None or account.held:
+        if account.template is None or account.held or account.name in self._value_rules:
             return
         if account.is_bucket:
             account.refill(self._mono)

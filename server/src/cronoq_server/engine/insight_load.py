@@ -1,0 +1,63 @@
+"""Answers who causes the load: the busiest tenants and resource values."""
+
+from __future__ import annotations
+
+from heapq import nlargest
+from itertools import chain, islice
+
+from cronoq_server.engine.capacity import account_view, configured_views
+from cronoq_server.engine.effects import LoadView, ResourceView, TenantView
+from cronoq_server.engine.events import GetLoad
+from cronoq_server.engine.insight_tenants import TenantUsage
+from cronoq_server.engine.model import Instant, Status
+from cronoq_server.engine.state import State
+from cronoq_server.engine.unit_of_work import UnitOfWork
+
+KINDS_MAX = 200
+DEMANDS_MAX = 5000
+
+
+def get_load(unit: UnitOfWork, event: GetLoad) -> None:
+    """Looks at every tenant and resource value in use, and at no task."""
+    state, mono, text = unit.state, unit.now.mono, event.text.lower()
+    pools = [name for name in state.pools if event.scope is None or name in event.scope]
+    matching = (
+        (tenant, pool, usage)
+        for pool in pools
+        for tenant, usage in state.pools[pool].tenants.usage.items()
+        if text in tenant.lower()
+    )
+    busiest = nlargest(event.limit, matching, key=lambda one: (one[2].live, one[2].recent(mono)))
+    tenants = tuple(_tenant_view(*one, mono) for one in busiest)
+    kinds = sorted({kind for pool in pools for kind in _kinds(state, pool)})
+    state.resources.advance(mono)
+    resources = (*configured_views(state), *_busiest_values(state, text, event.limit))
+    unit.reply(event.call, LoadView(tenants, resources, tuple(kinds)))
+
+
+def _tenant_view(tenant: str, pool: str, usage: TenantUsage, mono: Instant) -> TenantView:
+    counts = usage.counts
+    return TenantView(
+        tenant,
+        pool,
+        usage.live - counts[Status.RUNNING],
+        counts[Status.READY],
+        counts[Status.RUNNING],
+        counts[Status.SUCCEEDED],
+        counts[Status.FAILED] + counts[Status.DEAD_LETTERED],
+        usage.used,
+        usage.recent(mono),
+    )
+
+
+def _kinds(state: State, pool: str) -> list[str]:
+    asked = (demand.kind for demand in islice(state.placement.demands(pool), DEMANDS_MAX))
+    succeeded = islice(state.pools[pool].means, KINDS_MAX)
+    return list(dict.fromkeys(chain(asked, succeeded)))[:KINDS_MAX]
+
+
+def _busiest_values(state: State, text: str, limit: int) -> list[ResourceView]:
+    values = (one for one in state.resources.all() if one.template and text in one.name.lower())
+    resized = state.overrides
+    busiest = nlargest(limit, values, key=lambda one: (one.waiting, one.name in resized, one.held))
+    return [account_view(state, account) for account in busiest]
