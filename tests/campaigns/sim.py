@@ -16,6 +16,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--seeds", type=int, default=10_000, help="how many")
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--shards", type=int, default=0, help="play worlds of so many shards")
+    parser.add_argument("--journals", action="store_true", help="worlds with steps and waits")
     wanted = parser.parse_args(arguments)
     code = 0
     for first in range(wanted.seed, wanted.seed + wanted.seeds, PART):
@@ -23,5 +24,7 @@ def main(arguments: list[str]) -> int:
         part = [f"--seed={first}", f"--seeds={seeds}", f"--processes={wanted.processes}"]
         if wanted.shards:
             part.append(f"--shards={wanted.shards}")
+        if wanted.journals:
+            part.append("--journals")
         code |= simulate(part)
     return code

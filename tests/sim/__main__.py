@@ -14,6 +14,8 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from tests.sim import mutants
+from tests.sim.journals import mutants as journal_mutants
+from tests.sim.journals import play as journal_play
 from tests.sim.play import Outcome, quietly
 from tests.sim.shards import mutants as shard_mutants
 from tests.sim.shards import play as shard_play
@@ -54,9 +56,13 @@ def play_all(
 def main(arguments: list[str]) -> int:
     """Plays what the command line says; 1 if anything was broken."""
     given = _parser().parse_args(arguments)
-    player = partial(shard_play.quietly, count=given.shards) if given.shards else quietly
+    player, which, flags = quietly, mutants.MUTANTS, ""
+    if given.journals:
+        player, which, flags = journal_play.play, journal_mutants.MUTANTS, " --journals"
+    elif given.shards:
+        player = partial(shard_play.quietly, count=given.shards)
+        which, flags = shard_mutants.MUTANTS, f" --shards {given.shards}"
     if given.mutants:
-        which = shard_mutants.MUTANTS if given.shards else mutants.MUTANTS
         return mutants.hunt(given.seed, CATCH_WITHIN, given.only, which, player)
     path = SHARD_REGRESSIONS if given.shards else REGRESSIONS
     seeds = regressions(path) if given.regressions else range(given.seed, given.seed + given.seeds)
@@ -69,7 +75,7 @@ def main(arguments: list[str]) -> int:
         violations += len(outcome.violations)
         slowest = max(slowest, (outcome.cpu_s, outcome.seed))
         if outcome.violations:
-            print(report(outcome, given.shards), flush=True)
+            print(report(outcome, flags), flush=True)
         if given.verbose:
             print(_line(outcome), flush=True)
     if given.verbose:
@@ -100,6 +106,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="N",
         help="play worlds of so many shards, 2 to 5 (worlds of one server and its standby)",
     )
+    parser.add_argument("--journals", action="store_true", help="worlds with steps and waits")
     parser.add_argument("--regressions", action="store_true", help="the seeds of regressions.txt")
     parser.add_argument("--mutants", action="store_true", help="show that every mutant is caught")
     parser.add_argument("--only", default="", help="with --mutants: this one alone")

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Instant
-from cronoq_server.engine.mutations import Output, RecoveredChunk, StoredTask
+from cronoq_server.engine.mutations import JournalEntry, Output, RecoveredChunk, StoredTask
 from cronoq_server.stores.base import (
     Batch,
     Capabilities,
@@ -220,6 +220,11 @@ class DistantStore:
         """See `Store.load_tasks`."""
         await self._travel()
         return await self._inner.load_tasks(ids)
+
+    async def load_journal(self, task_id: int) -> list[JournalEntry]:
+        """See `JournalStore.load_journal`."""
+        await self._travel()
+        return await self._inner.load_journal(task_id)
 
     async def close(self) -> None:
         """See `Store.close`."""

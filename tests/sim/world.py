@@ -139,7 +139,7 @@ class Process:
         settings = msgspec.structs.replace(
             self.world.settings, epoch=term.epoch, high_water=term.high_water
         )
-        self._next = WatchedEngine(self.world, settings)
+        self._next = self.world.make_engine(settings)
         return self._next
 
     @contextlib.asynccontextmanager
@@ -293,6 +293,10 @@ class World:
         """Starts a process on a machine."""
         self._numbers += 1
         self.processes[index] = Process(self, self.machines[index], self._numbers)
+
+    def make_engine(self, settings: EngineSettings) -> WatchedEngine:
+        """The engine of a new term."""
+        return WatchedEngine(self, settings)
 
     def committed(self, term: Term, batch: Batch) -> None:
         """The database has accepted a batch."""
