@@ -149,6 +149,15 @@ def test_step_of_an_aborted_handler_is_dropped_and_never_looks_durable():
     assert world.joined[world.resume(world.worker, world.held, protocol=5)].adopted == ()
 
 
+def test_invalid_step_fails_the_task_and_aborts_its_handler():
+    """EN-161."""
+    world = Journals().start()
+    world.report(world.worker, events.RecordRefused(world.held, "too large"))
+
+    assert world.status(world.task) == Status.FAILED
+    assert world.aborts[world.worker] == [(world.held, "too large")]
+
+
 def test_suspended_task_holds_nothing_and_outlasts_its_timeout_and_expiry():
     """EN-162."""
     world = Journals(PoolSettings("default", max=2), resources=(ResourceSettings("db", permits=1),))

@@ -431,6 +431,13 @@ class Recorded(msgspec.Struct, frozen=True, gc=False):
     failure: str | None = None
 
 
+class RecordRefused(msgspec.Struct, frozen=True, gc=False):
+    """A step's report is invalid. Its task fails, and its handler, which still runs, is aborted."""
+
+    lease: int
+    message: str
+
+
 class WaitSpec(msgspec.Struct, frozen=True, gc=False):
     """One wait: for a signal, for a subtask, or, with neither, a sleep.
 
@@ -457,7 +464,9 @@ class Suspended(msgspec.Struct, frozen=True, gc=False):
     waits: tuple[WaitSpec, ...] = ()
 
 
-Report: TypeAlias = Completed | Failed | Nacked | CancelledByWorker | Recorded | Suspended
+Report: TypeAlias = (
+    Completed | Failed | Nacked | CancelledByWorker | Recorded | RecordRefused | Suspended
+)
 
 
 class AttemptsReported(msgspec.Struct, frozen=True, gc=False):

@@ -12,6 +12,7 @@ from cronoq_server.engine.events import (
     Failed,
     Nacked,
     Recorded,
+    RecordRefused,
     Report,
     Suspended,
 )
@@ -28,7 +29,7 @@ from cronoq_server.engine.records import (
     TimerKind,
     Total,
 )
-from cronoq_server.engine.suspension import recorded, suspended
+from cronoq_server.engine.suspension import recorded, refuse_record, suspended
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 NACKS_MAX = 5
@@ -66,6 +67,8 @@ def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
             recorded(unit, session, attempt, report)
         elif type(report) is Suspended:
             suspended(unit, session, attempt, report)
+        elif type(report) is RecordRefused:
+            refuse_record(unit, session, attempt, report.message)
         elif type(report) is Nacked:
             _nacked(unit, session, attempt, report)
         else:
@@ -79,7 +82,7 @@ def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
 def _stale(unit: UnitOfWork, session: Session, report: Report) -> None:
     """A report for a lease that is not held: at most a slot becomes free."""
     lease = report.lease
-    if lease in session.stuck and type(report) is Recorded:
+    if lease in session.stuck and isinstance(report, Recorded | RecordRefused):
         session.unrecorded[lease] = None  # its handler still runs
     elif lease in session.stuck:
         handler_ended(unit, session, lease)

@@ -56,11 +56,16 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
     )
     problem = _no_room(state, task, 1, size_of(entry))
     if problem:
-        _fail_running(unit, attempt, f"step {report.name!r}: {problem}")
-        session.unrecorded[report.lease] = None
+        refuse_record(unit, session, attempt, f"step {report.name!r}: {problem}")
         return
     unit.append(task, state.use_journal(task), entry)
     state.entries[EntryKind.STEP] += 1
+
+
+def refuse_record(unit: UnitOfWork, session: Session, attempt: Attempt, message: str) -> None:
+    """Fails a task; the abort keeps its handler from taking the receipt for a durable step."""
+    _fail_running(unit, attempt, message)
+    session.unrecorded[attempt.lease] = None
 
 
 def _no_room(state: State, task: Task, rows: int, size: int) -> str:

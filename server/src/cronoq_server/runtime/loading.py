@@ -212,6 +212,7 @@ class Loader:
             after=part.after,
             limit=part.limit,
             newest_first=part.newest_first,
+            stop_at=part.live_next,
         )
         page = await self.find(query)
         tasks = [  # a custom store may not know every field of the filter
