@@ -43,6 +43,12 @@ class Calls:
         request = tasks_pb2.CancelRequest(task=await self._reference(target))
         return bool((await self._calls["Cancel"](request)).cancelled)
 
+    async def signal(self, target: TaskRef, request: bytes) -> bool:
+        """Sends a task the signal of a serialized `SignalRequest`; false for a duplicate."""
+        message = tasks_pb2.SignalRequest.FromString(request)
+        message.task.CopyFrom(await self._reference(target))
+        return not (await self._calls["Signal"](message)).duplicate
+
     async def retry(self, target: TaskRef) -> bool:
         """Requeues an ended task."""
         request = tasks_pb2.RetryRequest(task=await self._reference(target))

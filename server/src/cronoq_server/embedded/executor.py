@@ -11,12 +11,15 @@ import collections
 import contextlib
 import logging
 import operator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from cronoq import _embedding as sdk
+from cronoq_server._proto import workers_pb2
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators, worker_frames, write
+from cronoq_server.api.messages.journal import JournalReader, journal_messages
 from cronoq_server.api.messages.read import RESERVED_BYTES
 from cronoq_server.embedded.errors import SchedulerError, refusals
 from cronoq_server.embedded.handlers import EmbeddedAttempt, Handlers
@@ -28,11 +31,14 @@ from cronoq_server.engine import (
     Dispatch,
     Dropped,
     Failed,
+    GetJournal,
     HeartbeatsRead,
     Joined,
+    JournalView,
     Nacked,
     NotJoined,
     Progress,
+    Receipt,
     Report,
     WorkerJoined,
 )
@@ -59,11 +65,14 @@ class _Job:
 class Executor:
     """Runs the attempts of one pool, and is their `cronoq.attempt.Host`."""
 
+    has_journals = True  # if the store keeps none, the engine fails the task and says so
+
     def __init__(
         self,
         pool: str,
         handlers: Handlers,
         engine: EngineClient,
+        journals: JournalReader,
         *,
         slots: int,
         clock: Clock,
@@ -71,7 +80,10 @@ class Executor:
     ) -> None:
         """Prepares; without `use_threads`, sync handlers run in the event loop."""
         self.codec = handlers.codec
+        self.is_stopping = False
         self._pool = pool
+        self._journals = journals
+        self._unconfirmed: collections.deque[tuple[int, Callable[[], None]]] = collections.deque()
         self._handlers = handlers
         self._engine = engine
         self._slots = slots
@@ -110,6 +122,7 @@ class Executor:
                 for job in self._leases.values():
                     _stop(job, sdk.Stop.LOST)
                 self._leases.clear()
+                self._unconfirmed.clear()
 
     def _registration(self, number: int, token: bytes) -> WorkerJoined:
         return WorkerJoined(
@@ -119,7 +132,7 @@ class Executor:
             name=f"embedded-{self._pool}",
             labels=(),
             kinds=self._handlers.kinds,
-            protocol=4,
+            protocol=worker_frames.JOURNALS_SINCE,
             credential="",
             token=token,
             sdk="embedded",
@@ -139,6 +152,8 @@ class Executor:
                             for lease, reason in effect.aborts:
                                 if lease in self._leases:
                                     _stop(self._leases[lease], sdk.Stop.ABORTED, reason)
+                        case Receipt():
+                            self._confirm(effect.reports)
                         case Joined():
                             ttl = effect.lease_ttl
                             stack.callback(asyncio.create_task(self._keep_beating(ttl)).cancel)
@@ -150,6 +165,10 @@ class Executor:
                             return True
                         case _:
                             pass
+
+    def _confirm(self, last: int) -> None:
+        while self._unconfirmed and self._unconfirmed[0][0] <= last:
+            self._unconfirmed.popleft()[1]()
 
     async def _keep_beating(self, ttl: int) -> None:
         while True:
@@ -219,6 +238,11 @@ class Executor:
 
     async def _call(self, job: _Job) -> sdk.Outcome:
         run = job.run
+        if run.journal_rows:
+            try:
+                await self._load_journal(run)
+            except Refused as refused:
+                return sdk.Nacked(refused.refusal.message)
         if run.stop is not None or self._is_closed:
             return sdk.Nacked("stopped before it began")
         attempt = EmbeddedAttempt(run, self)
@@ -239,6 +263,11 @@ class Executor:
         )
         return await done.get()
 
+    async def _load_journal(self, run: sdk.RunningAttempt) -> None:
+        view = await self._engine.ask(JournalView, lambda call: GetJournal(call, run.lease))
+        messages: Any = journal_messages(view.entries, self.max_output_bytes)
+        run.journal = sdk.Journal(run, self, (each for part in messages for each in part.entries))
+
     def _report(self, job: _Job, outcome: sdk.Outcome) -> None:
         run = job.run
         if self._leases.get(run.lease) is not job:
@@ -254,7 +283,7 @@ class Executor:
     def _report_of(self, lease: int, outcome: sdk.Outcome) -> Report:
         match outcome:
             case sdk.Completed(output=output):
-                limit = self._engine.limits.max_message_bytes - RESERVED_BYTES
+                limit = self.max_output_bytes
                 if len(output) > limit:
                     return Failed(lease, f"output too large ({len(output)} > {limit} bytes)", True)
                 return Completed(
@@ -268,6 +297,9 @@ class Executor:
                     validators.clean_delay(outcome.retry_after_s),
                     interrupted=outcome.interrupted,
                 )
+            case sdk.Suspension():
+                message = sdk.workers_pb2.Suspend(lease=lease, waits=outcome.waits)
+                return self._journals.suspend(cast(Any, message))
             case sdk.Nacked():
                 return Nacked(lease, validators.clean(outcome.reason))
             case sdk.Cancelled():
@@ -278,6 +310,33 @@ class Executor:
     def _post(self, callback: Any, *arguments: object) -> None:
         with contextlib.suppress(RuntimeError):  # a thread may outlive the event loop
             self._loop.call_soon_threadsafe(callback, *arguments)
+
+    @property
+    def max_output_bytes(self) -> int:
+        """The most that one report may carry."""
+        return self._engine.limits.max_message_bytes - RESERVED_BYTES
+
+    def record(self, run: sdk.RunningAttempt, record: sdk.StepRecord) -> None:
+        """Reports a step, and calls its `on_durable` at the receipt; callable from any thread."""
+        self._post(self._send_record, run, record)
+
+    def _send_record(self, run: sdk.RunningAttempt, record: sdk.StepRecord) -> None:
+        job = self._leases.get(run.lease)
+        if job is None or job.run is not run:
+            return
+        message = workers_pb2.StepRecord(
+            lease=run.lease,
+            name=record.name,
+            output=record.output,
+            content_type=record.content_type,
+            failure=record.failure or None,
+        )
+        self._reports += 1
+        self._unconfirmed.append((self._reports, record.on_durable))
+        job.session.reported(self._reports, [self._journals.record(message)])
+
+    def open_feeds(self, _run: sdk.RunningAttempt) -> None:
+        """There are no feeds: log lines go to `logging` alone."""
 
     def note_progress(self) -> None:
         """Sends progress at most once a second; callable from any thread."""

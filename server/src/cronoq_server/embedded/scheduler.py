@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -22,7 +23,9 @@ import cronoq
 from cronoq._embedding import seconds
 from cronoq.errors import OutputUnavailableError
 from cronoq_server import config as configuration
-from cronoq_server._proto import admin_pb2
+from cronoq_server._proto import admin_pb2, tasks_pb2
+from cronoq_server.api.access.auth import ANONYMOUS
+from cronoq_server.api.messages.journal import JournalReader
 from cronoq_server.api.wiring import build_api
 from cronoq_server.assembly import (
     engine_settings,
@@ -149,6 +152,7 @@ class Scheduler:
                 pool.name,
                 Handlers(pool.name, pool.handler, self._codec, interceptors),
                 api.engine,
+                JournalReader(api.reader, ANONYMOUS, pool.name),
                 slots=pool.slots,
                 clock=self._clock,
                 use_threads=clock is None,
@@ -222,6 +226,8 @@ class Scheduler:
     async def _close(self) -> None:
         assert self._running is not None
         self._replica.stop()
+        for executor in self._executors:
+            executor.is_stopping = True
         # Bounded in real time too: nobody advances a manual clock while the context is left.
         draining = asyncio.wait({self._running}, timeout=self._grace / SECOND)
         await within(self._clock, after(self._clock.now(), self._grace), draining)
@@ -399,6 +405,30 @@ class Scheduler:
         """Ends a task and its function; whether it is cancelled now."""
         with refusals():
             return await self._calls.cancel(reference_of(target))
+
+    async def signal(
+        self,
+        target: TaskRef,
+        name: str,
+        payload: object = None,
+        *,
+        id: str = "",  # noqa: A002
+    ) -> bool:
+        """Sends a task a signal for `Attempt.receive`; false if it already had one with this `id`.
+
+        Raises:
+            SchedulerError: The task is unknown or has ended, or its mailbox is full.
+        """
+        try:
+            # With an id, a forwarded call whose answer was lost can be repeated.
+            request = tasks_pb2.SignalRequest(name=name, id=id or uuid.uuid4().hex)
+        except (TypeError, ValueError) as error:
+            raise InvalidArgument("signal: name and id must be Unicode text") from error
+        encoded = message_of(payload, {}, self._codec)
+        request.payload, request.content_type = encoded.payload, encoded.content_type
+        with refusals():
+            is_new = await self._calls.signal(reference_of(target), request.SerializeToString())
+        return is_new or not id
 
     async def retry(self, target: TaskRef) -> bool:
         """Puts an ended task back with a fresh budget; false if it had succeeded."""

@@ -1,0 +1,100 @@
+"""Steps, sleeps, signals and subtasks in the embedded scheduler."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+import cronoq
+from cronoq import errors
+from cronoq_server import Pool, Scheduler
+from cronoq_server.engine import Status
+from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.testing import ManualClock
+
+
+async def test_order_waits_for_days_and_outlives_its_scheduler():
+    """The signal is still a duplicate after the task has ended."""
+    charged = []
+
+    async def order(boxes: list[str], task: cronoq.Attempt):
+        await task.step("charge", charged.append, task.task_id)
+        approval = await task.receive("approved")
+        labels = await task.all(*(task.subtask("label", box, name=box) for box in boxes))
+        await task.sleep("trial", timedelta(days=2))
+        return [approval, *labels]
+
+    disk, clock = MemoryDisk(), ManualClock()
+    pools = [Pool("default", {"order": order, "label": str.upper}, slots=1)]
+    async with Scheduler(pools=pools, store=MemoryStore(disk), clock=clock) as scheduler:
+        task = await scheduler.submit(["a", "b"], kind="order", key="order")
+        await clock.advance(seconds=1)
+        assert (await scheduler.get(task)).waiting_for == ("signal approved",)
+        assert await scheduler.signal("order", "approved", 7, id="event")
+        await clock.advance(seconds=1)
+        assert (await scheduler.get(task)).status is Status.SCHEDULED
+    await clock.advance(hours=48)
+    async with Scheduler(pools=pools, store=MemoryStore(disk), clock=clock) as scheduler:
+        assert await scheduler.result(task) == [7, "A", "B"]
+        assert not await scheduler.signal(task, "approved", 7, id="event")
+        with pytest.raises(errors.TaskEndedError):
+            await scheduler.signal(task, "approved")
+    assert charged == [task]
+
+
+async def test_thread_records_steps_until_the_journal_is_full():
+    """The step that passes the limit does not return."""
+    returned = []
+
+    def count(task: cronoq.Attempt):
+        for number in range(5):
+            returned.append(task.step_blocking(f"step-{number}", abs, number))
+
+    settings = {"limits": {"max_journal_rows": 3}}
+    async with Scheduler(pools=[Pool("default", count)], settings=settings) as scheduler:
+        with pytest.raises(cronoq.TaskFailedError, match="max_journal_rows"):
+            await scheduler.result(await scheduler.submit())
+    assert returned == [0, 1, 2]
+
+
+async def test_stop_suspends_a_handler_between_two_steps():
+    """The next scheduler goes on with the second step."""
+    began, finish, ran = asyncio.Event(), asyncio.Event(), []
+
+    async def work(name):
+        ran.append(name)
+        began.set()
+        await finish.wait()
+
+    async def handler(task: cronoq.Attempt):
+        for name in "ab":
+            await task.step(name, work, name)
+
+    disk, pools = MemoryDisk(), [Pool("default", handler)]
+    async with Scheduler(pools=pools, store=MemoryStore(disk)) as scheduler:
+        task = await scheduler.submit(retry={"max_attempts": 1})
+        await began.wait()
+        finish.set()
+    assert ran == ["a"]
+    async with Scheduler(pools=pools, store=MemoryStore(disk)) as scheduler:
+        await scheduler.result(task)
+    assert ran == ["a", "b"]
+
+
+async def test_missing_row_fails_the_task():
+    """It is not taken for a wait or a step that never happened."""
+
+    class LossyStore(MemoryStore):
+        async def load_journal(self, task_id):
+            return (await super().load_journal(task_id))[:-1]
+
+    async def handler(task: cronoq.Attempt):
+        await task.sleep("nap", 0)
+
+    async with Scheduler(
+        pools=[Pool("default", handler)], store=LossyStore(MemoryDisk())
+    ) as scheduler:
+        with pytest.raises(cronoq.TaskFailedError, match="can't read"):
+            await scheduler.result(await scheduler.submit())
