@@ -1,4 +1,4 @@
-"""How things have been going lately: one sample of the leader every few seconds, kept for an hour.
+"""Samples of the leader: one every two seconds for an hour, and one a minute for a day.
 
 The charts of all visitors are drawn from these samples, so that looking costs no more with many
 visitors than with one.
@@ -12,7 +12,16 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from cronoq_server.engine import SECOND, Instant, PoolView, SnapshotQuery, SnapshotView, Spread
+from cronoq_server.engine import (
+    SECOND,
+    Duration,
+    Instant,
+    PoolView,
+    SnapshotQuery,
+    SnapshotView,
+    Spread,
+    Status,
+)
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.refusals import Refused
 
@@ -21,6 +30,9 @@ KEPT: Final = 1800
 """Samples that are kept: an hour."""
 
 ANSWER_MAX: Final = 1800
+MINUTE: Final = 60 * SECOND
+MINUTES_KEPT: Final = 1440
+ENDS: Final = tuple(status for status in Status if status >= Status.SUCCEEDED)
 
 
 class PoolSample(msgspec.Struct, frozen=True, gc=False):
@@ -35,6 +47,8 @@ class PoolSample(msgspec.Struct, frozen=True, gc=False):
     oldest_ready_s: float
     wait_p50_s: float
     wait_p99_s: float
+    waited_s: float = 0.0
+    ended: tuple[int, ...] = (0,) * len(ENDS)
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -60,6 +74,7 @@ class History:
 
     def __init__(self) -> None:
         self._samples: deque[Sample] = deque(maxlen=KEPT)
+        self._minutes: deque[Sample] = deque(maxlen=MINUTES_KEPT)
         self._commits = Spread()
 
     def since(self, after: Instant) -> list[Sample]:
@@ -70,6 +85,13 @@ class History:
                 break
             found.append(sample)
         return found[::-1]
+
+    def thinned(self, after: Instant, step: Duration) -> list[Sample]:
+        """The first sample after an instant, then the last one of each interval of `step`."""
+        by_time = {one.at: one for one in (*self._minutes, *self._samples) if one.at > after}
+        times = sorted(by_time)
+        lasts = {at // step: at for at in times[1:]}
+        return [by_time[at] for at in (*times[:1], *lasts.values())]
 
     @property
     def last(self) -> Sample | None:
@@ -93,7 +115,7 @@ class History:
         at = driver.clock.now().wall
         commits = driver.meters.commit_time.spread()
         before, self._commits = self._commits, commits
-        self._samples.append(
+        self.add(
             Sample(
                 at,
                 driver.leadership.epoch,
@@ -102,6 +124,12 @@ class History:
                 quantile(before, commits, 0.99),
             )
         )
+
+    def add(self, sample: Sample) -> None:
+        """Appends a sample; the oldest ones go."""
+        self._samples.append(sample)
+        if not self._minutes or self._minutes[-1].at // MINUTE != sample.at // MINUTE:
+            self._minutes.append(sample)
 
 
 def quantile(before: Spread, after: Spread, share: float) -> float:
@@ -129,4 +157,6 @@ def _sample(pool: PoolView, at: Instant) -> PoolSample:
         0.0 if oldest is None else max(0, at - oldest) / SECOND,
         pool.waits[0],
         pool.waits[2],
+        pool.waited.total / SECOND,
+        pool.by_status[Status.SUCCEEDED :],
     )

@@ -220,7 +220,9 @@ def _columns(samples: Sequence[Sample], pools: frozenset[str] | None) -> _Series
             continue
         rows = [sample.pools.get(name, empty) for sample in samples]
         columns[name] = {
-            field: [getattr(row, field) for row in rows] for field in PoolSample.__struct_fields__
+            field: [getattr(row, field) for row in rows]
+            for field in PoolSample.__struct_fields__
+            if field != "ended"
         }
     return _Series(
         [str(sample.at) for sample in samples], [sample.epoch for sample in samples], columns

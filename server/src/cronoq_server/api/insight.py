@@ -1,0 +1,140 @@
+"""The calls that answer "what is wrong?": failure groups, load, history and servers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import pairwise
+from typing import Final
+
+from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
+from cronoq_server.api.backend import Call
+from cronoq_server.api.call_context import caller
+from cronoq_server.api.console.history import ENDS, History, Sample
+from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.insight_servers import Servers
+from cronoq_server.api.messages import admin, validators
+from cronoq_server.engine import SECOND, Duration, GetLoad, LoadView, Status, headline, signature
+
+FAILURES: Final = (Status.FAILED, Status.DEAD_LETTERED, Status.MISSED, Status.SHED)
+LOAD_DEFAULT: Final = 50
+LOAD_MAX: Final = 1000
+SPAN_MIN_S: Final = 600
+SPAN_DEFAULT_S: Final = 3600
+SPAN_MAX_S: Final = 86_400
+POINTS: Final = 120
+
+
+class InsightCalls:
+    """Answers for this server's own shard.
+
+    Attributes:
+        history: The samples; the server has them taken while it leads.
+        servers: The replicas; None in an embedded scheduler.
+    """
+
+    def __init__(self, engine: EngineClient) -> None:
+        self._engine = engine
+        self.history = History()
+        self.servers: Servers | None = None
+
+    def calls(self, list_tasks: Call) -> dict[str, Call]:
+        """The calls by their names in the contract."""
+        return {
+            "ListFailures": partial(list_failures, list_tasks),
+            "GetLoad": self.get_load,
+            "GetHistory": self.get_history,
+            "ListServers": self.list_servers,
+        }
+
+    async def get_load(self, request: admin_pb2.GetLoadRequest) -> admin_pb2.GetLoadResponse:
+        """The busiest tenants and resource values."""
+        limit, scope = request.limit or LOAD_DEFAULT, caller().pools
+        if limit > LOAD_MAX:
+            raise validators.invalid("limit", f"must be at most {LOAD_MAX}, not {limit}", LOAD_MAX)
+        text = validators.word(request.text, "text") if request.text else ""
+        view = await self._engine.ask(LoadView, lambda call: GetLoad(call, limit, text, scope))
+        response = admin_pb2.GetLoadResponse(kinds=view.kinds)
+        for one in view.tenants:
+            response.tenants.add(
+                tenant=one.tenant,
+                pool=one.pool,
+                pending=one.pending,
+                ready=one.ready,
+                running=one.running,
+                succeeded=one.succeeded,
+                failed=one.failed,
+                used_s=one.used / SECOND,
+                recent_s=one.recent / SECOND,
+            )
+        for resource in view.resources:
+            admin.fill_resource(response.resources.add(), resource)
+        return response
+
+    async def get_history(
+        self, request: admin_pb2.GetHistoryRequest
+    ) -> admin_pb2.GetHistoryResponse:
+        """Rates and backlog of the caller's pools."""
+        span_s = request.span_s or SPAN_DEFAULT_S
+        if not SPAN_MIN_S <= span_s <= SPAN_MAX_S:
+            text = f"must be from {SPAN_MIN_S} to {SPAN_MAX_S}, not {span_s}"
+            raise validators.invalid("span_s", text, SPAN_MAX_S)
+        step = span_s * SECOND // POINTS
+        samples = self.history.thinned(self._engine.wall() - span_s * SECOND, step)
+        response, who = admin_pb2.GetHistoryResponse(), caller()
+        for name in samples[-1].pools if samples else ():
+            if who.may_use(name):
+                _fill_points(response.pools.add(pool=name), samples, step)
+        return response
+
+    async def list_servers(self, _request: task_pb2.Empty) -> admin_pb2.ListServersResponse:
+        """The leader and its standbys."""
+        self._engine.leader()
+        if self.servers is None:
+            return admin_pb2.ListServersResponse()
+        await self.servers.refresh()
+        return admin_pb2.ListServersResponse(servers=self.servers.listing())
+
+
+async def list_failures(
+    list_tasks: Call, request: tasks_pb2.ListTasksRequest
+) -> tasks_pb2.ListFailuresResponse:
+    """Groups one page of a listing, which takes care of pools, tenants and shards."""
+    if not request.statuses:
+        request.statuses.extend(FAILURES)  # type: ignore[arg-type]
+    page = await list_tasks(request)
+    groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}
+    for task in page.tasks:
+        at = task.finished_unix_ns or task.started_unix_ns or task.created_unix_ns
+        key = (task.kind, signature(task.message))
+        group = groups.get(key)
+        if group is None:
+            group = tasks_pb2.FailureGroup(kind=key[0], signature=key[1], first_unix_ns=at)
+            groups[key] = group
+        group.count += 1
+        group.first_unix_ns = min(group.first_unix_ns, at)
+        if at > group.last_unix_ns:
+            group.last_unix_ns, group.example = at, headline(task.message)
+        if task.tenant:
+            group.tenants[task.tenant] += 1
+    return tasks_pb2.ListFailuresResponse(
+        groups=sorted(groups.values(), key=lambda group: -group.count),
+        next_after=page.next_after,
+        unavailable_shards=page.unavailable_shards,
+    )
+
+
+def _fill_points(target: admin_pb2.PoolHistory, samples: Sequence[Sample], step: Duration) -> None:
+    for before, after in pairwise(samples):
+        old, new = before.pools.get(target.pool), after.pools.get(target.pool)
+        if old is None or new is None or before.epoch != after.epoch:
+            continue  # counters restart with each leadership
+        seconds, started = (after.at - before.at) / SECOND, new.dispatched - old.dispatched
+        ends = zip(ENDS, old.ended, new.ended, strict=True)
+        target.points.add(
+            at_unix_ns=after.at - after.at % step,
+            started=started / seconds,
+            ended={end.name.lower(): (b - a) / seconds for end, a, b in ends if b > a},
+            wait_s=(new.waited_s - old.waited_s) / started if started else 0.0,
+            pending=new.pending,
+        )

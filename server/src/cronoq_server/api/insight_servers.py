@@ -1,0 +1,162 @@
+"""Which servers share this store, whether each could take over, and whether their settings agree.
+
+Standbys answer no calls, so every server leaves a report in the store and reads the others'.
+Reports hold short digests of settings, never their values.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import hashlib
+import socket
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final, NoReturn, TypeAlias
+
+import msgspec
+
+from cronoq_server._proto import admin_pb2
+from cronoq_server.config import Config
+
+EVERY_S: Final = 10.0
+SILENT_AFTER_S: Final = 35.0
+ANSWER_WITHIN_S: Final = 2.0
+PER_HOST: Final = ("server.grpc_addr", "server.http_addr", "server.metrics_addr", "store.path")
+"""Settings in which replicas differ as a rule."""
+
+Row: TypeAlias = tuple[str, float, bytes]
+Exchange: TypeAlias = Callable[[str, bytes | None], Awaitable[list[Row]]]
+
+
+class _Report(msgspec.Struct, frozen=True):
+    version: str = ""
+    blocker: str = ""
+    restart_required: tuple[str, ...] = ()
+    settings: dict[str, str] = {}
+
+
+class Servers:
+    """This server's view of its replicas."""
+
+    def __init__(
+        self,
+        port: int,
+        version: str,
+        config: Config,
+        blocker: Callable[[], str | None],
+        exchange: Exchange | None,
+        store_error: type[Exception],
+    ) -> None:
+        """Reports nothing before `run`.
+
+        Args:
+            port: Tells it from other servers of this host.
+            version: Of this server.
+            config: What it runs with.
+            blocker: Why it could not take over now, if so.
+            exchange: Stores a report and returns all; None if the store has no such method.
+            store_error: What `exchange` raises.
+        """
+        self._name = f"{socket.gethostname()}:{port}"
+        self._shard = config.server.shard or ""
+        self._own = _Report(version)
+        self._blocker = blocker
+        self._exchange = exchange
+        self._store_error = store_error
+        self._others: list[tuple[str, float, _Report]] = []  # with the monotonic time of the report
+        self._changed = asyncio.Event()
+        self.reloaded(config, ())
+
+    def reloaded(self, config: Config, restart_required: tuple[str, ...]) -> None:
+        """Notes the configuration in effect, and which changed settings are not."""
+        self._own = _Report(self._own.version, "", restart_required, dict(_digests(config, "")))
+        self._changed.set()
+
+    async def run(self) -> NoReturn:
+        """Reports until it is cancelled, then withdraws the report."""
+        try:
+            while True:
+                self._changed.clear()
+                is_well = self._blocker() is None
+                await self.refresh()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(EVERY_S if is_well else 1.0):
+                        await self._changed.wait()
+        finally:
+            await self._send(None)
+
+    async def refresh(self) -> None:
+        """Exchanges reports; if the store fails, the ones read before grow older."""
+        report = msgspec.structs.replace(self._own, blocker=self._blocker() or "")
+        rows = await self._send(msgspec.json.encode(report))
+        if rows is not None:
+            now = time.monotonic()
+            self._others = [
+                (name, now - age_s, _read(raw))
+                for name, age_s, raw in sorted(rows)
+                if name != self._name
+            ]
+
+    async def _send(self, report: bytes | None) -> list[Row] | None:
+        if self._exchange is not None:
+            with contextlib.suppress(self._store_error, TimeoutError):
+                async with asyncio.timeout(ANSWER_WITHIN_S):
+                    return await self._exchange(self._name, report)
+        return None
+
+    def listing(self) -> list[admin_pb2.ServerInfo]:
+        """This server, then the others; only a leader is asked."""
+        now = time.monotonic()
+        others = [self._info(name, now - at, report) for name, at, report in self._others]
+        return [self._info(self._name, 0.0, self._own), *others]
+
+    def gauges(self) -> dict[str, float]:
+        """Metrics by family name."""
+        heard = [one for one in self.listing()[1:] if one.age_s <= SILENT_AFTER_S]
+        return {
+            "replicas_ready": sum(not one.blocker for one in heard),
+            "settings_differing": len({path for one in heard for path in one.differing}),
+            "settings_awaiting_restart": len(self._own.restart_required),
+        }
+
+    def _info(self, name: str, age_s: float, report: _Report) -> admin_pb2.ServerInfo:
+        silent = "it has stopped reporting: it is down, or cannot reach the store"
+        own = self._own.settings
+        return admin_pb2.ServerInfo(
+            name=name,
+            shard=self._shard,
+            version=report.version,
+            leader=name == self._name,
+            blocker=silent if age_s > SILENT_AFTER_S else report.blocker,
+            age_s=max(0.0, age_s),
+            restart_required=report.restart_required,
+            differing=[path for path in own if report.settings.get(path, own[path]) != own[path]],
+        )
+
+
+def _read(raw: bytes) -> _Report:
+    try:
+        return msgspec.json.decode(raw, type=_Report)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return _Report(blocker="its report cannot be read")
+
+
+def _digests(table: Any, prefix: str) -> Iterator[tuple[str, str]]:
+    """A digest for each setting; a list of tables counts as one, in any order."""
+    for field in dataclasses.fields(table):
+        path, value = prefix + field.name, getattr(table, field.name)
+        if "table" in field.metadata and value is not None:
+            yield from _digests(value, f"{path}.")
+        elif path not in PER_HOST and not field.metadata.get("secret"):
+            # 16 bits show a difference, and are too few to confirm a guessed token.
+            yield path, hashlib.sha256(_canonical(value).encode()).hexdigest()[:4]
+
+
+def _canonical(value: Any) -> str:
+    if dataclasses.is_dataclass(value):
+        return repr([_canonical(getattr(value, one.name)) for one in dataclasses.fields(value)])
+    if isinstance(value, tuple | frozenset):
+        return repr(sorted(map(_canonical, value)))
+    return repr(value)
