@@ -12,6 +12,7 @@ from cronoq_server.api.access.auth import Authenticator, require_pools
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.feeds import FeedCalls
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.operators import OperatorCalls
 from cronoq_server.api.outbox.wiring import with_outboxes
@@ -21,6 +22,7 @@ from cronoq_server.api.shards.routing import all_shards
 from cronoq_server.api.tasks import TaskCalls
 from cronoq_server.api.worker_stream import WorkApi
 from cronoq_server.config import LimitsConfig
+from cronoq_server.feeds.service import Feeds
 from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.sharding import Router
@@ -35,6 +37,7 @@ class Api(NamedTuple):
         reader: Validates requests.
         backend: The calls in messages, over all shards.
         outboxes: The outboxes, for the server to configure and run.
+        feeds: Logs and live output of this server's own shard.
         shard: The name of this server's shard; empty without shards.
     """
 
@@ -42,6 +45,7 @@ class Api(NamedTuple):
     reader: SpecReader
     backend: Backend
     outboxes: Outboxes
+    feeds: Feeds
     shard: str = ""
 
     def replace_limits(self, limits: LimitsConfig) -> None:
@@ -51,7 +55,7 @@ class Api(NamedTuple):
 
     def grpc_handlers(self, authenticator: Authenticator) -> list[grpc.GenericRpcHandler]:
         """The handlers of all services of the contract."""
-        work = WorkApi(self.engine, self.reader, self.backend.check_worker)
+        work = WorkApi(self.engine, self.reader, self.backend.check_worker, self.feeds)
         bodies = bodies_of(self.backend)
         bodies["Work"] = lambda _requests, context: work.serve(caller(), context)
         services = (("Tasks", tasks_pb2), ("Workers", workers_pb2), ("Admin", admin_pb2))
@@ -76,19 +80,20 @@ def build_api(
         sharding: Where calls go, and the other shards' servers; None without shards.
     """
     engine, reader = EngineClient(limits, leader), SpecReader(limits, pools)
-    backend, shards = local_backend(engine, reader), None
+    feeds = Feeds()
+    backend, shards = local_backend(engine, reader, feeds), None
     if sharding is not None:
         shards = ShardClient(backend, *sharding, engine, reader)
         backend = all_shards(shards)
     backend, outboxes = with_outboxes(backend, engine, reader, pools, shards)
-    return Api(engine, reader, backend, outboxes, shards.own.name if shards else "")
+    return Api(engine, reader, backend, outboxes, feeds, shards.own.name if shards else "")
 
 
-def local_backend(engine: EngineClient, reader: SpecReader) -> Backend:
+def local_backend(engine: EngineClient, reader: SpecReader, feeds: Feeds) -> Backend:
     """The calls as this server's own shard answers them."""
     tasks, operators = TaskCalls(engine, reader), OperatorCalls(engine, reader)
     return Backend(
-        calls=tasks.calls() | operators.calls(),
+        calls=tasks.calls() | operators.calls() | FeedCalls(engine, reader, feeds).calls(),
         streams=tasks.streams(),
         check_worker=lambda pool: require_pools(caller(), pool),
     )

@@ -42,6 +42,8 @@ from cronoq_server.engine import (
     Report,
     WorkerJoined,
 )
+from cronoq_server.feeds.intake import Intake
+from cronoq_server.feeds.service import Feeds
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.sessions import Outbound, Session, ShutdownNotice, leases_of
 
@@ -60,10 +62,15 @@ class WorkApi:
     """Serves worker streams."""
 
     def __init__(
-        self, engine: EngineClient, reader: SpecReader, check_pool: Callable[[str], None]
+        self,
+        engine: EngineClient,
+        reader: SpecReader,
+        check_pool: Callable[[str], None],
+        feeds: Feeds,
     ) -> None:
         self._engine = engine
         self._check_pool = check_pool
+        self._feeds = feeds
         self._reader = reader
 
     async def serve(self, who: Principal, context: Context) -> None:
@@ -87,6 +94,7 @@ class WorkApi:
                 context,
                 self._report_reader(who, registration),
                 self._engine.limits.max_message_bytes,
+                self._feeds,
             )
             await stream.run()
 
@@ -145,12 +153,14 @@ class WorkerStream:
         context: Context,
         reports: ReportReader,
         bytes_max: int,
+        feeds: Feeds | None = None,
     ) -> None:
         self._session = session
         self._registration = registration
         self._context = context
         self._reports = reports
         self._bytes_max = bytes_max
+        self._intake = Intake(feeds or Feeds(), registration.pool, session.repeat_receipt)
         self._session_ttl = 0
         self._unwritten: list[int] = []
         self._is_half_closed = False
@@ -173,6 +183,7 @@ class WorkerStream:
                 clean = True
         finally:
             session.lost(clean, self._unwritten)
+            self._intake.close()
             for task in (reader, writer):
                 task.cancel()
             results = await asyncio.gather(reader, writer, return_exceptions=True)
@@ -207,6 +218,8 @@ class WorkerStream:
                 self._read_heartbeats(message.heartbeats)
             elif which == "heartbeat":
                 session.beat(HeartbeatsRead(session.number, [message.heartbeat.lease]))
+            elif which == "feeds":
+                await self._intake.take(message.feeds)
             elif which == "set_slots":
                 session.set_slots(message.set_slots.slots)
             elif which == "register":
@@ -287,7 +300,9 @@ class WorkerStream:
         batches = self._registration.batches
         if isinstance(effect, Joined):
             self._session_ttl = effect.lease_ttl
-            yield worker_frames.registered(effect, self._registration.version, self._bytes_max)
+            message = worker_frames.registered(effect, self._registration.version, self._bytes_max)
+            message.registered.feeds = batches and self._intake.enabled
+            yield message
         elif isinstance(effect, CancelAttempt):
             yield from (
                 worker_frames.abort_batches(effect, self._bytes_max)
@@ -296,7 +311,11 @@ class WorkerStream:
             )
         elif isinstance(effect, Receipt):
             if batches:
-                yield worker_frames.receipt(effect)
+                message = worker_frames.receipt(effect)
+                if self._intake.read:
+                    message.receipt.feeds = self._intake.kept
+                    message.receipt.feeds_read = self._intake.read
+                yield message
         elif isinstance(effect, ShutdownNotice):
             yield worker_frames.shutdown(effect.reason, effect.not_leader)
 

@@ -10,6 +10,7 @@ from starlette.responses import Response
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import requests, responses
 from cronoq_server.api.http.admin_table import operator_routes
+from cronoq_server.api.http.feed_routes import feed_routes
 from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Handler, Route, answered
 from cronoq_server.api.http.streams import EVENTS, LINES, StreamRoutes
 from cronoq_server.api.http.task_routes import By, TaskRoutes
@@ -45,6 +46,7 @@ def all_routes(backend: Backend, reader: SpecReader) -> list[Route]:
     return [
         *_submitting(tasks),
         *_single(tasks),
+        *feed_routes(backend, reader),
         *_many(tasks, streams),
         *operator_routes(backend),
     ]

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import caller, missing_shards
+from cronoq_server.api.feeds import feed_wait_s
 from cronoq_server.api.messages import validators
 from cronoq_server.api.shards import streams, submits
 from cronoq_server.api.shards.client import ShardClient
@@ -43,6 +44,7 @@ def all_shards(shards: ShardClient) -> Backend:
         "Retry": partial(_by_task, changes=True),
         "Delete": partial(_by_task, changes=True),
         "Wait": _wait,
+        "ReadFeed": _read_feed,
         "ListTasks": _list_tasks,
         "Bulk": _bulk,
         "GetOutput": _own_shard,
@@ -111,6 +113,15 @@ async def _get(shards: ShardClient, method: str, request: tasks_pb2.GetRequest) 
 
 async def _wait(shards: ShardClient, _method: str, request: tasks_pb2.WaitRequest) -> Any:
     return await shards.wait(await _task_owner(shards, request.task, changes=False), request)
+
+
+async def _read_feed(shards: ShardClient, method: str, request: tasks_pb2.ReadFeedRequest) -> Any:
+    owner = await _task_owner(shards, request.task, changes=False)
+    if owner is shards.own:
+        return await shards.ask(owner, method, request)
+    request.wait_s = feed_wait_s(shards.reader, request)
+    with shards.engine.limiter.waiter():
+        return await shards.remotes[owner.name].ask(method, request, request.wait_s)
 
 
 async def _task_owner(shards: ShardClient, task: task_pb2.TaskRef, *, changes: bool) -> Shard:
