@@ -102,3 +102,14 @@ def test_a_large_journal_is_split_for_workers_and_cut_for_details(limit):
         entry.name for entry in entries[detail.entries_omitted :]
     ]
     assert all(entry.content_omitted != bool(entry.content) for entry in detail.entries)
+
+
+async def test_an_invalid_record_is_aborted_before_its_receipt(edge):
+    """Otherwise the handler would take the step for durable and run the next one."""
+    task_id = await edge.submit()
+    worker = await edge.worker(protocol_version=5)
+    (lease,) = await worker.leases(1)
+    await worker.say(reports={"number": 1, "reports": [{"record": {"lease": lease.lease}}]})
+    assert (await worker.stream.read()).HasField("aborts")
+    assert await edge.status(task_id) == task_pb2.TASK_STATUS_FAILED
+    await worker.close()

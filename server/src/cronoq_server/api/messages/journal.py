@@ -17,6 +17,7 @@ from cronoq_server.engine import (
     Failed,
     JournalEntry,
     Recorded,
+    RecordRefused,
     Report,
     Suspended,
     TaskSpec,
@@ -47,7 +48,7 @@ class JournalReader:
             if len(output) > most:
                 raise validators.too_large(f"result of step {name!r}", len(output), most)
         except Refused as refused:
-            return _failed(message.lease, refused)
+            return RecordRefused(message.lease, refused.refusal.message)
         content_type = validators.clean(message.content_type, validators.LABEL_MAX)
         failure = validators.clean(message.failure) if message.HasField("failure") else None
         return Recorded(message.lease, name, output, content_type, failure)
@@ -59,7 +60,7 @@ class JournalReader:
                 raise validators.invalid("waits", f"{len(message.waits)} exceed max_waits")
             return Suspended(message.lease, tuple(map(self._wait, message.waits)))
         except Refused as refused:
-            return _failed(message.lease, refused)
+            return Failed(message.lease, validators.clean(refused.refusal.message), permanent=True)
 
     def _wait(self, message: workers_pb2.JournalWait) -> WaitSpec:
         name = validators.word(message.name, "wait name")
@@ -93,10 +94,6 @@ class JournalReader:
             raise validators.invalid(f"{field}.pool", text)
         # Without the reader's defaults: the engine takes what is unset from the starter.
         return replace(spec, pool=pool, priority=message.priority)
-
-
-def _failed(lease: int, refused: Refused) -> Failed:
-    return Failed(lease, validators.clean(refused.refusal.message), permanent=True)
 
 
 def journal_messages(entries: Sequence[JournalEntry], bytes_max: int) -> Iterator[task_pb2.Journal]:
