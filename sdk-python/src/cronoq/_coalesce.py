@@ -14,11 +14,22 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
-from ._calls import SUBMIT, SUBMIT_MANY, BackoffSeries, Caller, may_repeat, no_answer
-from ._convert import fill_spec
+from google.rpc import status_pb2
+
+from ._calls import (
+    SUBMIT,
+    SUBMIT_COLUMNS,
+    SUBMIT_MANY,
+    BackoffSeries,
+    Caller,
+    may_repeat,
+    no_answer,
+)
+from ._columns import EncodedTask, SpecEncoder, as_columns, as_rows
 from ._proto import task_pb2, tasks_pb2
 from ._transport import client_closed, status_error
 from .errors import (
@@ -40,48 +51,52 @@ PARKED_MAX = 64
 PARK_MIN_S = 0.1
 # Pools beyond which those are forgotten for which nothing is under way.
 BATCHERS_KEPT = 64
+# How many requests of a pool `submit_all` fills ahead of those in flight.
+FILL_AHEAD = 2
+# Bytes around a task's payload and key in a request.
+TASK_ROOM = 12
 
-Admitted = tuple[int, bool]
 
+class _Call(asyncio.Future[None]):
+    """One caller's submit of any number of tasks: done when all have their outcomes."""
 
-class _Member(asyncio.Future[Admitted]):
-    """One caller's place in a request: tells the task's id and whether it was there."""
-
-    __slots__ = ("batcher", "ends_at", "keyed", "queue_full")
+    __slots__ = ("ends_at", "open")
 
     ends_at: float
-    keyed: bool
-    queue_full: QueueFullError | None  # Set while that refusal is the last word on the task.
-    batcher: _PoolBatcher
+    open: int
 
-    def settle(self, admitted: Admitted) -> None:
-        if not self.done():
-            self.set_result(admitted)
+    def count_down(self) -> None:
+        self.open -= 1
+        if not self.open and not self.done():
+            self.set_result(None)
 
-    def fail(self, error: Exception) -> None:
-        if not self.done():
-            self.set_exception(error)
+
+class Member(EncodedTask, eq=False):
+    """One task's place in a request; its `outcome` becomes its id or the error that refused it."""
+
+    call: _Call
+    outcome: int | Exception | None = None
+    duplicate: bool = False
+    queue_full: QueueFullError | None = None  # Set while that refusal is the last word on the task.
+
+    def settle(self, outcome: int | Exception) -> None:
+        if self.outcome is None:
+            self.outcome = outcome
+            self.call.count_down()
 
 
 class _Batch:
-    """A request that is being filled, and whose tasks they are, in order."""
+    """The tasks of one request, in order."""
 
-    __slots__ = ("members", "request", "size")
+    __slots__ = ("members", "size")
 
     def __init__(self) -> None:
-        self.request = tasks_pb2.SubmitManyRequest()
-        self.members: list[_Member] = []
+        self.members: list[Member] = []
         self.size = 0
 
-    def keep(self, wanted: list[bool]) -> None:
-        """Drops the members that are not wanted."""
-        if all(wanted):
-            return
-        for index in range(len(wanted) - 1, -1, -1):
-            if not wanted[index]:
-                del self.request.tasks[index]
-        pairs = zip(self.members, wanted, strict=True)
-        self.members = [member for member, is_wanted in pairs if is_wanted]
+    def keep_open(self) -> None:
+        """Drops the members that have an outcome, or whose caller gave up."""
+        self.members = [m for m in self.members if m.outcome is None and not m.call.done()]
 
 
 class _PoolBatcher:
@@ -98,60 +113,58 @@ class _PoolBatcher:
         self._open: _Batch | None = None
         self._is_scheduled = False
         self._in_flight: set[_Batch] = set()
-        self._parked: collections.deque[tuple[_Member, task_pb2.TaskSpec]] = collections.deque()
+        self._parked: collections.deque[Member] = collections.deque()
         self._parked_count = 0
-        self._knows_many = True
+        self._knows_many = self._knows_columns = True
+        self._has_left = asyncio.Event()
         self._last_error: CronoqError | None = None
         self._running: set[asyncio.Task[None]] = set()
-
-    @property
-    def queued(self) -> int:
-        """Requests that wait to be sent."""
-        return len(self._queue)
 
     @property
     def is_idle(self) -> bool:
         """Whether nothing is under way."""
         return not (self._queue or self._running or self._is_scheduled)
 
-    def enqueue(self, message: task_pb2.TaskSpec, ends_at: float) -> _Member:
-        """See `SubmitCoalescer.enqueue`."""
-        size = message.ByteSize()
+    def enqueue(self, member: Member) -> bool:
+        """Puts a task into the next request; True if that began one more than `FILL_AHEAD`."""
+        size = member.template.size + len(member.payload) + TASK_ROOM
+        if member.key:
+            size += len(member.key.encode())
         if size > self._task_size_max:
-            raise TooLargeError(f"task too large ({size} > {self._task_size_max} bytes)")
+            message = task_pb2.TaskSpec()
+            member.fill(message)
+            if (exact := message.ByteSize()) > self._task_size_max:
+                raise TooLargeError(f"task too large ({exact} > {self._task_size_max} bytes)")
         batch = self._open
+        is_ahead = False
         if (
             batch is None
             or len(batch.members) >= self._count_max
             or batch.size + size > self._size_max
         ):
-            batch = self._begin()
-        batch.request.tasks.add().CopyFrom(message)
-        member = _Member(loop=self._loop)
-        member.keyed = bool(message.key)
-        member.queue_full = None
-        member.ends_at = ends_at
-        member.batcher = self
+            batch = self._open = _Batch()
+            self._queue.append(batch)
+            self._schedule()
+            is_ahead = len(self._queue) > FILL_AHEAD
         batch.members.append(member)
         batch.size += size
-        self._schedule()
-        return member
+        return is_ahead
 
-    def expire(self, member: _Member) -> None:
-        """See `SubmitCoalescer.expire`."""
-        if member.done():
-            return
+    async def wait_for_room(self, ends_at: float) -> None:
+        """Waits until a request has left the queue, at most until `ends_at`."""
+        self._has_left.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(ends_at):
+                await self._has_left.wait()
+
+    def expire(self, member: Member) -> None:
+        """Ends the wait for a task whose deadline has passed."""
         if member.queue_full is not None:
-            member.fail(member.queue_full)
+            member.settle(member.queue_full)
         elif self._last_error is not None:
-            member.fail(no_answer("submit", self._last_error))
+            member.settle(no_answer("submit", self._last_error))
         else:
-            member.fail(DeadlineError("submit: the deadline passed, outcome unknown"))
-
-    def _begin(self) -> _Batch:
-        batch = self._open = _Batch()
-        self._queue.append(batch)
-        return batch
+            member.settle(DeadlineError("submit: the deadline passed, outcome unknown"))
 
     def _schedule(self) -> None:
         if not self._is_scheduled and len(self._in_flight) < IN_FLIGHT_MAX:
@@ -164,10 +177,9 @@ class _PoolBatcher:
             batch = self._queue.popleft()
             if batch is self._open:
                 self._open = None
-            batch.keep([not member.done() for member in batch.members])
-            if batch.members:
-                self._in_flight.add(batch)
-                self._spawn(self._send(batch))
+            self._has_left.set()
+            self._in_flight.add(batch)
+            self._spawn(self._send(batch))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
@@ -186,7 +198,7 @@ class _PoolBatcher:
                     await asyncio.sleep(backoff.next_delay(self._last_error))
         except Exception as error:  # noqa: BLE001 - nobody else would answer these callers
             for member in batch.members:
-                member.fail(error)
+                member.settle(error)
         finally:
             self._in_flight.discard(batch)
             if not self._in_flight and not self._queue:
@@ -196,69 +208,77 @@ class _PoolBatcher:
     async def _try(self, batch: _Batch) -> None:
         """Sends once and leaves in the batch what has to be sent again."""
         now = self._loop.time()
-        for member in batch.members:
-            if member.ends_at <= now:
-                self.expire(member)
-        batch.keep([not member.done() for member in batch.members])
+        for member in [member for member in batch.members if member.call.ends_at <= now]:
+            self.expire(member)
+        batch.keep_open()
         if not batch.members:
             return
-        left = max(member.ends_at for member in batch.members) - now
+        left = max([member.call.ends_at for member in batch.members]) - now
         try:
-            response = await self._caller.connection.channel().unary(
-                SUBMIT_MANY, batch.request, left
-            )
+            refused = await self._submit(batch.members, left)
         except UnsupportedError:
             self._knows_many = False
-            return
         except DeadlineError:
             # What stood in the way, if anything did, says more than that the time is up.
             for member in batch.members:
                 self.expire(member)
-            batch.keep([False] * len(batch.members))
-            return
+            batch.members = []
         except CronoqError as error:
-            if isinstance(error, TooLargeError | BatchTooLargeError) and len(batch.members) > 1:
-                # The server's limits are below this client's; each task may fit alone.
-                self._park_all(batch)
-                batch.keep([False] * len(batch.members))
-                return
-            again = [may_repeat(error, idempotent=member.keyed) for member in batch.members]
-            for member, is_repeated in zip(batch.members, again, strict=True):
-                if not is_repeated:
-                    member.fail(error)
-            batch.keep(again)
-            # Any other answer came from a server that is there.
-            self._last_error = error if isinstance(error, UnavailableError) else None
-            return
-        self._last_error = None
-        batch.keep(self._settle(batch, response))
+            self._failed(batch, error)
+        else:
+            if refused is None:
+                await self._try(batch)
+            else:
+                self._last_error = None
+                self._refused(batch, refused)
 
-    def _settle(self, batch: _Batch, response: tasks_pb2.SubmitManyResponse) -> list[bool]:
-        again: list[bool] = []
-        for index, (member, outcome) in enumerate(
-            zip(batch.members, response.outcomes, strict=True)
-        ):
-            if outcome.HasField("response"):
-                admitted = outcome.response
-                member.settle((admitted.id, admitted.duplicate))
-                again.append(False)
-                continue
-            error = status_error(outcome.error, f"tasks[{index}].")
-            is_repeated = may_repeat(error, idempotent=member.keyed)
-            again.append(is_repeated)
+    async def _submit(
+        self, members: list[Member], timeout: float
+    ) -> dict[int, status_pb2.Status] | None:
+        """Settles the admitted, and returns the refusals by index; None if columns are unknown."""
+        channel = self._caller.connection.channel()
+        columns = as_columns(members) if self._knows_columns else None
+        if columns is None:
+            response = await channel.unary(SUBMIT_MANY, as_rows(members), timeout)
+            return _settle_rows(members, response)
+        try:
+            return _settle_columns(members, await channel.unary(SUBMIT_COLUMNS, columns, timeout))
+        except UnsupportedError:
+            self._knows_columns = False
+            return None
+
+    def _failed(self, batch: _Batch, error: CronoqError) -> None:
+        if isinstance(error, TooLargeError | BatchTooLargeError) and len(batch.members) > 1:
+            # The server's limits are below this client's; each task may fit alone.
+            self._park_all(batch)
+            return
+        for member in batch.members:
+            if not may_repeat(error, idempotent=bool(member.key)):
+                member.settle(error)
+        batch.keep_open()
+        # Any other answer came from a server that is there.
+        self._last_error = error if isinstance(error, UnavailableError) else None
+
+    def _refused(self, batch: _Batch, refused: dict[int, status_pb2.Status]) -> None:
+        again = []
+        for index, status in refused.items():
+            member, error = batch.members[index], status_error(status, f"tasks[{index}].")
             if isinstance(error, QueueFullError):
                 member.queue_full = error
-                self._park(member, batch.request.tasks[index])
-            elif not is_repeated:
-                member.fail(error)
-        return again
+                self._park(member)
+            elif may_repeat(error, idempotent=bool(member.key)):
+                again.append(member)
+            else:
+                member.settle(error)
+        batch.members = again
 
     def _park_all(self, batch: _Batch) -> None:
-        for member, message in zip(batch.members, batch.request.tasks, strict=True):
-            self._park(member, message)
+        for member in batch.members:
+            self._park(member)
+        batch.members = []
 
-    def _park(self, member: _Member, message: task_pb2.TaskSpec) -> None:
-        self._parked.append((member, message))
+    def _park(self, member: Member) -> None:
+        self._parked.append(member)
         if self._parked_count < PARKED_MAX:
             self._parked_count += 1
             self._spawn(self._submit_parked())
@@ -267,47 +287,78 @@ class _PoolBatcher:
         """Sends parked tasks one after the other until none is left."""
         try:
             while self._parked:
-                member, message = self._parked.popleft()
-                if member.done():
+                member = self._parked.popleft()
+                if member.outcome is not None or member.call.done():
                     continue
-                if member.queue_full and member.ends_at - self._loop.time() < PARK_MIN_S:
+                if member.queue_full and member.call.ends_at - self._loop.time() < PARK_MIN_S:
                     self.expire(member)
                     continue
                 member.queue_full = None
-                request = tasks_pb2.SubmitRequest(task=message)
-                await self._submit_one(member, request)
+                await self._submit_one(member)
         finally:
             self._parked_count -= 1
 
-    async def _submit_one(self, member: _Member, request: tasks_pb2.SubmitRequest) -> None:
-        call = self._loop.create_task(
-            self._caller.call(SUBMIT, request, idempotent=member.keyed, ends_at=member.ends_at)
+    async def _submit_one(self, member: Member) -> None:
+        request = tasks_pb2.SubmitRequest()
+        member.fill(request.task)
+        call = member.call
+        sending = self._loop.create_task(
+            self._caller.call(SUBMIT, request, idempotent=bool(member.key), ends_at=call.ends_at)
         )
         # A caller that gives up takes its parked call with it.
-        member.add_done_callback(lambda _: call.cancel())
+        call.add_done_callback(sending.cancel)
         try:
-            response = await call
+            response = await sending
         except Exception as error:  # noqa: BLE001 - nobody else would answer this caller
-            member.fail(error)
+            member.settle(error)
         except asyncio.CancelledError:
-            if not member.done():
-                member.fail(client_closed())
+            if not call.done():
+                member.settle(client_closed())
                 raise
         else:
-            member.settle((response.id, response.duplicate))
+            member.duplicate = response.duplicate
+            member.settle(response.id)
+        finally:
+            call.remove_done_callback(sending.cancel)
 
     async def close(self) -> None:
         """Ends all that is under way; whoever waits hears that the client is closed."""
         batches = (*self._in_flight, *self._queue)
         self._queue.clear()
         self._open = None
-        parked = [member for member, _ in self._parked]
+        self._has_left.set()
+        parked = list(self._parked)
         self._parked.clear()
         for member in (*(m for batch in batches for m in batch.members), *parked):
-            member.fail(client_closed())
+            member.settle(client_closed())
         for task in tuple(self._running):
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
+
+
+def _settle_rows(
+    members: list[Member], response: tasks_pb2.SubmitManyResponse
+) -> dict[int, status_pb2.Status]:
+    refused = {}
+    for index, (member, outcome) in enumerate(zip(members, response.outcomes, strict=True)):
+        if outcome.HasField("response"):
+            admitted = outcome.response
+            member.duplicate = admitted.duplicate
+            member.settle(admitted.id)
+        else:
+            refused[index] = outcome.error
+    return refused
+
+
+def _settle_columns(
+    members: list[Member], response: tasks_pb2.SubmitColumnsResponse
+) -> dict[int, status_pb2.Status]:
+    for index in response.duplicates:
+        members[index].duplicate = True
+    for member, task_id in zip(members, response.ids[:], strict=True):
+        if task_id:
+            member.settle(task_id)
+    return {error.index: error.status for error in response.errors}
 
 
 class SubmitCoalescer:
@@ -317,41 +368,54 @@ class SubmitCoalescer:
         self._caller = caller
         self._loop = loop
         self._batchers: dict[str, _PoolBatcher] = {}
+        self._encoder = SpecEncoder(caller.options.codec)
 
-    @property
-    def queued(self) -> int:
-        """Requests that wait to be sent."""
-        return sum(batcher.queued for batcher in self._batchers.values())
+    async def submit_all(
+        self, specs: Iterable[TaskSpec], ends_at: float
+    ) -> list[Member | CronoqError]:
+        """Takes specs as fast as requests leave, and returns when each has its outcome.
 
-    def enqueue(self, spec: TaskSpec, ends_at: float) -> asyncio.Future[Admitted]:
-        """Puts a task into the next request; the future tells its id and whether it was there.
-
-        Raises:
-            InvalidFieldError: The spec does not fit the wire.
-            PayloadError: The payload cannot be encoded.
-            TooLargeError: The task is larger than a message may be.
+        A spec that does not fit the wire has its error in its place.
         """
-        # Complete before it joins a request: a half-filled task would shift everyone's answers.
-        message = task_pb2.TaskSpec()
-        fill_spec(message, spec, self._caller.options.codec)
-        batcher = self._batchers.get(message.pool)
-        if batcher is None:
-            if len(self._batchers) >= BATCHERS_KEPT:
-                self._batchers = {
-                    pool: batcher for pool, batcher in self._batchers.items() if not batcher.is_idle
-                }
-            batcher = self._batchers[message.pool] = _PoolBatcher(self._caller, self._loop)
-        return batcher.enqueue(message, ends_at)
+        call = _Call(loop=self._loop)
+        call.ends_at, call.open = ends_at, 1
+        places: list[Member | CronoqError] = []
+        encode = self._encoder.encode
+        timer = None
+        try:
+            for spec in specs:
+                try:
+                    template, payload, key = encode(spec)
+                    member = Member(template, payload, key, call)
+                    batcher = self._batchers.get(template.pool) or self._add_batcher(template.pool)
+                    is_ahead = batcher.enqueue(member)
+                except CronoqError as error:
+                    places.append(error)
+                    continue
+                call.open += 1
+                places.append(member)
+                if is_ahead:
+                    await batcher.wait_for_room(ends_at)
+            call.count_down()
+            timer = self._loop.call_at(ends_at, self._expire, places)
+            await call
+        finally:
+            call.cancel()
+            if timer is not None:
+                timer.cancel()
+        return places
 
-    def expire(self, future: asyncio.Future[Admitted]) -> None:
-        """Ends one caller's wait: its deadline has passed."""
-        assert isinstance(future, _Member)
-        future.batcher.expire(future)
+    def _add_batcher(self, pool: str) -> _PoolBatcher:
+        if len(self._batchers) >= BATCHERS_KEPT:
+            self._batchers = {name: one for name, one in self._batchers.items() if not one.is_idle}
+        batcher = self._batchers[pool] = _PoolBatcher(self._caller, self._loop)
+        return batcher
 
-    def expire_all(self, futures: Iterable[asyncio.Future[Admitted]]) -> None:
-        """Ends the waits of callers that share a deadline."""
-        for future in futures:
-            self.expire(future)
+    def _expire(self, places: list[Member | CronoqError]) -> None:
+        for member in places:
+            if isinstance(member, Member) and member.outcome is None:
+                pool = member.template.pool
+                (self._batchers.get(pool) or self._add_batcher(pool)).expire(member)
 
     async def close(self) -> None:
         """Ends all that is under way."""

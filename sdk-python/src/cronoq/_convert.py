@@ -121,6 +121,22 @@ def make_spec(task: str | TaskSpec, payload: Any, options: TaskOptions) -> TaskS
     return msgspec.structs.replace(task, **options) if options else task
 
 
+def encode_payload(value: Any, codec: Codec) -> tuple[bytes, str]:
+    """Returns bytes and content type; raises PayloadError whatever the codec does wrong."""
+    if value is NO_PAYLOAD:
+        return b"", ""
+    try:
+        payload, media = codec.encode(value)
+        if type(payload) is not bytes or type(media) is not str or not media.isascii():
+            checked = task_pb2.TaskSpec()
+            checked.payload, checked.content_type = payload, media
+    except CronoqError:
+        raise
+    except Exception as error:
+        raise PayloadError(f"payload: the codec failed: {error!r}") from error
+    return payload, media
+
+
 def fill_spec(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:
     """Puts a spec into a message, which must be discarded if this fails.
 
@@ -130,12 +146,7 @@ def fill_spec(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:
     """
     _require_type(spec, TaskSpec)
     if spec.payload is not NO_PAYLOAD:
-        try:
-            message.payload, message.content_type = codec.encode(spec.payload)
-        except CronoqError:
-            raise
-        except Exception as error:
-            raise PayloadError(f"payload: the codec failed: {error!r}") from error
+        message.payload, message.content_type = encode_payload(spec.payload, codec)
     try:
         _fill_fields(message, spec)
     except Exception as error:
@@ -280,6 +291,16 @@ def read_result(message: task_pb2.TaskResult) -> TaskResult:
         message.message,
         message.output_available,
     )
+
+
+def read_results(message: tasks_pb2.TaskResults) -> list[TaskResult]:
+    """Returns the results of a message, those in columns included."""
+    results = [read_result(item) for item in message.results]
+    for columns in message.succeeded:
+        status, media = TaskStatus.SUCCEEDED, columns.content_type
+        rows = zip(columns.ids[:], columns.outputs[:], strict=True)
+        results += [TaskResult(task_id, status, out, media, "", True) for task_id, out in rows]
+    return results
 
 
 def _maybe(message: task_pb2.TaskInfo, field: str) -> datetime | None:

@@ -9,7 +9,6 @@ a worker fails such an attempt permanently, since no retry can change the bytes.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import math
@@ -70,6 +69,8 @@ class _ValueCodec:
 
     def encode(self, value: Any) -> tuple[bytes, str]:
         """Returns `value` in the codec's format, bytes as they are, and the content type."""
+        if type(value) is bytes:
+            return value, BYTES_TYPE
         if isinstance(value, _BYTES):
             return bytes(value), BYTES_TYPE
         try:
@@ -79,6 +80,8 @@ class _ValueCodec:
 
     def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:
         """Returns the value in `payload`, checked against the type `wanted`."""
+        if wanted is bytes and content_type == BYTES_TYPE:
+            return payload
         return _decode(payload, content_type, wanted, self.content_type)
 
 
@@ -178,7 +181,7 @@ def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str) -> An
         return payload
     if not payload and not content_type:
         return _nothing(wanted)
-    media = plain_type(content_type or own_type)
+    media = JSON_TYPE if content_type == JSON_TYPE else plain_type(content_type or own_type)
     if media == BYTES_TYPE:
         if wanted in (Any, object, memoryview, bytearray):
             return payload if wanted in (Any, object) else wanted(payload)
@@ -261,12 +264,14 @@ _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 def _encode_json(value: Any) -> bytes:
     """Refuses NaN and the infinities, which msgspec writes as null."""
     encoded = _write_json(value)
-    if value is None or b"null" not in encoded:
+    if value is None or encoded.find(b"null") < 0:
         return encoded
     # A second pass in C is much cheaper than a walk in Python.
-    with contextlib.suppress(OverflowError):
+    try:
         if not _NON_FINITE.search(_encode_msgpack(value)):
             return encoded
+    except OverflowError:
+        pass  # An integer beyond 64 bits, which only JSON holds.
     _require_finite(msgspec.to_builtins(value, builtin_types=[msgspec.Raw], enc_hook=_to_plain), [])
     return encoded
 

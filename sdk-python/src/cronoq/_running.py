@@ -98,7 +98,9 @@ def from_columns(columns: workers_pb2.LeaseColumns, now: float, ttl: float) -> l
     table = [_shared(message, ttl) for message in columns.shared]
     shared = [table[index] for index in columns.shared_indexes] or itertools.cycle(table[:1])
     keys = columns.keys or itertools.repeat("")
-    rows = zip(columns.leases, columns.task_ids, columns.payloads, keys, shared, strict=False)
+    rows = zip(
+        columns.leases[:], columns.task_ids[:], columns.payloads[:], keys, shared, strict=False
+    )
     return [
         RunningAttempt(message, now, own_ttl, lease, task_id, payload, key, kind, media, journal)
         for lease, task_id, payload, key, (message, own_ttl, kind, media, journal) in rows

@@ -10,11 +10,11 @@ allows.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any
 
 from ._calls import WAIT, WAIT_MANY, BackoffSeries, Caller
-from ._convert import read_result
+from ._convert import read_result, read_results
 from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from ._proto import tasks_pb2
 from ._transport import ServerStream, client_closed, is_unavailable, status_error
@@ -30,6 +30,15 @@ GATHER_S = 0.005
 SLICE_ROOM_S = 30.0
 # Single waits at a time toward a server that has no shared ones.
 SINGLE_MAX = 256
+
+
+class _Waiter(asyncio.Future[None]):
+    """One caller's wait for any number of tasks: done with the last result or the first error."""
+
+    __slots__ = ("count", "results")
+
+    count: int
+    results: dict[int, TaskResult]
 
 
 class _Stream:
@@ -50,7 +59,8 @@ class SharedWaits:
         self._caller = caller
         self._loop = loop
         self._slice = checked_seconds("max_wait", caller.options.max_wait)
-        self._waiting: dict[int, list[asyncio.Future[TaskResult]]] = {}
+        self._waiting: dict[int, _Waiter] = {}
+        self._also_waiting: dict[int, set[_Waiter]] = {}  # Beyond the first of each task.
         self._fresh: set[int] = set()
         self._streams: set[_Stream] = set()
         self._timer: asyncio.Handle | None = None
@@ -59,26 +69,36 @@ class SharedWaits:
         self._singles = asyncio.Semaphore(SINGLE_MAX)
         self._running: set[asyncio.Task[None]] = set()
 
-    def begin(self, target: int) -> asyncio.Future[TaskResult]:
-        """Starts a wait for a task id; the future tells the result when the task has ended."""
-        future: asyncio.Future[TaskResult] = self._loop.create_future()
-        waiting = self._waiting.get(target)
-        if waiting is None:
-            self._waiting[target] = [future]
-            self._fresh.add(target)
-            if self._timer is None:
-                self._timer = self._loop.call_soon(self._open_fresh)
-        else:
-            waiting.append(future)
-        return future
+    async def wait(self, ids: Sequence[int]) -> list[TaskResult]:
+        """Returns the results of tasks, in order, when all have ended."""
+        if not ids:
+            return []
+        waiter = _Waiter(loop=self._loop)
+        fresh = dict.fromkeys(ids, waiter)
+        waiter.count, waiter.results = len(fresh), {}
+        for target in fresh.keys() & self._waiting.keys():
+            self._also_waiting.setdefault(target, set()).add(fresh.pop(target))
+        self._waiting.update(fresh)
+        self._fresh.update(fresh)
+        if fresh and self._timer is None:
+            self._timer = self._loop.call_soon(self._open_fresh)
+        try:
+            await waiter
+        except BaseException:
+            for target in ids:
+                self._forget(target, waiter)
+            raise
+        return list(map(waiter.results.__getitem__, ids))
 
-    def forget(self, target: int, future: asyncio.Future[TaskResult]) -> None:
-        """Ends one wait that nobody waits for any more."""
-        waiting = self._waiting.get(target)
-        if waiting is not None and future in waiting:
-            waiting.remove(future)
-            if not waiting:
-                del self._waiting[target]
+    def _forget(self, target: int, waiter: _Waiter) -> None:
+        others = self._also_waiting.pop(target, set())
+        others.discard(waiter)
+        if self._waiting.get(target) is waiter:
+            del self._waiting[target]
+            if others:
+                self._waiting[target] = others.pop()
+        if others:
+            self._also_waiting[target] = others
 
     def _open_fresh(self) -> None:
         self._timer = None
@@ -170,7 +190,7 @@ class SharedWaits:
 
     async def _read(self, stream: _Stream, backoff: BackoffSeries) -> bool:
         """Reads one stream to its end; True if the next shall wait a moment."""
-        request = tasks_pb2.WaitManyRequest(timeout_s=self._slice)
+        request = tasks_pb2.WaitManyRequest(timeout_s=self._slice, columns=True)
         request.ids.extend(stream.targets)
         channel = self._caller.connection.channel()
         stream.call = channel.stream(WAIT_MANY, request, self._slice + SLICE_ROOM_S)
@@ -178,9 +198,10 @@ class SharedWaits:
         began_at = self._loop.time()
         try:
             async for message in stream.call:
-                if message.results:
+                if results := read_results(message):
                     backoff.reset()
-                self._settle(message, stream)
+                    self._deliver(results)
+                    stream.targets.difference_update([result.id for result in results])
                 has_failed_part |= self._note_errors(message)
         finally:
             stream.call.cancel()
@@ -188,12 +209,6 @@ class SharedWaits:
         # A server that ends slices at once must not be asked again and again without a pause.
         is_short = self._loop.time() - began_at < self._slice / 2
         return has_failed_part or is_short
-
-    def _settle(self, message: tasks_pb2.TaskResults, stream: _Stream) -> None:
-        for item in message.results:
-            result = read_result(item)
-            self._deliver(result)
-            stream.targets.discard(result.id)
 
     def _note_errors(self, message: tasks_pb2.TaskResults) -> bool:
         has_retryable = False
@@ -207,16 +222,25 @@ class SharedWaits:
             self._fail((failed.task.id,), error)
         return has_retryable
 
-    def _deliver(self, result: TaskResult) -> None:
-        for future in self._waiting.pop(result.id, ()):
-            if not future.done():
-                future.set_result(result)
+    def _take_waiters(self, target: int) -> Sequence[_Waiter]:
+        first = self._waiting.pop(target, None)
+        if first is None:
+            return ()
+        return (first, *self._also_waiting.pop(target, ())) if self._also_waiting else (first,)
+
+    def _deliver(self, results: Iterable[TaskResult]) -> None:
+        for result in results:
+            for waiter in self._take_waiters(result.id):
+                waiter.results[result.id] = result
+                waiter.count -= 1
+                if not waiter.count and not waiter.done():
+                    waiter.set_result(None)
 
     def _fail(self, targets: Iterable[int], error: Exception) -> None:
         for target in targets:
-            for future in self._waiting.pop(target, ()):
-                if not future.done():
-                    future.set_exception(error)
+            for waiter in self._take_waiters(target):
+                if not waiter.done():
+                    waiter.set_exception(error)
 
     def _wait_singly(self, targets: Iterable[int]) -> None:
         for target in targets:
@@ -242,7 +266,7 @@ class SharedWaits:
                 except Exception as error:  # noqa: BLE001 - nobody else would end these waits
                     self._fail((target,), error)
                 else:
-                    self._deliver(read_result(answer))
+                    self._deliver([read_result(answer)])
 
     async def close(self) -> None:
         """Ends all that is under way; whoever waits hears that the client is closed."""

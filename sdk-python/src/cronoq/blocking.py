@@ -29,16 +29,7 @@ from .operations import (
     WorkerInfo,
 )
 from .options import Backoff, Keepalive, OnSubmit, Seconds, TlsOptions
-from .spec import (
-    NO_PAYLOAD,
-    BulkAction,
-    HasId,
-    ScheduleSpec,
-    Target,
-    TaskFilter,
-    TaskOptions,
-    TaskSpec,
-)
+from .spec import NO_PAYLOAD, BulkAction, ScheduleSpec, Target, TaskFilter, TaskOptions, TaskSpec
 from .views import BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult
 
 T = TypeVar("T")
@@ -226,7 +217,7 @@ class Client:
         return self._thread.run(self._client.wait(target, timeout=timeout))
 
     def wait_many(
-        self, targets: Iterable[int | HasId], *, timeout: Seconds | None = None
+        self, targets: Iterable[Target], *, timeout: Seconds | None = None
     ) -> list[TaskResult]:
         """Waits until all of the tasks have ended and returns their results in order.
 

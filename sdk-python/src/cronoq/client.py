@@ -19,7 +19,7 @@ import msgspec
 from . import _calls
 from ._admin import AdminCalls
 from ._calls import Caller
-from ._coalesce import Admitted, SubmitCoalescer
+from ._coalesce import Member, SubmitCoalescer
 from ._convert import (
     fill_filter,
     fill_ref,
@@ -60,7 +60,6 @@ from .options import (
 from .spec import (
     NO_PAYLOAD,
     BulkAction,
-    HasId,
     Target,
     TaskFilter,
     TaskOptions,
@@ -73,9 +72,9 @@ from .views import BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult
 __all__ = ["Client", "TaskHandle", "TaskOptions"]
 
 T = TypeVar("T")
-# How many requests submit_many fills ahead of the two that are in flight.
-_FILL_AHEAD = 2
 _OUTBOX_POLL_S = 0.1
+# Keys that wait_many looks up at a time.
+_LOOKUPS_MAX = 32
 
 
 class TaskHandle:
@@ -255,14 +254,11 @@ class Client(AdminCalls):
         return handle
 
     async def _submit(self, spec: TaskSpec, ends_at: float) -> TaskHandle:
-        shared = self._here()
-        future = shared.submits.enqueue(spec, ends_at)
-        timer = shared.loop.call_at(ends_at, shared.submits.expire, future)
-        try:
-            task_id, duplicate = await future
-        finally:
-            timer.cancel()
-        return TaskHandle(self, task_id, spec.key, duplicate)
+        (place,) = await self._here().submits.submit_all((spec,), ends_at)
+        handle = self._handle(place)
+        if isinstance(handle, CronoqError):
+            raise handle
+        return handle
 
     async def submit_many(
         self, tasks: Iterable[TaskSpec], *, call_deadline: Seconds | None = None
@@ -275,52 +271,21 @@ class Client(AdminCalls):
         ends_at = self._ends_at(call_deadline)
         specs: list[TaskSpec] = []
         with self._watched("submit_many", specs) as submission:
-            places = await self._submit_each(tasks, specs, ends_at, submission)
-            handles = [self._handle(spec, place) for spec, place in zip(specs, places, strict=True)]
-            submission.task_ids = [
-                handle.id if isinstance(handle, TaskHandle) else 0 for handle in handles
-            ]
+            is_traced = self.options.on_submit or self.options.trace_context
+            if is_traced:
+                tasks = self._traced_each(tasks, specs, submission)
+            places = await self._here().submits.submit_all(tasks, ends_at)
+            handles = [self._handle(place) for place in places]
+            if is_traced:
+                submission.task_ids = [getattr(handle, "id", 0) for handle in handles]
         return handles
 
-    async def _submit_each(
-        self,
-        tasks: Iterable[TaskSpec],
-        specs: list[TaskSpec],
-        ends_at: float,
-        submission: Submission,
-    ) -> list[asyncio.Future[Admitted] | CronoqError]:
-        """Takes tasks as fast as requests leave; adds them to `specs`; ends when all are done."""
-        shared = self._here()
-        submits = shared.submits
-        places: list[asyncio.Future[Admitted] | CronoqError] = []
-        futures: list[asyncio.Future[Admitted]] = []
-        timer = shared.loop.call_at(ends_at, submits.expire_all, futures)
-        first_open = 0
-        try:
-            for spec in tasks:
-                specs.append(spec)
-                try:
-                    future = submits.enqueue(self._traced(spec, submission), ends_at)
-                except CronoqError as error:
-                    places.append(error)
-                    continue
-                futures.append(future)
-                places.append(future)
-                while submits.queued > _FILL_AHEAD:
-                    # Requests leave in order, so the oldest open task tells when there is room.
-                    while first_open < len(futures) and futures[first_open].done():
-                        first_open += 1
-                    if first_open == len(futures):
-                        break  # What waits to be sent is other callers'.
-                    await asyncio.wait((futures[first_open],))
-            for future in futures:
-                if not future.done():
-                    await asyncio.wait((future,))
-        finally:
-            timer.cancel()
-            for future in futures:
-                future.cancel()
-        return places
+    def _traced_each(
+        self, tasks: Iterable[TaskSpec], seen: list[TaskSpec], submission: Submission
+    ) -> Iterator[TaskSpec]:
+        for spec in tasks:
+            seen.append(spec)
+            yield self._traced(spec, submission)
 
     @contextlib.contextmanager
     def _watched(self, operation: str, tasks: Sequence[TaskSpec]) -> Iterator[Submission]:
@@ -348,16 +313,15 @@ class Client(AdminCalls):
         ask = self.options.trace_context
         return spec if ask is None else msgspec.structs.replace(spec, trace_context=ask())
 
-    def _handle(
-        self, spec: TaskSpec, place: asyncio.Future[Admitted] | CronoqError
-    ) -> TaskHandle | CronoqError:
-        if isinstance(place, CronoqError):
+    def _handle(self, place: Member | CronoqError) -> TaskHandle | CronoqError:
+        if not isinstance(place, Member):
             return place
-        try:
-            task_id, duplicate = place.result()
-        except CronoqError as error:
-            return error
-        return TaskHandle(self, task_id, spec.key, duplicate)
+        if isinstance(place.outcome, int):
+            return TaskHandle(self, place.outcome, place.key, place.duplicate)
+        assert place.outcome is not None
+        if isinstance(place.outcome, CronoqError):
+            return place.outcome
+        raise place.outcome
 
     async def submit_batch(
         self, tasks: Sequence[TaskSpec], *, call_deadline: Seconds | None = None
@@ -434,7 +398,7 @@ class Client(AdminCalls):
                 if isinstance(target, str):
                     # Shared streams answer by id.
                     target = await self._id_of(target)
-                return await self._wait_for_id(task_id_of(target))
+                return (await self._here().waits.wait((task_id_of(target),)))[0]
         except TimeoutError as error:
             if isinstance(error, CronoqError):
                 raise
@@ -451,16 +415,27 @@ class Client(AdminCalls):
         outage = self._caller.connection.reachability.outage
         return WaitTimeoutError(f"{text} as far as is known: {outage}" if outage else text)
 
-    async def _wait_for_id(self, task_id: int) -> TaskResult:
-        waits = self._here().waits
-        future = waits.begin(task_id)
+    async def _ids_of(self, targets: Sequence[Target]) -> list[int]:
+        keys = list({one for one in targets if isinstance(one, str)})
+        found: dict[Any, int] = {}
+
+        async def look_up() -> None:
+            while keys:
+                key = keys.pop()
+                found[key] = await self._id_of(key)
+
+        lookups = [asyncio.ensure_future(look_up()) for _ in keys[:_LOOKUPS_MAX]]
         try:
-            return await future
+            await asyncio.gather(*lookups)
         finally:
-            waits.forget(task_id, future)
+            for lookup in lookups:
+                lookup.cancel()
+        if found:
+            targets = [found[one] if isinstance(one, str) else one for one in targets]
+        return [one.id if type(one) is TaskHandle else task_id_of(one) for one in targets]
 
     async def wait_many(
-        self, targets: Iterable[int | HasId], *, timeout: Seconds | None = None
+        self, targets: Iterable[Target], *, timeout: Seconds | None = None
     ) -> list[TaskResult]:
         """Waits until all of the tasks have ended and returns their results in order.
 
@@ -468,22 +443,14 @@ class Client(AdminCalls):
             WaitTimeoutError: Some had not ended by then.
             TaskUnknownError: One of them does not exist.
         """
-        ids = [task_id_of(target) for target in one_or_many(targets)]
-        waits = self._here().waits
-        futures = [waits.begin(task_id) for task_id in ids]
         try:
             async with _time_limit(timeout):
-                return [await future for future in futures]
+                ids = await self._ids_of([*one_or_many(targets)])
+                return await self._here().waits.wait(ids)
         except TimeoutError as error:
             if isinstance(error, CronoqError):
                 raise
             raise self._wait_timeout("some tasks have not ended") from error
-        finally:
-            for task_id, future in zip(ids, futures, strict=True):
-                if not future.done() or future.cancelled():
-                    waits.forget(task_id, future)
-                else:
-                    future.exception()  # Seen: the first error speaks for all.
 
     @overload
     async def result(self, target: Target, *, timeout: Seconds | None = None) -> Any: ...
