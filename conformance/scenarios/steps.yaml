@@ -277,7 +277,7 @@
 - name: real-server
   title: Signals before, during and after an attempt all arrive, and a killed worker's durable steps do not run again
   rules: [WP-50, WP-55]
-  cluster: {}
+  cluster: {lease_ttl: 4}
   steps:
     - client: {}
     - ask: submit

@@ -23,7 +23,7 @@ from cronoq import (
     Worker,
 )
 from cronoq._proto import tasks_pb2
-from cronoq.errors import InvalidFieldError, TooLargeError
+from cronoq.errors import InvalidFieldError, TooLargeError, UnsupportedError
 from cronoq.testing import run_handler, run_handler_blocking
 
 
@@ -210,3 +210,21 @@ def test_a_join_sees_which_parent_failed():
 async def test_run_handler_takes_a_sync_handler_too():
     """As a worker does."""
     assert (await run_handler(lambda number: number + 1, 1)).value() == 2
+
+
+async def test_a_server_without_search_neither_lists_nor_changes_everything(server):
+    async def list_all(_):
+        return tasks_pb2.ListTasksResponse()
+
+    server.on("ListTasks", list_all)
+
+    async def bulk(_):
+        return tasks_pb2.BulkResponse()
+
+    server.on("Bulk", bulk)
+    async with Client(server.endpoint) as client:
+        with pytest.raises(UnsupportedError):
+            await client.list(TaskFilter(text="invoice")).first()
+        await client.bulk(BulkAction.CANCEL, TaskFilter(text="invoice"))
+    (request,) = server.requests("Bulk")
+    assert (request.action, request.search_action) == (0, BulkAction.CANCEL)

@@ -14,6 +14,7 @@ from cronoq import Client, Retryable, TaskSpec, Worker
 from cronoq._proto import tasks_pb2
 from cronoq.errors import InvalidRequestError
 from cronoq.otel import current_trace_context, submitting, tracing
+from cronoq.testing import run_handler
 
 CONTEXT = {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
 
@@ -161,3 +162,16 @@ async def test_attempts_are_traces_linked_to_their_submitter(
     assert first.attributes["cronoq.task_id"] == "1001"
     assert not second.links
     assert second.events[0].name == "exception"
+
+
+async def test_only_steps_that_run_are_spans_and_a_wait_is_no_error(tracer, spans):
+    async def handler(attempt):
+        with tracing(tracer)(attempt):
+            await attempt.step("replayed", int)
+            await attempt.step("new", int)
+            await attempt.sleep("nap", 1)
+
+    await run_handler(handler, journal={"replayed": 0})
+    step, whole = spans.get_finished_spans()
+    assert (step.attributes["cronoq.step"], step.parent) == ("new", whole.context)
+    assert whole.status.is_ok

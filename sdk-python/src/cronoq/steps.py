@@ -128,7 +128,7 @@ class JournalCalls:
             StepFailedError: The function raised `Permanent`, now or in an earlier attempt.
             UnsupportedError: The server keeps no journals.
         """
-        return await self._journal.step(name, functools.partial(function, *args, **kwargs), as_type)
+        return await self._journal.step(name, self._bind(name, function, args, kwargs), as_type)
 
     def step_blocking(
         self,
@@ -140,13 +140,25 @@ class JournalCalls:
         **kwargs: Any,
     ) -> T:
         """`step` for handlers that run in threads."""
-        call = functools.partial(function, *args, **kwargs)
+        call = self._bind(name, function, args, kwargs)
         result: T = self._journal.step_blocking(name, call, as_type)
         return result
 
+    def _bind(
+        self, name: str, function: Any, args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> functools.partial[Any]:
+        if not callable(function):
+            raise self._journal.fail(
+                f"step {name!r}: pass the function and its arguments, uncalled"
+            )
+        return functools.partial(function, *args, **kwargs)
+
     def sleep(self, name: str, duration: Seconds | datetime) -> Wait[None]:
         """Suspends the task for a duration of up to a year, or until an instant."""
-        return self._make_wait(name, None, limit=duration)
+        wait = self._make_wait(name, None, limit=duration)
+        if not wait._message.HasField("limit_s") and not wait._message.HasField("limit_unix_ns"):
+            raise self._journal.fail(f"wait {name!r}: {duration} is not a duration")
+        return wait
 
     def sleep_blocking(self, name: str, duration: Seconds | datetime) -> None:
         """`sleep` for handlers that run in threads."""

@@ -1,0 +1,74 @@
+"""Writing logs and live output from Python: the logging handler, threads, a stalled server."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import logging
+
+from scripted_server import make_lease
+
+import cronoq.attempt
+from cronoq import Attempt, LogHandler, Worker
+from cronoq._feed_writer import BufferedFeeds, FeedSender
+from cronoq._proto import task_pb2
+from cronoq.testing import run_handler
+
+
+async def test_each_attempt_captures_its_own_lines_and_its_traceback(monkeypatch):
+    monkeypatch.setattr(LogHandler, "is_used", False)
+    logger = logging.getLogger("captured")
+    monkeypatch.setattr(logger, "handlers", [LogHandler()])
+
+    async def handler(name: str, task: Attempt):
+        await asyncio.to_thread(logger.warning, "from %s", name)
+        await task.emit({"to": name})
+        raise KeyError(name)
+
+    outcomes = await asyncio.gather(run_handler(handler, "a"), run_handler(handler, "b"))
+    outcomes.append(await run_handler(handler, "c"))
+    logger.warning("outside")
+    for name, outcome in zip("abc", outcomes, strict=True):
+        line, error = outcome.log
+        assert (line, outcome.chunks) == (f"from {name}", [{"to": name}])
+        assert error.startswith("Traceback")
+        assert error.endswith(f"KeyError: '{name}'")
+
+
+def test_lines_of_fifty_threads_are_numbered_without_gaps():
+    sender, written = FeedSender(), []
+    sender.connected(written.append, enabled=True)
+    feeds = BufferedFeeds(sender, 1, 1, continues=False)
+    with concurrent.futures.ThreadPoolExecutor(50) as pool:
+        list(pool.map(lambda n: feeds.log(f"{n}\ud800", logging.INFO), range(1000)))
+    feeds.close()
+    sender.flush()
+    lines = []
+    for block in (block for message in written for block in message.feeds.blocks):
+        assert block.first == len(lines) + 1
+        lines += [
+            one.content.decode() for one in task_pb2.FeedEntries.FromString(block.entries).entries
+        ]
+    assert sorted(lines) == sorted(f"{n}\ufffd" for n in range(1000))
+
+
+async def test_emit_drops_the_oldest_chunks_when_the_server_reads_none(server, monkeypatch):
+    monkeypatch.setattr(cronoq.attempt, "EMIT_WAIT_S", 0.02)
+    worker = Worker(endpoint=server.endpoint)
+
+    @worker.handler("echo")
+    def handler(task: Attempt):
+        for _ in range(100):
+            task.emit_blocking(bytes(60_000))
+
+    async with worker:
+        stream = await server.stream()
+        await stream.accept(feeds=True)
+        await stream.lease(make_lease(1))
+        blocks = []
+        while not (message := await stream.next()).HasField("reports"):
+            blocks += message.feeds.blocks
+        await stream.receipt(1)
+        stream.end()
+    assert sum(block.count for block in blocks) < 10
+    assert blocks[-1].first + blocks[-1].count == 101

@@ -1,0 +1,180 @@
+"""Journal calls as Python has them: hints, threads, asyncio, apps."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from scripted_server import make_lease
+
+from cronoq import (
+    App,
+    Attempt,
+    EntryKind,
+    Permanent,
+    ReceiveTimeoutError,
+    StepFailedError,
+    SubtaskFailedError,
+    TaskStatus,
+    Worker,
+    _worker_run,
+    blocking,
+)
+from cronoq._proto import workers_pb2
+from cronoq.testing import OpenWait, run_handler, run_handler_blocking
+
+pytest_plugins = ["pytest_cronoq"]
+
+
+@dataclass
+class Parcel:
+    due: date
+    size: tuple[int, int]
+
+
+PARCEL = Parcel(date(2030, 1, 2), (1, 2))
+
+
+async def pack() -> Parcel:
+    return PARCEL
+
+
+def decline() -> None:
+    raise Permanent("declined")
+
+
+async def test_results_have_the_hinted_type_in_every_attempt():
+    seen = []
+
+    async def handler(task: Attempt):
+        seen.append(await task.step("hint", functools.partial(pack)))
+        seen.append(await task.step("given", lambda: pack(), as_type=Parcel))
+        seen.append(await task.step("none", lambda: (1, 2)))
+        seen.append(await task.step("thread", asyncio.to_thread, int, "f", base=16))
+
+    first = await run_handler(handler)
+    await run_handler(handler, journal=first.journal)
+    assert seen == [PARCEL, PARCEL, [1, 2], 15] * 2
+
+
+def test_a_sync_handler_is_played_wait_by_wait():
+    at = datetime(2030, 1, 2, tzinfo=UTC)
+
+    def handler(task: Attempt):
+        with pytest.raises(StepFailedError, match="declined"):
+            task.step_blocking("pay", decline)
+        with pytest.raises(ReceiveTimeoutError):
+            task.receive_blocking("pay", timeout=timedelta(minutes=1))
+        task.sleep_blocking("nap", at)
+        task.subtask_blocking("ship", 1, pool="dock")
+
+    outcome = run_handler_blocking(handler)
+    assert outcome.waits == {"pay": OpenWait("pay", limit_s=60)}
+    journal = outcome.journal | {"wait:pay": ReceiveTimeoutError()}
+    assert run_handler_blocking(handler, journal=journal).waits == {"nap": OpenWait(limit_at=at)}
+    journal["nap"] = None
+    assert run_handler_blocking(handler, journal=journal).waits["ship"].subtask.pool == "dock"
+    outcome = run_handler_blocking(handler, journal=journal | {"ship": SubtaskFailedError("sunk")})
+    assert (outcome.failure, outcome.is_permanent) == ("subtask 'ship' failed: sunk", True)
+
+
+@pytest.mark.parametrize(
+    ("call", "says"),
+    [
+        (lambda task: asyncio.gather(task.sleep("a", 1), task.sleep("b", 1)), "one wait at a time"),
+        (lambda task: task.step_blocking("a", int), "would block the event loop"),
+        (lambda task: task.all([task.sleep("a", 1)]), "each as one argument"),
+        (lambda task: task.sleep("a", float("nan")), "wait 'a'"),
+        (lambda task: task.sleep("a", None), "not a duration"),
+        (lambda task: task.step("a\n", int), "control characters"),
+        (lambda task: task.step("a", str, as_type=int), "not decodable"),
+        (lambda task: task.step("a", 5), "pass the function"),
+    ],
+)
+async def test_a_mistake_fails_the_task_and_records_nothing(call, says):
+    async def handler(task: Attempt):
+        await call(task)
+
+    outcome = await run_handler(handler)
+    assert says in outcome.failure
+    assert (outcome.is_permanent, outcome.journal) == (True, {})
+
+
+async def test_a_wait_in_a_task_group_suspends():
+    async def handler(task: Attempt):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(task.all(task.sleep("nap", 1)))
+
+    assert list((await run_handler(handler)).waits) == ["nap"]
+
+
+async def test_an_abort_frees_a_thread_and_a_missing_journal_frees_its_lease(server, monkeypatch):
+    monkeypatch.setattr(_worker_run, "JOURNAL_PATIENCE_S", 0.1)
+    worker, reached = Worker(endpoint=server.endpoint), []
+
+    @worker.handler("echo")
+    def handler(task: Attempt):
+        reached.append(task.step_blocking("a", int))
+
+    async with worker:
+        stream = await server.stream()
+        await stream.accept(protocol_version=5)
+        await stream.lease(make_lease(1))
+        assert (await stream.reports(1, confirm=False))[0].record.name == "a"
+        await stream.send(abort=workers_pb2.Abort(lease=1))
+        assert (await stream.reports(1))[0].cancelled.lease == 1
+        await stream.lease(make_lease(2, journal=1))
+        assert "journal not available" in (await stream.reports(1))[0].nack.reason
+        stream.end()
+    assert not reached
+
+
+async def test_task_functions_fan_out_sleep_and_receive_on_one_slot(cronoq_server):
+    app, ran = App(slots=1), []
+
+    @app.task
+    async def square(number: int) -> int:
+        return number * number
+
+    @app.task
+    def total(count: int, task: Attempt) -> int:
+        task.step_blocking("once", ran.append, count)
+        parts = task.all_blocking(
+            *(task.subtask(square.spec(n), name=str(n)) for n in range(count))
+        )
+        task.sleep_blocking("nap", timedelta(hours=1))
+        return sum(parts) + task.receive_blocking("extra", int)
+
+    async with app.running(worker=True), asyncio.timeout(60):
+        task = await app.submit(total.options(key="total"), 4)
+        while (await app.client.get(task)).status is not TaskStatus.SCHEDULED:
+            await cronoq_server.settle()
+        with blocking.Client(cronoq_server.endpoint) as client:
+            assert [client.signal("total", "extra", 100, id="e") for _ in "12"] == [True, False]
+        await cronoq_server.advance(3600)
+        assert (await task.result(), ran) == (114, [4])
+        entries = (await app.client.detail(task)).entries
+        child = next(entry for entry in entries if entry.kind is EntryKind.SUBTASK)
+        assert (await app.client.get(child.task_id)).starter == task.id
+        results = await app.client.wait_many(["total", child.task_id, task])
+        assert [result.id for result in results] == [task.id, child.task_id, task.id]
+
+
+@pytest.mark.usefixtures("cronoq_server")
+def test_the_agent_example_goes_on_after_a_restart():
+    command = [sys.executable, Path(__file__).parents[2] / "examples" / "agent.py"]
+    first, second = (
+        subprocess.check_output(command, input=answer, text=True, timeout=300)
+        for answer in ("\n", "y\n")
+    )
+    assert (first.count("model reads"), first.count("busy")) == (2, 1)
+    assert second == (
+        "Approve the refund? [y/n] model reads: order 1042 is refunded\n"
+        "Your parcel was lost; order 1042 is refunded.\n"
+    )
