@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -52,6 +53,8 @@ type caller struct {
 	channel    *connection
 	tasks      pb.TasksClient
 	admin      pb.AdminClient
+
+	lacksColumns atomic.Bool // The server has no SubmitColumns.
 
 	// life ends when the client is closed.
 	life context.Context

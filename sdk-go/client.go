@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -214,7 +215,7 @@ func (c *Client) submitBatch(
 		request.Tasks = append(request.Tasks, task)
 	}
 	// With a key on each, a repetition finds the tasks of the first try.
-	answer, err := call(ctx, c.caller, "submit batch", c.caller.tasks.SubmitBatch, request, areKeyed)
+	answer, err := call(ctx, c.caller, "submit batch", c.caller.submitBatch, request, areKeyed)
 	if err != nil {
 		return nil, err
 	}
@@ -275,11 +276,16 @@ func (c *Client) Wait(ctx context.Context, target TaskRef) (TaskResult, error) {
 	return c.waits.result(ctx, id, waiting)
 }
 
+// outboxPoll is the pause between look-ups of a key whose row still waits in an outbox.
+const outboxPoll = 100 * time.Millisecond
+
 // idOf finds the id of a key, with no deadline but the context's.
 func (c *Client) idOf(ctx context.Context, target TaskRef) (uint64, error) {
 	for {
 		info, err := c.Get(ctx, target)
 		switch {
+		case err == nil && info.ID == 0:
+			c.caller.pause(ctx, outboxPoll)
 		case err == nil:
 			return info.ID, nil
 		case errors.Is(ctx.Err(), context.DeadlineExceeded):

@@ -301,7 +301,7 @@ func (c *poolBatcher) try(sending *batch) error {
 	ctx, cancel := context.WithDeadline(c.caller.life, lastDeadline(sending.members))
 	defer cancel()
 	request := &pb.SubmitManyRequest{Tasks: sending.tasks}
-	answer, err := try(ctx, c.caller, c.caller.tasks.SubmitMany, request)
+	answer, err := try(ctx, c.caller, c.caller.submitMany, request)
 	c.record(err)
 	switch {
 	case err == nil:

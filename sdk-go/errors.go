@@ -29,9 +29,9 @@ import (
 //	  ErrTaskUnknown ErrPoolUnknown ErrDependencyUnknown ErrScheduleUnknown ErrResourceNotFound
 //	ErrConflict              the present state forbids it
 //	  ErrReservationConflict ErrWrongShard ErrKeyAmbiguous ErrKeyInUse ErrDependencyImpossible
-//	  ErrNotTerminal
+//	  ErrNotTerminal ErrTaskEnded
 //	ErrExhausted             a limit is reached, try later
-//	  ErrQueueFull ErrShedNone ErrTooManyRequests ErrTooManyStreams ErrRateLimited
+//	  ErrQueueFull ErrShedNone ErrTooManyRequests ErrTooManyStreams ErrRateLimited ErrMailboxFull
 //	ErrUnavailable           nobody can serve it now
 //	  ErrNotLeader ErrStopping ErrStoreUnavailable ErrShardUnavailable
 //	ErrDeadline              the caller's time is up; wraps context.DeadlineExceeded
@@ -86,6 +86,7 @@ var (
 	ErrKeyInUse             = under(ErrConflict, ReasonKeyInUse)
 	ErrDependencyImpossible = under(ErrConflict, ReasonDependencyImpossible)
 	ErrNotTerminal          = under(ErrConflict, ReasonNotTerminal)
+	ErrTaskEnded            = under(ErrConflict, ReasonTaskEnded)
 
 	ErrExhausted       = top("a limit is reached; the same call may pass later")
 	ErrQueueFull       = under(ErrExhausted, ReasonQueueFull)
@@ -93,6 +94,7 @@ var (
 	ErrTooManyRequests = under(ErrExhausted, ReasonTooManyRequests)
 	ErrTooManyStreams  = under(ErrExhausted, ReasonTooManyStreams)
 	ErrRateLimited     = under(ErrExhausted, ReasonRateLimited)
+	ErrMailboxFull     = under(ErrExhausted, ReasonMailboxFull)
 
 	ErrUnavailable      = top("no server could answer")
 	ErrNotLeader        = under(ErrUnavailable, ReasonNotLeader)
@@ -169,6 +171,8 @@ const (
 	ReasonUnsupported             ErrorReason = "unsupported"
 	ReasonIDsExhausted            ErrorReason = "ids_exhausted"
 	ReasonInternal                ErrorReason = "internal"
+	ReasonTaskEnded               ErrorReason = "task_ended"
+	ReasonMailboxFull             ErrorReason = "mailbox_full"
 )
 
 // byReason finds the sentinel of a reason; filled while the sentinels are made.

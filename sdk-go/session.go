@@ -97,7 +97,7 @@ type sentReports struct {
 	number uint64
 	leases []uint64
 	tasks  []uint64
-	write  *pb.WorkerMessage
+	rows   []*pb.Report
 }
 
 type sentBeat struct {
@@ -141,6 +141,7 @@ type session struct {
 	isServing       bool
 	notLeader       bool
 	hasProgress     bool
+	hasColumns      bool
 }
 
 func newSession(register *pb.Register, maxMessageBytes int) *session {
@@ -178,6 +179,7 @@ func (s *session) accepted(
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.version = or(answer.GetProtocolVersion(), 1)
+	s.hasColumns = answer.GetColumns()
 	s.token = answer.GetSessionToken()
 	s.ttl = leaseTTLDefault
 	if answer.LeaseTtlS != nil {
@@ -242,7 +244,7 @@ func (s *session) sendAgain(seen uint64) {
 	}
 	for _, sent := range s.sent {
 		if sent.number > seen {
-			s.write(sent.write)
+			s.writeReports(sent)
 		}
 	}
 }
@@ -264,6 +266,8 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 	switch message := message.GetMessage().(type) {
 	case *pb.ServerMessage_Leases:
 		got.begun = s.begin(message.Leases.GetLeases(), now)
+	case *pb.ServerMessage_LeaseColumns:
+		got.begun = s.begin(unpackLeases(message.LeaseColumns), now)
 	case *pb.ServerMessage_Lease:
 		got.begun = s.begin([]*pb.Lease{message.Lease}, now)
 	case *pb.ServerMessage_Receipt:
@@ -345,7 +349,6 @@ func (s *session) put(ends []endedAttempt) {
 	room := s.room()
 	left := room
 	var filling *sentReports
-	var reports *pb.Reports
 	for _, end := range ends {
 		lease := end.run.message.GetLease()
 		if s.runs[lease] != end.run {
@@ -360,19 +363,19 @@ func (s *session) put(ends []endedAttempt) {
 		report := writeReport(lease, how)
 		size := proto.Size(report) + reportRoom
 		if filling != nil && (size > left || len(filling.leases) >= reportsPerMessage) {
-			s.putReports(filling, reports)
+			s.putReports(filling)
 			filling = nil
 		}
 		if filling == nil {
-			filling, reports, left = &sentReports{}, &pb.Reports{}, room
+			filling, left = &sentReports{}, room
 		}
-		reports.Reports = append(reports.Reports, report)
+		filling.rows = append(filling.rows, report)
 		filling.leases = append(filling.leases, lease)
 		filling.tasks = append(filling.tasks, end.run.message.GetTaskId())
 		left -= size
 	}
 	if filling != nil {
-		s.putReports(filling, reports)
+		s.putReports(filling)
 	}
 }
 
@@ -401,10 +404,10 @@ func (s *session) remember(lease uint64) {
 	s.recentNext = (s.recentNext + 1) % recentMax
 }
 
-func (s *session) putReports(filled *sentReports, reports *pb.Reports) {
+func (s *session) putReports(filled *sentReports) {
 	if s.version < receiptsSince {
 		// Forgotten once written: an old server knows no resume.
-		for _, report := range reports.GetReports() {
+		for _, report := range filled.rows {
 			if s.write != nil {
 				s.write(singleReport(report))
 			}
@@ -412,13 +415,20 @@ func (s *session) putReports(filled *sentReports, reports *pb.Reports) {
 		return
 	}
 	s.reportNumber++
-	reports.Number = s.reportNumber
 	filled.number = s.reportNumber
-	filled.write = &pb.WorkerMessage{Message: &pb.WorkerMessage_Reports{Reports: reports}}
 	s.sent = append(s.sent, filled)
 	if s.write != nil {
-		s.write(filled.write)
+		s.writeReports(filled)
 	}
+}
+
+// writeReports packs anew for each stream: the next server may read no columns.
+func (s *session) writeReports(sent *sentReports) {
+	reports := &pb.Reports{Number: sent.number, Reports: sent.rows}
+	if s.hasColumns {
+		reports.Reports = packReports(sent.rows)
+	}
+	s.write(&pb.WorkerMessage{Message: &pb.WorkerMessage_Reports{Reports: reports}})
 }
 
 // drain is WP-40: no more leases; what arrives late is given back.

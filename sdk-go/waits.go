@@ -240,7 +240,7 @@ func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 	ids := slices.Collect(maps.Keys(stream.targets))
 	w.mu.Unlock()
 	began := time.Now()
-	request := &pb.WaitManyRequest{Ids: ids, TimeoutS: new(slice.Seconds())}
+	request := &pb.WaitManyRequest{Ids: ids, Columns: true, TimeoutS: new(slice.Seconds())}
 	answers, err := w.caller.tasks.WaitMany(withToken(ctx, w.caller.connection.token), request)
 	if err != nil {
 		return false, callError(err)
@@ -255,10 +255,11 @@ func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 		if err != nil {
 			return false, callError(err, headerOf(answers), answers.Trailer())
 		}
-		if len(message.GetResults()) > 0 {
+		results := unpackResults(message)
+		if len(results) > 0 {
 			series.reset()
 		}
-		w.deliver(stream, message.GetResults())
+		w.deliver(stream, results)
 		hasFailedPart = w.noteErrors(message.GetErrors()) || hasFailedPart
 	}
 }

@@ -60,7 +60,7 @@ func newWorkerRun(
 	made.session = newSession(&pb.Register{
 		Pool: options.Pool, Slots: uint32(options.Slots), WorkerName: options.Name,
 		ProtocolVersion: protocolVersion, Labels: options.Labels, Sdk: "go/" + Version,
-		Kinds: handlers.kinds(),
+		Kinds: handlers.kinds(), Columns: true,
 	}, options.MaxMessageBytes)
 	settings := reconnectSettings{
 		endpoint: connection.endpoint, hasToken: connection.token != "",

@@ -5,6 +5,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -116,12 +117,19 @@ pub(crate) struct Caller {
     pub(crate) options: ClientOptions,
     connection: Arc<Connection>,
     closed: CancellationToken,
+    /// The server has no `SubmitColumns`.
+    pub(crate) lacks_columns: AtomicBool,
 }
 
 impl Caller {
     pub(crate) fn new(options: ClientOptions) -> Result<Self> {
         let connection = Arc::new(Connection::new(ConnectOptions::of_client(&options)?));
-        Ok(Self { options, connection, closed: CancellationToken::new() })
+        Ok(Self {
+            options,
+            connection,
+            closed: CancellationToken::new(),
+            lacks_columns: false.into(),
+        })
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -24,6 +24,9 @@ use crate::views::{BulkOutcome, TaskDetail, TaskInfo, TaskResult};
 use crate::waits::SharedWaits;
 use crate::watch::{ListOptions, TaskPages, Watch, WatchOptions};
 
+/// The pause between look-ups of a key whose row still waits in an outbox.
+const OUTBOX_POLL: Duration = Duration::from_millis(100);
+
 /// A client of one cronoq server, or of the balancer in front of several.
 ///
 /// Cheap to clone; clones share the connection and its requests. It belongs to the tokio runtime in
@@ -278,11 +281,7 @@ impl Client {
         let codec = self.caller.options.codec.as_ref();
         let write = |(index, task)| write_spec(task, codec).map_err(|error| error.at_index(index));
         let written = tasks.iter().enumerate().map(write).collect::<Result<_>>()?;
-        // With a key on each, a repetition finds the tasks of the first try.
-        let are_keyed = tasks.iter().all(|task| !task.key.is_empty());
-        let request = proto::SubmitBatchRequest { tasks: written };
-        let answer =
-            self.ask("submit_batch", rpc!(tasks, submit_batch), request, are_keyed).await?;
+        let answer = self.caller.submit_batch(written, self.ends_at()).await?;
         if answer.tasks.len() != tasks.len() {
             return Err(missing("an outcome"));
         }
@@ -360,7 +359,12 @@ impl Client {
     /// Finds the id of a key, however long it takes.
     async fn id_of(&self, key: String) -> Result<u64> {
         let patient = self.with_deadline(FOREVER);
-        patient.get(TaskRef::Key(key)).await.map(|task| task.id)
+        loop {
+            match patient.get(key.as_str()).await?.id {
+                0 => tokio::time::sleep(OUTBOX_POLL).await,
+                id => return Ok(id),
+            }
+        }
     }
 
     /// Waits until all of the tasks have ended and returns their results in order.

@@ -51,7 +51,7 @@ fn succeeded(id: u64, output: &'static [u8]) -> proto::TaskResult {
 }
 
 fn results(results: Vec<proto::TaskResult>) -> proto::TaskResults {
-    proto::TaskResults { results, errors: Vec::new() }
+    proto::TaskResults { results, ..Default::default() }
 }
 
 /// Submits that begin together go out in one request, in order.
@@ -283,7 +283,11 @@ async fn waits_for_unknown_tasks_fail_alone() {
         task: Some(write_ref(TaskRef::Id(1))),
         status: Some(status_message(Code::NotFound, "TASK_UNKNOWN", "no such task")),
     };
-    let message = proto::TaskResults { results: vec![succeeded(2, b"2")], errors: vec![error] };
+    let message = proto::TaskResults {
+        results: vec![succeeded(2, b"2")],
+        errors: vec![error],
+        succeeded: Vec::new(),
+    };
     server.reply("wait_many", Ok(endless(vec![message])));
     let client = client_of(&server);
     let (unknown, known) = soon(async { tokio::join!(client.wait(1), client.wait(2)) }).await;

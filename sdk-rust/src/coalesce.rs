@@ -286,10 +286,9 @@ impl PoolBatcher {
         let Some(last) = batch.entries.iter().map(|(member, _)| member.ends_at).max() else {
             return false;
         };
-        let tasks = batch.entries.iter().map(|(_, task)| task.clone()).collect();
-        let request = proto::SubmitManyRequest { tasks };
+        let tasks = batch.entries.iter().map(|(_, task)| task).collect();
         let left = last.saturating_duration_since(Instant::now());
-        let answer = self.caller.try_once(rpc!(tasks, submit_many), request, left).await;
+        let answer = self.caller.submit_many(tasks, left).await;
         let entries = std::mem::take(&mut batch.entries);
         let mut state = self.state();
         match answer {

@@ -173,6 +173,9 @@ reasons! {
     Unsupported, "unsupported", Unsupported, "The server does not know this call.";
     IdsExhausted, "ids_exhausted", Internal, "The server has no task ids left.";
     Internal, "internal", Internal, "The server failed.";
+    TaskEnded, "task_ended", Conflict, "The task has ended and takes no signals.";
+    MailboxFull, "mailbox_full", Exhausted,
+        "The task has too many unread signals, or its journal is full.";
 }
 
 impl ErrorReason {

@@ -37,6 +37,7 @@ mod attempt;
 mod calls;
 mod client;
 mod coalesce;
+mod columns;
 mod convert;
 mod endpoint;
 mod errors;
@@ -49,6 +50,7 @@ mod options;
 #[cfg(feature = "otel")]
 pub mod otel;
 mod outage;
+mod outbox;
 mod outcome;
 mod payload;
 mod random;
@@ -94,6 +96,7 @@ pub use options::{
     Backoff, ClientOptions, Keepalive, OnAbort, OnConnect, OnDisconnect, OnRedirect, OnSubmit,
     OnSubmitted, Submission, TlsOptions, TraceContext, WorkerOptions,
 };
+pub use outbox::{outbox_text, outbox_text_with};
 pub use payload::{
     Codec, Encoded, JsonCodec, MsgpackCodec, Payload, ReadTyped, Slot, Transform,
     TransformingCodec, Value, ZlibTransform, payload_error,

@@ -91,6 +91,7 @@ pub(crate) fn single_message(report: proto::Report) -> Option<proto::WorkerMessa
         Report::Fail(fail) => Message::Fail(fail),
         Report::Nack(nack) => Message::Nack(nack),
         Report::Cancelled(cancelled) => Message::Cancelled(cancelled),
+        Report::Record(_) | Report::Suspend(_) | Report::Completes(_) => return None,
     };
     Some(proto::WorkerMessage { message: Some(message) })
 }

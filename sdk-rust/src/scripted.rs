@@ -99,7 +99,11 @@ impl WorkStream {
     }
 
     pub(crate) fn receipt(&self, reports: u64, heartbeats: u64) {
-        self.send(FromServer::Receipt(proto::Receipt { reports, heartbeats }));
+        self.send(FromServer::Receipt(proto::Receipt {
+            reports,
+            heartbeats,
+            ..Default::default()
+        }));
     }
 
     /// The next message; `None` when the worker ended its side or is gone.
@@ -321,6 +325,7 @@ pub(crate) fn endless<T: Send + 'static>(items: Vec<T>) -> Many<T> {
 #[tonic::async_trait]
 impl proto::workers_server::Workers for Playing {
     type WorkStream = Many<proto::ServerMessage>;
+    type GetJournalStream = Many<proto::Journal>;
 
     async fn work(
         &self,
@@ -343,6 +348,13 @@ impl proto::workers_server::Workers for Playing {
         let stream = WorkStream { register, metadata, inbound, outbound, confirms_beats: true };
         streams.send(stream).map_err(|_| Status::unavailable("the test is over"))?;
         Ok(Response::new(Box::pin(UnboundedReceiverStream::new(answers))))
+    }
+
+    async fn get_journal(
+        &self,
+        request: Request<proto::GetJournalRequest>,
+    ) -> Result<Response<Self::GetJournalStream>, Status> {
+        self.answer("get_journal", request)
     }
 
     async fn get_output(
@@ -377,6 +389,9 @@ play! {
     submit(SubmitRequest) -> proto::SubmitResponse;
     submit_batch(SubmitBatchRequest) -> proto::SubmitBatchResponse;
     submit_many(SubmitManyRequest) -> proto::SubmitManyResponse;
+    submit_columns(SubmitColumnsRequest) -> proto::SubmitColumnsResponse;
+    signal(SignalRequest) -> proto::SignalResponse;
+    read_feed(ReadFeedRequest) -> proto::FeedPart;
     cancel(CancelRequest) -> proto::CancelResponse;
     retry(RetryRequest) -> proto::RetryResponse;
     bulk(BulkRequest) -> proto::BulkResponse;
@@ -406,6 +421,9 @@ play! {
     pause_pool(PausePoolRequest) -> proto::Empty;
     resume_pool(ResumePoolRequest) -> proto::Empty;
     list_resources(Empty) -> proto::ListResourcesResponse;
+    list_outboxes(Empty) -> proto::ListOutboxesResponse;
+    retry_outbox(RefusedRowsRequest) -> proto::RefusedRowsResponse;
+    drop_outbox(RefusedRowsRequest) -> proto::RefusedRowsResponse;
     set_resource(SetResourceRequest) -> proto::Resource;
 }
 

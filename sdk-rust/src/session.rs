@@ -14,6 +14,7 @@ use prost::Message as _;
 use prost::bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
+use crate::columns::{pack_reports, unpack_leases};
 use crate::convert::duration_of;
 use crate::options::MESSAGE_ROOM;
 use crate::outcome::{Outcome, single_message};
@@ -52,7 +53,7 @@ pub(crate) struct Received {
 
 /// A Reports message without receipt.
 struct Sent {
-    message: proto::WorkerMessage,
+    reports: Vec<proto::Report>,
     /// Lease and task of each report.
     tasks: Vec<(u64, u64)>,
 }
@@ -87,6 +88,7 @@ pub(crate) struct Session {
     opened_at: Moment,
     is_draining: bool,
     has_progress: bool,
+    has_columns: bool,
     pub(crate) is_registered: bool,
     pub(crate) is_serving: bool,
     pub(crate) saw_not_leader: bool,
@@ -118,6 +120,7 @@ impl Session {
             opened_at: Moment::ZERO,
             is_draining: false,
             has_progress: false,
+            has_columns: false,
             is_registered: false,
             is_serving: false,
             saw_not_leader: false,
@@ -149,6 +152,7 @@ impl Session {
         now: Moment,
     ) -> Vec<Arc<RunningAttempt>> {
         self.version = answer.protocol_version.max(1);
+        self.has_columns = answer.columns;
         self.token = answer.session_token.clone();
         self.ttl = answer.lease_ttl_s.map_or(LEASE_TTL_DEFAULT, duration_of);
         if answer.max_message_bytes > 0 {
@@ -209,8 +213,8 @@ impl Session {
             self.sent.clear();
             return;
         }
-        for (_, sent) in self.sent.range(seen.saturating_add(1)..) {
-            self.write(sent.message.clone());
+        for (number, sent) in self.sent.range(seen.saturating_add(1)..) {
+            self.write_reports(*number, &sent.reports);
         }
     }
 
@@ -238,6 +242,9 @@ impl Session {
         let mut received = Received::default();
         match message.message {
             Some(FromServer::Leases(batch)) => self.begin(batch.leases, &mut received, now),
+            Some(FromServer::LeaseColumns(columns)) => {
+                self.begin(unpack_leases(columns), &mut received, now);
+            }
             Some(FromServer::Lease(lease)) => self.begin(vec![lease], &mut received, now),
             Some(FromServer::Receipt(receipt)) => self.confirm(receipt),
             Some(FromServer::Aborts(batch)) => self.abort(&batch.aborts, &mut received),
@@ -385,9 +392,14 @@ impl Session {
         }
         self.report_number += 1;
         let number = self.report_number;
-        let message = worker_message(FromWorker::Reports(proto::Reports { reports, number }));
-        self.write(message.clone());
-        self.sent.insert(number, Sent { message, tasks });
+        self.write_reports(number, &reports);
+        self.sent.insert(number, Sent { reports, tasks });
+    }
+
+    /// Packs anew for each stream: the next server may read no columns.
+    fn write_reports(&self, number: u64, rows: &[proto::Report]) {
+        let reports = if self.has_columns { pack_reports(rows) } else { rows.to_vec() };
+        self.write(worker_message(FromWorker::Reports(proto::Reports { reports, number })));
     }
 
     // --- stopping ----------------------------------------------------------------------------------

@@ -48,7 +48,10 @@ impl Bench {
     }
 
     fn receipt(&mut self, reports: u64, heartbeats: u64) {
-        self.receive(FromServer::Receipt(proto::Receipt { reports, heartbeats }), at(1));
+        self.receive(
+            FromServer::Receipt(proto::Receipt { reports, heartbeats, ..Default::default() }),
+            at(1),
+        );
     }
 
     /// Breaks the stream and registers again with this answer; tells what was lost.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::calls::{Caller, Delays, FOREVER, rpc};
+use crate::columns::unpack_results;
 use crate::convert::{read_result, write_ref};
 use crate::errors::{Error, Result};
 use crate::proto;
@@ -275,6 +276,7 @@ impl SharedWaits {
         let began_at = Instant::now();
         let request = proto::WaitManyRequest {
             ids,
+            columns: true,
             timeout_s: Some(slice.as_secs_f64()),
             ..Default::default()
         };
@@ -282,7 +284,8 @@ impl SharedWaits {
         let mut answers = self.caller.open(rpc!(tasks, wait_many), request).await?;
         let mut has_failed_part = false;
         while let Ok(next) = tokio::time::timeout_at(ends_at, answers.next()).await {
-            let Some(message) = next? else { break };
+            let Some(mut message) = next? else { break };
+            message.results.extend(message.succeeded.into_iter().flat_map(unpack_results));
             if !message.results.is_empty() {
                 delays.reset();
             }

@@ -458,6 +458,7 @@ fn register_of(options: &WorkerOptions, handlers: &Handlers) -> proto::Register 
         resume: None,
         sdk: concat!("rust/", env!("CARGO_PKG_VERSION")).to_owned(),
         kinds: handlers.kinds(),
+        columns: true,
     }
 }
 
