@@ -258,6 +258,13 @@ func (c *Client) SetResource(
 	return readResource(answer), nil
 }
 
+// RestoreResource gives a resource its configured size again.
+func (c *Client) RestoreResource(ctx context.Context, name string) (ResourceInfo, error) {
+	request := &pb.SetResourceRequest{Name: name, Restore: true}
+	answer, err := call(ctx, c.caller, "restore resource", c.caller.admin.SetResource, request, true)
+	return readResource(answer), err
+}
+
 func each[From, To any](items []From, read func(From) To) []To {
 	made := make([]To, len(items))
 	for index, item := range items {
@@ -281,6 +288,7 @@ func readPool(pool *pb.PoolSnapshot) PoolSnapshot {
 			return WorkerGroup{group.GetLabels(), int(group.GetCapacity()), int(group.GetBusy())}
 		}),
 		Paused: pool.GetPaused(), OldestReady: durationOf(pool.GetOldestReadyS()),
+		Ready: pool.GetReady(), Retrying: pool.GetRetrying(), WaitingFor: pool.GetWaitingFor(),
 	}
 }
 
@@ -301,5 +309,6 @@ func readSchedule(schedule *pb.RecurringInfo) ScheduleInfo {
 		NextAt:  instantPtr(schedule.NextUnixNs), LastTaskID: schedule.GetLastTaskId(),
 		Paused: schedule.GetPaused(), Gap: or(Gap(schedule.GetGap()), GapRunAfter),
 		Fold: or(Fold(schedule.GetFold()), FoldFirst), CatchUp: or(CatchUp(schedule.GetCatchUp()), CatchUpLatest),
+		SkippedAt: instantPtr(schedule.SkippedUnixNs), SkipReason: schedule.GetSkipReason(),
 	}
 }

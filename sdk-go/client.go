@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -399,19 +400,22 @@ type BulkOptions struct {
 	DryRun bool
 }
 
-// Bulk cancels or retries the tasks that a filter finds. Without a limit it makes as many requests as
+// Bulk applies an action to the tasks a filter finds. Without a limit it makes as many requests as
 // it takes; with one it makes a single request, and the outcome's NextAfter says where to continue.
 // After an error the outcome counts what was done before it.
 func (c *Client) Bulk(
 	ctx context.Context, action BulkAction, wanted TaskFilter, options BulkOptions,
 ) (BulkOutcome, error) {
 	limit, err := countOf("bulk: limit", options.Limit)
-	if err != nil {
+	if err := cmp.Or(err, wanted.validate()); err != nil {
 		return BulkOutcome{}, err
 	}
 	request := &pb.BulkRequest{
 		Filter: writeFilter(wanted), Action: pb.BulkAction(action),
 		Limit: limit, After: options.After, DryRun: options.DryRun,
+	}
+	if wanted.isSearch() { // A server that would ignore the search sees no action, and refuses.
+		request.Action, request.SearchAction = 0, request.Action
 	}
 	var total BulkOutcome
 	for {

@@ -178,6 +178,8 @@ func writeFilter(wanted TaskFilter) *pb.TaskFilter {
 	return &pb.TaskFilter{
 		Pools: wanted.Pools, Statuses: writeStatuses(wanted.Statuses), Kinds: wanted.Kinds,
 		Keys: wanted.Keys, Tags: wanted.Tags, Tenants: wanted.Tenants, Schedule: wanted.Schedule,
+		Text: wanted.Text, Signature: wanted.Signature, Resource: wanted.Resource,
+		EndedSinceUnixNs: unixNs(wanted.EndedSince), EndedBeforeUnixNs: unixNs(wanted.EndedBefore),
 	}
 }
 
@@ -207,6 +209,7 @@ func readInfo(message *pb.TaskInfo) TaskInfo {
 		Priority: or(Priority(message.GetPriority()), Normal), Tags: message.GetTags(),
 		Labels: message.GetLabels(), Progress: readProgress(message.GetProgress()),
 		WaitingFor: message.GetWaitingFor(), Schedule: message.GetSchedule(),
+		Starter: message.GetStarter(), JournalRows: int(message.GetJournal()), Worker: message.GetWorker(),
 	}
 }
 
@@ -222,7 +225,23 @@ func readEvent(message *pb.StatusEvent) StatusEvent {
 func readDetail(message *pb.TaskDetail) TaskDetail {
 	detail := TaskDetail{
 		Task: readInfo(message.GetInfo()), Spec: readSpec(message.GetSpec()),
-		Children: message.GetChildren(),
+		Children: message.GetChildren(), EntriesOmitted: int(message.GetEntriesOmitted()),
+		Signature: message.GetSignature(),
+	}
+	if queue := message.GetQueue(); queue != nil {
+		detail.Queue = &QueuePosition{
+			Waited: durationOf(queue.GetWaitedS()), Ahead: queue.Ahead, StartIn: durationPtr(queue.StartInS),
+		}
+	}
+	for _, entry := range message.GetEntries() {
+		detail.Entries = append(detail.Entries, JournalEntry{
+			Name: entry.GetName(), Kind: EntryKind(entry.GetKind()), State: EntryState(entry.GetState()),
+			Content: entry.GetContent(), ContentType: entry.GetContentType(),
+			ContentOmitted: entry.GetContentOmitted(), At: instantOf(entry.GetAtUnixNs()),
+			Attempt: int(entry.GetAttempt()), LimitAt: instantPtr(entry.LimitUnixNs),
+			TaskID: entry.GetTaskId(), Status: TaskStatus(entry.GetStatus()),
+			Message: entry.GetMessage(), Signal: entry.GetSignal(),
+		})
 	}
 	for _, attempt := range message.GetAttempts() {
 		detail.Attempts = append(detail.Attempts, AttemptRecord{

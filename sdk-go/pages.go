@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"cmp"
 	"context"
 	"iter"
 	"slices"
@@ -38,7 +39,7 @@ func (p *TaskPages) UnavailableShards() []string { return slices.Clone(p.unavail
 func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 	return func(yield func(TaskInfo, error) bool) {
 		size, err := countOf("list: page size", p.options.PageSize)
-		if err != nil {
+		if err := cmp.Or(err, p.wanted.validate()); err != nil {
 			yield(TaskInfo{}, err)
 			return
 		}
@@ -46,12 +47,17 @@ func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 			Pools: p.wanted.Pools, Statuses: writeStatuses(p.wanted.Statuses),
 			Kinds: p.wanted.Kinds, Keys: p.wanted.Keys, Tags: p.wanted.Tags,
 			Tenants: p.wanted.Tenants, Schedule: p.wanted.Schedule,
+			Text: p.wanted.Text, Signature: p.wanted.Signature, Resource: p.wanted.Resource,
+			EndedSinceUnixNs: unixNs(p.wanted.EndedSince), EndedBeforeUnixNs: unixNs(p.wanted.EndedBefore),
 			After: p.options.After, Limit: size,
 			NewestFirst: p.options.NewestFirst,
 		}
 		for {
 			tasks := p.client.caller.tasks
 			page, err := call(ctx, p.client.caller, "list", tasks.ListTasks, request, true)
+			if err == nil && p.wanted.isSearch() && !page.GetSearched() {
+				err = failure(ErrUnsupported, "list: this server cannot search")
+			}
 			if err != nil {
 				yield(TaskInfo{}, err)
 				return

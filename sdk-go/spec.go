@@ -81,6 +81,8 @@ type BulkAction int32
 const (
 	BulkCancel BulkAction = 1
 	BulkRetry  BulkAction = 2
+	// BulkDelete deletes finished tasks, unless a live task depends on them.
+	BulkDelete BulkAction = 3
 )
 
 // Overlap is what becomes of an occurrence while the one before it is alive.
@@ -238,7 +240,26 @@ type TaskFilter struct {
 	Tenants []string
 	// Schedule: made by the schedule of this name.
 	Schedule string
+
+	// A server that predates the following conditions fails the call rather than ignoring them.
+
+	// Text: part of a key, kind, tag or message; ASCII letters match in any case.
+	Text string
+	// EndedSince: ended at or after this instant.
+	EndedSince time.Time
+	// EndedBefore: ended before this instant.
+	EndedBefore time.Time
+	// Signature: failed with this TaskDetail.Signature.
+	Signature string
+	// Resource: needs this resource, or any value of it.
+	Resource string
 }
+
+func (f TaskFilter) isSearch() bool {
+	return f.Text+f.Signature+f.Resource != "" || !f.EndedSince.IsZero() || !f.EndedBefore.IsZero()
+}
+
+func (f TaskFilter) validate() error { return checkInstants("filter", f.EndedSince, f.EndedBefore) }
 
 // ScheduleSpec is a schedule as the caller wants it; putting it again under the same name replaces
 // it.

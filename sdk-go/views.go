@@ -1,6 +1,10 @@
 package cronoq
 
-import "time"
+import (
+	"time"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
 
 // What a caller is told: tasks, results, events, as plain values. A zero instant means that it is not
 // there (yet).
@@ -35,6 +39,12 @@ type TaskInfo struct {
 	Progress        *Progress
 	WaitingFor      []string
 	Schedule        string
+	// Starter is the task that started this one as a subtask; 0 if none did.
+	Starter uint64
+	// JournalRows counts the rows in its journal.
+	JournalRows int
+	// Worker is the name of the worker that runs it.
+	Worker string
 }
 
 // TaskResult is how a task ended.
@@ -78,6 +88,74 @@ type TaskDetail struct {
 	Attempts []AttemptRecord
 	Parents  []ParentRecord
 	Children []uint64
+	// Entries is its journal, oldest first, unread signals included.
+	Entries []JournalEntry
+	// EntriesOmitted counts the oldest entries that were left out for size.
+	EntriesOmitted int
+	// Queue is nil unless the task is ready.
+	Queue *QueuePosition
+	// Signature is its failure message without numbers and ids, for finding similar failures.
+	Signature string
+}
+
+// QueuePosition is where a ready task stands in its pool's queue.
+type QueuePosition struct {
+	// Waited is the time since it became ready.
+	Waited time.Duration
+	// Ahead estimates how many tasks start before it; nil if unknown.
+	Ahead *uint64
+	// StartIn estimates the time until it starts; nil if unknown.
+	StartIn *time.Duration
+}
+
+// EntryKind is what a journal entry records.
+type EntryKind int32
+
+// The kinds; EntrySignal is an unread signal.
+const (
+	EntryStep    EntryKind = 1
+	EntrySleep   EntryKind = 2
+	EntryReceive EntryKind = 3
+	EntrySubtask EntryKind = 4
+	EntrySignal  EntryKind = 5
+)
+
+// String returns the name in lower case.
+func (k EntryKind) String() string { return word(pb.EntryKind(k).String(), "ENTRY_KIND_") }
+
+// EntryState is the state of a journal entry.
+type EntryState int32
+
+// The states.
+const (
+	EntryOpen     EntryState = 1
+	EntryDone     EntryState = 2
+	EntryTimedOut EntryState = 3
+	EntryFailed   EntryState = 4
+)
+
+// String returns the name in lower case.
+func (s EntryState) String() string { return word(pb.EntryState(s).String(), "ENTRY_STATE_") }
+
+// JournalEntry is one step, wait or unread signal of a task.
+type JournalEntry struct {
+	Name  string
+	Kind  EntryKind
+	State EntryState
+	// Content is the encoded result, payload or output, unless it was omitted for its size.
+	Content        []byte
+	ContentType    string
+	ContentOmitted bool
+	At             time.Time
+	Attempt        int
+	// LimitAt is when the wait ends at the latest.
+	LimitAt time.Time
+	// TaskID and Status are those of a subtask.
+	TaskID  uint64
+	Status  TaskStatus
+	Message string
+	// Signal is what a receive waits for.
+	Signal string
 }
 
 // StatusEvent is one change of a task's status.
@@ -150,6 +228,10 @@ type PoolSnapshot struct {
 	Paused           bool
 	// OldestReady is how long the longest waiting ready task has waited.
 	OldestReady time.Duration
+	Ready       uint64
+	Retrying    uint64
+	// WaitingFor is what the longest waiting ready task waits for.
+	WaitingFor []string
 }
 
 // Totals is what has happened since the leader began.
@@ -229,6 +311,9 @@ type ScheduleInfo struct {
 	Gap        Gap
 	Fold       Fold
 	CatchUp    CatchUp
+	// SkippedAt and SkipReason describe the last skipped occurrence.
+	SkippedAt  time.Time
+	SkipReason string
 }
 
 // ScheduleDetail is all that is known about a schedule. The payload in its template is bytes.

@@ -239,7 +239,15 @@ impl Client {
             permits: size.permits,
             rate: size.rate,
             burst: size.burst,
+            restore: false,
         };
+        self.ask("set_resource", rpc!(admin, set_resource), request, true).await.map(read_resource)
+    }
+
+    /// Gives a resource its configured size again.
+    pub async fn restore_resource(&self, name: impl Into<String>) -> Result<ResourceInfo> {
+        let request =
+            proto::SetResourceRequest { name: name.into(), restore: true, ..Default::default() };
         let answer = self.ask("set_resource", rpc!(admin, set_resource), request, true).await?;
         Ok(read_resource(answer))
     }

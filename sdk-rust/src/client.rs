@@ -12,17 +12,17 @@ use tokio::time::Instant;
 
 use crate::calls::{Answered, Caller, FOREVER, end_of, rpc};
 use crate::coalesce::Coalescer;
-use crate::convert::{missing, read_detail, read_info, write_filter, write_ref, write_spec};
+use crate::convert::{missing, read_detail, read_info, write_ref, write_spec};
 #[cfg(doc)]
 use crate::errors::ErrorKind;
 use crate::errors::{Error, ErrorReason, Result, TaskFailure};
 use crate::options::{ClientOptions, OnSubmitted, Submission};
 use crate::payload;
 use crate::proto;
-use crate::spec::{BulkAction, TaskFilter, TaskRef, TaskSpec, TaskStatus};
-use crate::views::{BulkOutcome, TaskDetail, TaskInfo, TaskResult};
+use crate::spec::{TaskRef, TaskSpec, TaskStatus};
+use crate::views::{TaskDetail, TaskInfo, TaskResult};
 use crate::waits::SharedWaits;
-use crate::watch::{ListOptions, TaskPages, Watch, WatchOptions};
+use crate::watch::{Watch, WatchOptions};
 
 /// The pause between look-ups of a key whose row still waits in an outbox.
 const OUTBOX_POLL: Duration = Duration::from_millis(100);
@@ -36,7 +36,7 @@ pub struct Client {
     pub(crate) caller: Arc<Caller>,
     submits: Arc<Coalescer>,
     waits: Arc<SharedWaits>,
-    deadline: Duration,
+    pub(crate) deadline: Duration,
 }
 
 impl fmt::Debug for Client {
@@ -304,25 +304,6 @@ impl Client {
         read_detail(self.ask("detail", rpc!(tasks, describe), request, true).await?)
     }
 
-    /// Lists tasks in id order.
-    #[must_use]
-    pub fn list(&self, wanted: &TaskFilter, options: ListOptions) -> TaskPages {
-        let filter = write_filter(wanted);
-        let request = proto::ListTasksRequest {
-            pools: filter.pools,
-            statuses: filter.statuses,
-            after: options.after,
-            limit: options.page_size,
-            kinds: filter.kinds,
-            keys: filter.keys,
-            tags: filter.tags,
-            tenants: filter.tenants,
-            schedule: filter.schedule,
-            newest_first: options.newest_first,
-        };
-        TaskPages::new(Arc::clone(&self.caller), request, self.deadline)
-    }
-
     /// Watches tasks change; reconnects and resumes by itself, for ever.
     #[must_use]
     pub fn watch(&self, options: WatchOptions) -> Watch {
@@ -450,41 +431,6 @@ impl Client {
         let request = proto::DeleteRequest { task: Some(write_ref(target.into())) };
         let answer = self.ask("delete", rpc!(tasks, delete), request, true).await?;
         Ok(answer.deleted)
-    }
-
-    /// Cancels or retries the tasks that a filter finds. Without a limit it makes as many requests as
-    /// it takes; with one it makes a single request, and `next_after` says where to continue.
-    pub async fn bulk(
-        &self,
-        action: BulkAction,
-        wanted: &TaskFilter,
-        options: BulkOptions,
-    ) -> Result<BulkOutcome> {
-        let mut request = proto::BulkRequest {
-            filter: Some(write_filter(wanted)),
-            action: action.number(),
-            limit: options.limit,
-            after: options.after,
-            dry_run: options.dry_run,
-        };
-        let mut total =
-            BulkOutcome { matched: 0, changed: 0, next_after: 0, unavailable_shards: Vec::new() };
-        loop {
-            let answer =
-                self.ask("bulk", rpc!(tasks, bulk), request.clone(), options.dry_run).await?;
-            total.matched += answer.matched;
-            total.changed += answer.changed;
-            total.next_after = answer.next_after;
-            for shard in answer.unavailable_shards {
-                if !total.unavailable_shards.contains(&shard) {
-                    total.unavailable_shards.push(shard);
-                }
-            }
-            if options.limit > 0 || answer.next_after <= request.after {
-                return Ok(total);
-            }
-            request.after = answer.next_after;
-        }
     }
 }
 

@@ -14,6 +14,7 @@ use crate::proto;
 use crate::proto::submit_outcome::Outcome as SubmitOutcome;
 use crate::scripted::{ScriptedServer, endless, many, refusal, soon, status_message};
 use crate::{Dep, TaskSpec};
+use crate::{ListOptions, TaskFilter};
 
 fn options(server: &ScriptedServer) -> ClientOptions {
     let millisecond = Duration::from_millis(1);
@@ -375,7 +376,8 @@ async fn listings_read_all_pages() {
     let task = |id| proto::TaskInfo { id, status, ..Default::default() };
     for (tasks, next_after) in [(vec![task(1)], 1), (vec![], 5), (vec![task(6)], 0)] {
         let unavailable_shards = vec!["north".to_owned()];
-        let page = proto::ListTasksResponse { tasks, next_after, unavailable_shards };
+        let page =
+            proto::ListTasksResponse { tasks, next_after, unavailable_shards, searched: false };
         server.reply("list_tasks", Ok(page));
     }
     let wanted = TaskFilter { kinds: vec!["k".to_owned()], ..TaskFilter::default() };

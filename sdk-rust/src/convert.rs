@@ -11,8 +11,9 @@ use crate::spec::{
     ScheduleSpec, TaskFilter, TaskRef, TaskSpec, TaskStatus,
 };
 use crate::views::{
-    AttemptRecord, ParentRecord, PoolSnapshot, Progress, ResourceInfo, ScheduleInfo, StatusEvent,
-    TaskDetail, TaskInfo, TaskResult, Totals, WorkerGroup, WorkerInfo,
+    AttemptRecord, EntryKind, EntryState, JournalEntry, ParentRecord, PoolSnapshot, Progress,
+    QueuePosition, ResourceInfo, ScheduleInfo, StatusEvent, TaskDetail, TaskInfo, TaskResult,
+    Totals, WorkerGroup, WorkerInfo,
 };
 
 // --- scalars ---------------------------------------------------------------------------------------
@@ -160,6 +161,7 @@ pub(crate) fn write_filter(wanted: &TaskFilter) -> proto::TaskFilter {
         tags: write_map(&wanted.tags),
         tenants: wanted.tenants.clone(),
         schedule: wanted.schedule.clone(),
+        ..Default::default()
     }
 }
 
@@ -219,6 +221,9 @@ pub(crate) fn read_info(message: proto::TaskInfo) -> Result<TaskInfo> {
         progress: message.progress.map(read_progress),
         waiting_for: message.waiting_for,
         schedule: message.schedule,
+        starter: (message.starter != 0).then_some(message.starter),
+        journal_rows: message.journal,
+        worker: message.worker,
     })
 }
 
@@ -292,6 +297,32 @@ pub(crate) fn read_detail(message: proto::TaskDetail) -> Result<TaskDetail> {
         attempts: message.attempts.into_iter().map(read_attempt).collect(),
         parents: message.parents.into_iter().map(read_parent).collect(),
         children: message.children,
+        entries: message.entries.into_iter().filter_map(read_entry).collect(),
+        entries_omitted: message.entries_omitted,
+        queue: message.queue.map(|queue| QueuePosition {
+            waited: duration_of(queue.waited_s),
+            ahead: queue.ahead,
+            start_in: maybe_duration(queue.start_in_s),
+        }),
+        signature: message.signature,
+    })
+}
+
+/// `None` for a kind or state of a newer server.
+fn read_entry(message: proto::JournalEntry) -> Option<JournalEntry> {
+    Some(JournalEntry {
+        name: message.name,
+        kind: EntryKind::from_number(message.kind)?,
+        state: EntryState::from_number(message.state)?,
+        content: (!message.content_omitted).then(|| message.content.into()),
+        content_type: message.content_type,
+        at: instant_of(message.at_unix_ns),
+        attempt: message.attempt,
+        limit_at: maybe_instant(message.limit_unix_ns),
+        task_id: (message.task_id != 0).then_some(message.task_id),
+        status: TaskStatus::from_number(message.status),
+        message: message.message,
+        signal: message.signal,
     })
 }
 
@@ -340,6 +371,9 @@ pub(crate) fn read_pool(message: proto::PoolSnapshot) -> PoolSnapshot {
         groups: message.groups.into_iter().map(read_group).collect(),
         paused: message.paused,
         oldest_ready: duration_of(message.oldest_ready_s),
+        ready: message.ready,
+        retrying: message.retrying,
+        waiting_for: message.waiting_for,
     }
 }
 
@@ -408,6 +442,8 @@ pub(crate) fn read_schedule(message: proto::RecurringInfo) -> ScheduleInfo {
         gap: Gap::from_number(message.gap).unwrap_or(Gap::RunAfter),
         fold: Fold::from_number(message.fold).unwrap_or(Fold::First),
         catch_up: CatchUp::from_number(message.catch_up).unwrap_or(CatchUp::Latest),
+        skipped_at: maybe_instant(message.skipped_unix_ns),
+        skip_reason: message.skip_reason,
     }
 }
 

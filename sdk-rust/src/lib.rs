@@ -58,6 +58,7 @@ mod reconnect;
 mod running_attempt;
 #[cfg(test)]
 mod scripted;
+mod search;
 mod session;
 mod shutdown;
 mod spec;
@@ -101,15 +102,17 @@ pub use payload::{
     Codec, Encoded, JsonCodec, MsgpackCodec, Payload, ReadTyped, Slot, Transform,
     TransformingCodec, Value, ZlibTransform, payload_error,
 };
+pub use search::TaskSearch;
 pub use spec::{
     BulkAction, CatchUp, Dep, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, RetryPolicy,
     ScheduleSpec, TaskFilter, TaskRef, TaskSpec, TaskStatus, new_key,
 };
 pub use tokio_util::sync::CancellationToken;
 pub use views::{
-    AttemptRecord, BackfillOutcome, BulkOutcome, Gathered, ParentRecord, PoolSnapshot, Progress,
-    ResourceInfo, ScheduleDetail, ScheduleInfo, Snapshot, StatusEvent, TaskDetail, TaskInfo,
-    TaskResult, Totals, WorkerGroup, WorkerInfo,
+    AttemptRecord, BackfillOutcome, BulkOutcome, EntryKind, EntryState, Gathered, JournalEntry,
+    ParentRecord, PoolSnapshot, Progress, QueuePosition, ResourceInfo, ScheduleDetail,
+    ScheduleInfo, Snapshot, StatusEvent, TaskDetail, TaskInfo, TaskResult, Totals, WorkerGroup,
+    WorkerInfo,
 };
 pub use watch::{ListOptions, TaskPages, Watch, WatchOptions};
 pub use worker::Worker;

@@ -392,6 +392,7 @@ play! {
     submit_columns(SubmitColumnsRequest) -> proto::SubmitColumnsResponse;
     signal(SignalRequest) -> proto::SignalResponse;
     read_feed(ReadFeedRequest) -> proto::FeedPart;
+    list_failures(ListTasksRequest) -> proto::ListFailuresResponse;
     cancel(CancelRequest) -> proto::CancelResponse;
     retry(RetryRequest) -> proto::RetryResponse;
     bulk(BulkRequest) -> proto::BulkResponse;
@@ -424,6 +425,9 @@ play! {
     list_outboxes(Empty) -> proto::ListOutboxesResponse;
     retry_outbox(RefusedRowsRequest) -> proto::RefusedRowsResponse;
     drop_outbox(RefusedRowsRequest) -> proto::RefusedRowsResponse;
+    get_load(GetLoadRequest) -> proto::GetLoadResponse;
+    get_history(GetHistoryRequest) -> proto::GetHistoryResponse;
+    list_servers(Empty) -> proto::ListServersResponse;
     set_resource(SetResourceRequest) -> proto::Resource;
 }
 

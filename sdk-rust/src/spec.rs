@@ -68,6 +68,7 @@ macro_rules! wire_enum {
         }
     };
 }
+pub(crate) use wire_enum;
 
 wire_enum! {
     /// The class of a task; higher classes go first.
@@ -437,7 +438,12 @@ mod tests {
         check::<crate::proto::TaskStatus>(TaskStatus::ALL.iter().map(|v| v.number()));
         check::<crate::proto::EdgeCond>(EdgeCond::ALL.iter().map(|v| v.number()));
         check::<crate::proto::MissPolicy>(MissPolicy::ALL.iter().map(|v| v.number()));
-        check::<crate::proto::BulkAction>(BulkAction::ALL.iter().map(|v| v.number()));
+        check::<crate::proto::BulkAction>(
+            BulkAction::ALL
+                .iter()
+                .map(|v| v.number())
+                .chain([crate::proto::BulkAction::Delete.into()]),
+        );
         check::<crate::proto::Overlap>(Overlap::ALL.iter().map(|v| v.number()));
         check::<crate::proto::Gap>(Gap::ALL.iter().map(|v| v.number()));
         check::<crate::proto::Fold>(Fold::ALL.iter().map(|v| v.number()));

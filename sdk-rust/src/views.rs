@@ -3,11 +3,13 @@
 //! `None` means not there (yet). Ids are 64 bits.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Deref;
 use std::time::{Duration, SystemTime};
 
 use crate::spec::{
-    CatchUp, EdgeCond, Fold, Gap, Overlap, Priority, ScheduleSpec, TaskRef, TaskSpec, TaskStatus,
+    CatchUp, EdgeCond, Fold, Gap, Numbered, Overlap, Priority, ScheduleSpec, TaskRef, TaskSpec,
+    TaskStatus, wire_enum,
 };
 
 /// What a running handler said last.
@@ -63,6 +65,12 @@ pub struct TaskInfo {
     pub waiting_for: Vec<String>,
     /// The schedule that made it, empty if none did.
     pub schedule: String,
+    /// The task that started it as a subtask.
+    pub starter: Option<u64>,
+    /// Rows in its journal.
+    pub journal_rows: u32,
+    /// Name of the worker that runs it; empty if it is not running.
+    pub worker: String,
 }
 
 /// How a task ended.
@@ -127,6 +135,88 @@ pub struct TaskDetail {
     pub parents: Vec<ParentRecord>,
     /// Tasks that depend on it, the first ones.
     pub children: Vec<u64>,
+    /// Its journal, oldest first, unread signals included.
+    pub entries: Vec<JournalEntry>,
+    /// How many of the oldest entries were left out for size.
+    pub entries_omitted: u32,
+    /// Its position in the queue, while it is ready.
+    pub queue: Option<QueuePosition>,
+    /// Its failure message without numbers and ids, for finding similar failures.
+    pub signature: String,
+}
+
+/// Where a ready task stands in its pool's queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueuePosition {
+    /// Time since it became ready.
+    pub waited: Duration,
+    /// Estimated number of tasks that start before it.
+    pub ahead: Option<u64>,
+    /// Estimated time until it starts.
+    pub start_in: Option<Duration>,
+}
+
+wire_enum! {
+    /// What a journal entry records.
+    #[non_exhaustive]
+    EntryKind {
+        /// The result of a step.
+        Step = 1, "step";
+        /// A wait for time.
+        Sleep = 2, "sleep";
+        /// A wait for a signal.
+        Receive = 3, "receive";
+        /// A wait for another task.
+        Subtask = 4, "subtask";
+        /// An unread signal.
+        Signal = 5, "signal";
+    }
+}
+
+wire_enum! {
+    /// The state of a journal entry.
+    #[non_exhaustive]
+    EntryState {
+        /// A wait that is not over, or an unread signal.
+        Open = 1, "open";
+        /// It has its result.
+        Done = 2, "done";
+        /// The wait reached its limit.
+        TimedOut = 3, "timed_out";
+        /// The step failed permanently, or the subtask did not succeed.
+        Failed = 4, "failed";
+    }
+}
+
+/// One step, wait or unread signal of a task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JournalEntry {
+    /// Its name.
+    pub name: String,
+    /// What it records.
+    pub kind: EntryKind,
+    /// Its latest state.
+    pub state: EntryState,
+    /// The encoded result, payload or output; `None` if it was left out for its size.
+    pub content: Option<Vec<u8>>,
+    /// Content type of the content.
+    pub content_type: String,
+    /// When it reached this state.
+    pub at: SystemTime,
+    /// The attempt that wrote it.
+    pub attempt: u32,
+    /// When the wait ends at the latest.
+    pub limit_at: Option<SystemTime>,
+    /// The subtask.
+    pub task_id: Option<u64>,
+    /// How the subtask ended.
+    pub status: Option<TaskStatus>,
+    /// Why it failed.
+    pub message: String,
+    /// The signal that a receive waits for.
+    pub signal: String,
 }
 
 /// One change of a task's status.
@@ -254,6 +344,12 @@ pub struct PoolSnapshot {
     pub paused: bool,
     /// How long the longest waiting ready task has waited.
     pub oldest_ready: Duration,
+    /// Tasks that are ready.
+    pub ready: u64,
+    /// Tasks that wait for their next attempt.
+    pub retrying: u64,
+    /// What the longest waiting ready task waits for.
+    pub waiting_for: Vec<String>,
 }
 
 /// What has happened since the leader began.
@@ -388,6 +484,10 @@ pub struct ScheduleInfo {
     pub fold: Fold,
     /// Occurrences that were missed.
     pub catch_up: CatchUp,
+    /// When an occurrence was last skipped.
+    pub skipped_at: Option<SystemTime>,
+    /// Why it was skipped.
+    pub skip_reason: String,
 }
 
 /// All that is known about a schedule. The payload in its template is bytes.

@@ -208,12 +208,14 @@ impl TaskPages {
     pub(crate) fn new(
         caller: Arc<Caller>,
         request: proto::ListTasksRequest,
+        is_search: bool,
         deadline: Duration,
     ) -> Self {
         let unavailable_shards = Arc::new(Mutex::new(BTreeSet::new()));
         let state = Listing {
             caller,
             request: Some(request),
+            is_search,
             deadline,
             tasks: VecDeque::new(),
             unavailable_shards: Arc::clone(&unavailable_shards),
@@ -260,6 +262,7 @@ struct Listing {
     caller: Arc<Caller>,
     /// For the next page; `None` after the last one.
     request: Option<proto::ListTasksRequest>,
+    is_search: bool,
     deadline: Duration,
     tasks: VecDeque<proto::TaskInfo>,
     unavailable_shards: Arc<Mutex<BTreeSet<String>>>,
@@ -276,6 +279,10 @@ impl Listing {
             let call =
                 self.caller.call("list", rpc!(tasks, list_tasks), request.clone(), true, ends_at);
             let page = match call.await {
+                Ok(page) if self.is_search && !page.searched => {
+                    let text = "list: this server cannot search";
+                    return Some((Err(Error::of(ErrorReason::Unsupported, text)), self));
+                }
                 Ok(page) => page,
                 Err(error) => return Some((Err(error), self)),
             };
