@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from cronoq_server.api.access.auth import PERMISSIONS, Operation, Role
+from cronoq_server.api.access.auth import PERMISSIONS, SHARED, Operation, Role
 from cronoq_server.api.rpc import OPERATIONS
 
 MINE, OTHER, NOWHERE = "mine", "other", "nowhere"
@@ -20,7 +20,7 @@ TARGETS = (MINE, OTHER, NOWHERE)
 NAMES_POOL = frozenset(
     {
         *("Submit", "SubmitBatch", "SubmitMany", "ListTasks", "Bulk", "Watch", "WatchBatches"),
-        *("SubmitColumns", "Work", "AddRecurring", "PausePool", "ResumePool"),
+        *("ListFailures", "SubmitColumns", "Work", "AddRecurring", "PausePool", "ResumePool"),
     }
 )
 NAMES_TASK = frozenset(
@@ -32,7 +32,7 @@ NAMES_SCHEDULE = frozenset(
         *("BackfillRecurring", "PreviewRecurring"),
     }
 )
-UNKNOWN_POOL_IS_EMPTY = frozenset({"ListTasks", "Bulk", "Watch", "WatchBatches"})
+UNKNOWN_POOL_IS_EMPTY = frozenset({"ListTasks", "ListFailures", "Bulk", "Watch", "WatchBatches"})
 """Methods that look for tasks in a pool: in one that is not there, they find none."""
 
 
@@ -92,8 +92,10 @@ def expected(who: Credential, method: str, pool: str) -> str:
     operation = OPERATIONS[method]
     if operation not in PERMISSIONS[who.role]:
         return "ROLE_NOT_ALLOWED"
-    if operation is Operation.SET_RESOURCE:
-        return "POOL_NOT_ALLOWED" if who.is_limited else "OK"
+    if operation in SHARED and who.is_limited:
+        return "POOL_NOT_ALLOWED"
+    if method in ("RetryOutbox", "DropOutbox"):
+        return "INVALID_FIELD"  # there is no outbox
     hidden = pool == NOWHERE or (who.is_limited and pool == OTHER)
     if method in NAMES_POOL:
         if who.is_limited and pool != MINE:

@@ -223,3 +223,13 @@ async def test_figures_for_prometheus(web: httpx.AsyncClient) -> None:
     assert "cronoq_leader 1.0" in answer.text
     answer = await web.get("/metrics", headers={"accept": "application/openmetrics-text"})
     assert answer.headers["content-type"].startswith("application/openmetrics-text")
+
+
+async def test_one_value_of_a_resource_is_resized_and_restored(serve):
+    """A value may hold what a path would split at."""
+    edge = await serve("[[resources]]\nname = 'calls'\npermits = 2\nper_value = true\n")
+    path = "/v1/resources/calls:a%2Fb"
+    async with browsing(edge) as web:
+        assert (await web.put(path, json={"permits": 5})).json()["permits"] == 5
+        assert (await web.put(path, json={"permits": 5, "restore": True})).status_code == 400
+        assert (await web.put(path, json={"restore": True})).json()["permits"] == 2

@@ -56,6 +56,11 @@ def request(method: str, target: Target) -> Any:
             task=key(target.done), feed=task_pb2.FEED_LIVE, wait_s=0
         ),
         "GetJournal": lambda: workers_pb2.GetJournalRequest(lease=1),
+        "ListFailures": lambda: tasks_pb2.ListTasksRequest(pools=pools),
+        "GetLoad": admin_pb2.GetLoadRequest,
+        "GetHistory": admin_pb2.GetHistoryRequest,
+        "RetryOutbox": lambda: admin_pb2.RefusedRowsRequest(name="o", all=True),
+        "DropOutbox": lambda: admin_pb2.RefusedRowsRequest(name="o", all=True),
         "Cancel": lambda: tasks_pb2.CancelRequest(task=key(target.live)),
         "Retry": lambda: tasks_pb2.RetryRequest(task=key(target.done)),
         "Delete": lambda: tasks_pb2.DeleteRequest(task=key(target.done)),

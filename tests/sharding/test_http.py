@@ -178,3 +178,20 @@ async def test_a_batch_too_large_to_forward_is_too_large(shards):
     async with web(await shards("[limits]\nmax_message_bytes = 262144\n"), "cpu") as client:
         tasks = [{"pool": "llm", "payload_text": "x" * 100_000}] * 30
         assert refused(await client.post("/v1/batches", json={"tasks": tasks}))[1] == "too_large"
+
+
+async def test_searches_span_shards(cluster):
+    """Listing, cancelling and deleting touch only what the search finds."""
+    async with web(cluster, "cpu") as client:
+        for pool in ("default", "llm"):
+            for key in ("Invoice", "other"):
+                await submit(client, pool=pool, key=f"{key}-{pool}")
+        assert len((await client.get("/v1/tasks?text=invoice")).json()["tasks"]) == 2
+        for action, search in (
+            ("cancel", {"text": "invoice"}),
+            ("delete", {"ended_since_unix_ns": 1}),
+        ):
+            order = {"action": action, "filter": {"pools": ["llm"], **search}}
+            assert (await client.post("/v1/bulk", json=order)).json()["changed"] == 1
+        left = (await client.get("/v1/tasks?pool=llm")).json()["tasks"]
+        assert [task["key"] for task in left] == ["other-llm"]

@@ -4,8 +4,8 @@ Rules a change must keep:
 
 1. A scrape asks the engine once, whatever number of families it fills; scrapes within a second
    share one reading, so that nobody can make work by asking often.
-2. Labels are names that the configuration gives, never what callers choose: no keys, tags or
-   tenants, and no values of `per_value` resources.
+2. Labels are names that the configuration gives, never what callers choose: no keys or tags.
+   Tenants and values of `per_value` resources appear only if `Metrics.top` asks for the busiest.
 3. Counts begin anew with each leadership, as Prometheus expects of a restarted process.
 4. A leader whose store does not answer says so: what only the engine knows is left out then, and
    nobody waits for it longer than a scrape may take.
@@ -38,14 +38,16 @@ from prometheus_client.registry import Collector
 from cronoq_server.engine import (
     SECOND,
     ErrorReason,
+    GetLoad,
     Instant,
-    ListResources,
+    LoadView,
     PoolView,
     Priority,
     ResourceView,
     SnapshotQuery,
     SnapshotView,
     Spread,
+    Status,
 )
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.refusals import Refused
@@ -87,6 +89,9 @@ FAMILIES: Final = (
     _gauge("leader", "1 while this process leads and may be sent calls, else 0."),
     _gauge("can_lead", "1 while this process leads or could take over, else 0."),
     _gauge("certificate_expiry_timestamp_seconds", "When the certificate expires; +Inf if none."),
+    _gauge("replicas_ready", "Other servers of this store that lead or could take over."),
+    _gauge("settings_differing", "Settings in which another server of this store differs."),
+    _gauge("settings_awaiting_restart", "Reloaded settings that take effect only after a restart."),
     _gauge("epoch", "The fencing epoch of this leadership."),
     _gauge("shard_unavailable", "1 while another shard does not answer this server.", "peer"),
     _gauge("outbox_up", "1 while the outbox can be relayed, else 0.", "outbox"),
@@ -109,6 +114,12 @@ FAMILIES: Final = (
     _counter("tasks_submitted", "Tasks admitted."),
     _counter("tasks_dispatched", "Attempts handed to workers.", "pool"),
     _counter("tasks_finished", "Tasks that ended, by how.", "status"),
+    _gauge("tasks_ready", "Tasks that could start now.", "pool"),
+    _counter("pool_tasks_finished", "Tasks that ended, by pool and how.", "pool", "status"),
+    _gauge("tenant_tasks_pending", "Pending tasks of the busiest tenants.", "pool", "tenant"),
+    _gauge("tenant_tasks_running", "Running tasks of the busiest tenants.", "pool", "tenant"),
+    _counter("tenant_tasks_failed", "Failed tasks of the busiest tenants.", "pool", "tenant"),
+    _counter("tenant_slot_seconds", "Slot time used by the busiest tenants.", "pool", "tenant"),
     _counter("retries", "Attempts that were followed by another."),
     _counter("timeouts", "Attempts ended by their time limit."),
     _counter("lease_expiries", "Attempts given up because their worker fell silent."),
@@ -151,18 +162,22 @@ class Reading(msgspec.Struct, frozen=True):
         at: Wall instant of the snapshot.
         driver: The leader's driver; None on a standby.
         view: Its snapshot; None without `driver`, and while its store does not answer.
-        resources: Its resources, with `view`.
+        load: Its resources and busiest tenants, with `view`.
     """
 
     ready: bool
     at: Instant = 0
     driver: Driver | None = None
     view: SnapshotView | None = None
-    resources: tuple[ResourceView, ...] = ()
+    load: LoadView | None = None
 
 
 class Metrics:
-    """The metrics of one process."""
+    """The metrics of one process.
+
+    Attributes:
+        top: How many of the busiest tenants and resource values get series of their own.
+    """
 
     def __init__(
         self,
@@ -183,6 +198,7 @@ class Metrics:
             gauges: Values by family name that a process reports whether or not it leads.
             outboxes: Values by family name and outbox.
         """
+        self.top = 0
         self._leader = leader
         self._is_ready = is_ready
         self._registry = CollectorRegistry()
@@ -220,7 +236,7 @@ class Metrics:
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S):
                 view = await driver.inbox.ask(SnapshotQuery)
-                resources = await driver.inbox.ask(ListResources)
+                load = await driver.inbox.ask(lambda call: GetLoad(call, self.top))
         except TimeoutError:
             return Reading(self._is_ready(), now.wall, driver)
         except Refused as refused:
@@ -228,9 +244,8 @@ class Metrics:
                 return Reading(False)
             return Reading(self._is_ready(), now.wall, driver)
         assert isinstance(view, SnapshotView)
-        assert isinstance(resources, tuple)
-        shown = tuple(r for r in resources if isinstance(r, ResourceView))
-        reading = Reading(self._is_ready(), now.wall, driver, view, shown)
+        assert isinstance(load, LoadView)
+        reading = Reading(self._is_ready(), now.wall, driver, view, load)
         self._shared = (now.mono, reading)
         return reading
 
@@ -269,11 +284,12 @@ class _Readings(Collector):
         for name, values in self._outboxes().items():
             yield _many(name, [((outbox,), value) for outbox, value in values.items()])
         yield from _of_driver(reading.driver)
-        if reading.view is None:
+        if reading.view is None or reading.load is None:
             return
         yield from _of_tasks(reading.view)
         yield from _of_pools(reading.view.pools, reading.at)
-        yield from _of_resources(reading.resources)
+        yield from _of_resources(reading.load.resources)
+        yield from _of_tenants(reading.load)
 
 
 def _new(name: str) -> Metric:
@@ -354,6 +370,12 @@ def _of_pools(pools: tuple[PoolView, ...], at: Instant) -> Iterator[Metric]:
     yield _spreads(
         "wake_seconds", [((pool.name,), pool.woke) for pool in pools if pool.woke.counts]
     )
+    yield each("tasks_ready", lambda pool: pool.by_status[Status.READY])
+    ends = [status for status in Status if status >= Status.SUCCEEDED]
+    yield _many(
+        "pool_tasks_finished",
+        [((pool.name, end.name.lower()), pool.by_status[end]) for pool in pools for end in ends],
+    )
     yield each("workers", lambda pool: pool.workers_connected)
     yield each("slots", lambda pool: pool.capacity)
     yield each("slots_busy", lambda pool: pool.busy)
@@ -373,10 +395,24 @@ def _age(since: Instant | None, at: Instant) -> float:
 
 
 def _of_resources(resources: tuple[ResourceView, ...]) -> Iterator[Metric]:
-    shared = [resource for resource in resources if not resource.per_value]
-    semaphores = [resource for resource in shared if resource.kind == "semaphore"]
-    buckets = [resource for resource in shared if resource.kind == "token_bucket"]
+    semaphores = [resource for resource in resources if resource.kind == "semaphore"]
+    buckets = [resource for resource in resources if resource.kind == "token_bucket"]
     yield _many("resource_permits", [((r.name,), r.permits) for r in semaphores])
     yield _many("resource_held", [((r.name,), r.held) for r in semaphores])
-    yield _many("resource_tokens", [((r.name,), r.tokens / TOKEN) for r in buckets])
-    yield _many("resource_waiting", [((r.name,), r.waiting) for r in shared])
+    yield _many(
+        "resource_tokens", [((r.name,), r.tokens / TOKEN) for r in buckets if _has_tokens(r)]
+    )
+    yield _many("resource_waiting", [((r.name,), r.waiting) for r in resources])
+
+
+def _has_tokens(bucket: ResourceView) -> bool:
+    """A bucket that counts per value has none itself; its values do."""
+    return not bucket.per_value or ":" in bucket.name
+
+
+def _of_tenants(load: LoadView) -> Iterator[Metric]:
+    tenants = [((one.pool, one.tenant), one) for one in load.tenants]
+    yield _many("tenant_tasks_pending", [(labels, one.pending) for labels, one in tenants])
+    yield _many("tenant_tasks_running", [(labels, one.running) for labels, one in tenants])
+    yield _many("tenant_tasks_failed", [(labels, one.failed) for labels, one in tenants])
+    yield _many("tenant_slot_seconds", [(labels, one.used / SECOND) for labels, one in tenants])

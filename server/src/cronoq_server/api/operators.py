@@ -114,17 +114,26 @@ class OperatorCalls:
 
     async def set_resource(self, request: admin_pb2.SetResourceRequest) -> admin_pb2.Resource:
         """Resizes a resource."""
-        name = validators.name(request.name, "name")
+        name = validators.resource(request.name, "name")
         permits = request.permits if request.HasField("permits") else None
         rate = admin.read_rate(request.rate) if request.HasField("rate") else None
         burst = (
             validators.at_least_one(request.burst, "burst") if request.HasField("burst") else None
         )
+        if request.restore and (permits, rate, burst) != (None, None, None):
+            raise validators.conflict("restore", "permits, rate and burst")
         view = await self._engine.ask(
-            ResourceView, lambda call: ResizeResource(call, name, permits, rate, burst)
+            ResourceView,
+            lambda call: ResizeResource(call, name, permits, rate, burst, restore=request.restore),
         )
         audit.record(
-            caller(), Operation.SET_RESOURCE, resource=name, permits=permits, rate=rate, burst=burst
+            caller(),
+            Operation.SET_RESOURCE,
+            resource=name,
+            permits=permits,
+            rate=rate,
+            burst=burst,
+            restore=request.restore,
         )
         response = admin_pb2.Resource()
         admin.fill_resource(response, view)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 
@@ -12,7 +13,7 @@ from cronoq_server.api.backend import Call, Messages, Stream
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient, Specs
 from cronoq_server.api.messages import columns, journal, validators, write
-from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.messages.read import SpecReader, is_search
 from cronoq_server.engine import (
     SECOND,
     Admitted,
@@ -38,6 +39,9 @@ from cronoq_server.engine import (
 )
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchStream
+
+SEARCH_FOR_S = 0.03
+"""How long a listing goes on past empty pages, which a rare filter gives many of."""
 
 
 class TaskCalls:
@@ -188,6 +192,8 @@ class TaskCalls:
             TaskDetail, lambda call: Get(call, target, detail=True, scope=who.pools)
         )
         response = write.detail_response(detail, self._bytes_max)
+        if who.tenant is not None and response.HasField("queue"):
+            response.queue.ClearField("ahead")  # it counts the tasks of other tenants
         if detail.journal:
             journal.add_entries(response, detail.journal, self._bytes_max)
         return response
@@ -224,14 +230,24 @@ class TaskCalls:
     async def list_tasks(self, request: tasks_pb2.ListTasksRequest) -> tasks_pb2.ListTasksResponse:
         """One page of tasks."""
         who, wanted = self._own_filter(request)
-        page = await self._engine.list_tasks(
-            wanted, request.after, request.limit, newest_first=request.newest_first, scope=who.pools
-        )
-        return write.list_response(page, self._bytes_max)
+        loop, after = asyncio.get_running_loop(), request.after
+        until = loop.time() + SEARCH_FOR_S
+        while True:
+            page = await self._engine.list_tasks(
+                wanted, after, request.limit, newest_first=request.newest_first, scope=who.pools
+            )
+            after = page.next_after
+            if page.tasks or not after or loop.time() >= until:
+                break
+        response = write.list_response(page, self._bytes_max)
+        response.searched = is_search(request)
+        return response
 
     async def bulk(self, request: tasks_pb2.BulkRequest) -> tasks_pb2.BulkResponse:
-        """Cancels or redrives one page of tasks."""
-        action = BulkAction(validators.choice(request.action, tuple(BulkAction), "action"))
+        """Cancels, redrives or deletes one page of tasks."""
+        action = BulkAction(
+            validators.choice(request.action or request.search_action, tuple(BulkAction), "action")
+        )
         who, wanted = self._own_filter(request.filter)
         size, after = self._engine.page_size(request.limit), request.after
         done = await self._engine.ask(

@@ -13,6 +13,7 @@ from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.feeds import FeedCalls
+from cronoq_server.api.insight import InsightCalls
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.operators import OperatorCalls
 from cronoq_server.api.outbox.wiring import with_outboxes
@@ -38,6 +39,7 @@ class Api(NamedTuple):
         backend: The calls in messages, over all shards.
         outboxes: The outboxes, for the server to configure and run.
         feeds: Logs and live output of this server's own shard.
+        insight: History and replicas, for the server to keep current.
         shard: The name of this server's shard; empty without shards.
     """
 
@@ -45,6 +47,7 @@ class Api(NamedTuple):
     reader: SpecReader
     backend: Backend
     outboxes: Outboxes
+    insight: InsightCalls
     feeds: Feeds
     shard: str = ""
 
@@ -81,19 +84,25 @@ def build_api(
     """
     engine, reader = EngineClient(limits, leader), SpecReader(limits, pools)
     feeds = Feeds()
-    backend, shards = local_backend(engine, reader, feeds), None
+    insight = InsightCalls(engine)
+    backend, shards = local_backend(engine, reader, insight, feeds), None
     if sharding is not None:
         shards = ShardClient(backend, *sharding, engine, reader)
         backend = all_shards(shards)
     backend, outboxes = with_outboxes(backend, engine, reader, pools, shards)
-    return Api(engine, reader, backend, outboxes, feeds, shards.own.name if shards else "")
+    return Api(engine, reader, backend, outboxes, insight, feeds, shards.own.name if shards else "")
 
 
-def local_backend(engine: EngineClient, reader: SpecReader, feeds: Feeds) -> Backend:
+def local_backend(
+    engine: EngineClient, reader: SpecReader, insight: InsightCalls, feeds: Feeds
+) -> Backend:
     """The calls as this server's own shard answers them."""
     tasks, operators = TaskCalls(engine, reader), OperatorCalls(engine, reader)
     return Backend(
-        calls=tasks.calls() | operators.calls() | FeedCalls(engine, reader, feeds).calls(),
+        calls=tasks.calls()
+        | operators.calls()
+        | insight.calls(tasks.list_tasks)
+        | FeedCalls(engine, reader, feeds).calls(),
         streams=tasks.streams(),
         check_worker=lambda pool: require_pools(caller(), pool),
     )

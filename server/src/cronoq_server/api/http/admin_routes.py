@@ -138,7 +138,11 @@ class AdminRoutes:
         call.query(NoQuery)
         size = call.body(ResourceSize)
         request = admin_pb2.SetResourceRequest(
-            name=_name(call), permits=size.permits, rate=size.rate, burst=size.burst
+            name=call.path["name"],
+            restore=size.restore,
+            permits=size.permits,
+            rate=size.rate,
+            burst=size.burst,
         )
         return answers.json(serialize.resource(await self._calls["SetResource"](request)))
 

@@ -222,6 +222,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             method="PUT",
             path="/v1/resources/{name}",
             serve=admin.set_resource,
+            takes_slashes=True,
             summary="Resize a resource; holds until its configured size changes",
             group=CAPACITY,
             body=requests.ResourceSize,

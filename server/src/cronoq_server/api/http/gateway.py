@@ -110,7 +110,8 @@ def application(
     )
     routes = all_routes(backend, reader)
     for route in routes:
-        _add(app, route.path, route.method, route.__call__)
+        path = route.path.removesuffix("}") + ":path}" if route.takes_slashes else route.path
+        _add(app, path, route.method, route.__call__)
     described = document(version, routes)
 
     async def openapi(request: Request) -> Response:

@@ -54,7 +54,7 @@ FoldName: TypeAlias = Literal["first", "last", "both"]
 CatchUpName: TypeAlias = Literal["latest", "none", "all"]
 EntryKindName: TypeAlias = Literal["step", "sleep", "receive", "subtask", "signal"]
 EntryStateName: TypeAlias = Literal["open", "done", "timed_out", "failed"]
-ActionName: TypeAlias = Literal["cancel", "retry"]
+ActionName: TypeAlias = Literal["cancel", "retry", "delete"]
 
 
 def _numbers(enum: type[IntEnum]) -> dict[str, int]:

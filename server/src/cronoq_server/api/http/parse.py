@@ -20,6 +20,7 @@ from cronoq_server.api.http.requests import (
     NewSchedule,
     NewTask,
     SchedulePreview,
+    Search,
     TaskFilter,
     TaskOptions,
 )
@@ -237,7 +238,26 @@ def filter_message(wanted: TaskFilter) -> tasks_pb2.TaskFilter:
         tags=wanted.tags,
         tenants=wanted.tenants,
         schedule=wanted.schedule,
+        text=wanted.text,
+        signature=wanted.signature,
+        resource=wanted.resource,
+        ended_since_unix_ns=_instant(wanted.ended_since_unix_ns, "ended_since_unix_ns"),
+        ended_before_unix_ns=_instant(wanted.ended_before_unix_ns, "ended_before_unix_ns"),
     )
+
+
+def _instant(given: names.Whole | None, field: str) -> int | None:
+    return None if given is None else names.instant(given, field)
+
+
+def list_request(query: ListQuery) -> tasks_pb2.ListTasksRequest:
+    """The request that a listing's query means."""
+    # The filter's fields have the same numbers in both messages.
+    wanted = filter_message(query_filter(query))
+    request = tasks_pb2.ListTasksRequest.FromString(wanted.SerializeToString())
+    request.after = names.whole(query.after, "after", validators.ID_MAX)
+    request.limit, request.newest_first = query.limit, query.newest_first
+    return request
 
 
 def query_filter(query: ListQuery) -> TaskFilter:
@@ -261,6 +281,7 @@ def query_filter(query: ListQuery) -> TaskFilter:
         tags=tags,
         tenants=query.tenant,
         schedule=query.schedule,
+        **{name: getattr(query, name) for name in Search.__struct_fields__},
     )
 
 

@@ -142,7 +142,17 @@ class BatchHead(Request, kw_only=True):
     atomic: bool = True
 
 
-class TaskFilter(Request, kw_only=True):
+class Search(Request, kw_only=True):
+    """The conditions that a filter and a listing's query have under the same names."""
+
+    text: Annotated[str, Meta(description="Part of a key, kind, tag or message.")] = ""
+    signature: Annotated[str, Meta(description="Signature of the message.")] = ""
+    resource: Annotated[str, Meta(description="Needs this resource, or a value of it.")] = ""
+    ended_since_unix_ns: Annotated[Whole | None, Meta(description="Ended then or later.")] = None
+    ended_before_unix_ns: Annotated[Whole | None, Meta(description="Ended earlier.")] = None
+
+
+class TaskFilter(Search):
     """Which tasks are meant: those that meet every condition that is given."""
 
     pools: Annotated[list[str], Meta(description="Any of these.")] = []
@@ -214,6 +224,7 @@ class ResourceSize(Request, kw_only=True):
     permits: Annotated[Uint32 | None, Meta(description="Of a semaphore.")] = None
     rate: Annotated[float | None, Meta(description="Tokens per second of a bucket.")] = None
     burst: Annotated[Uint32 | None, Meta(description="Most tokens of a bucket.")] = None
+    restore: Annotated[bool, Meta(description="Back to the configured size instead.")] = False
 
 
 class RefusedRows(Request, kw_only=True):
@@ -272,7 +283,7 @@ class KeyWaitQuery(WaitQuery, kw_only=True):
     key: Annotated[str, Meta(description="The key.")]
 
 
-class ListQuery(Request, kw_only=True):
+class ListQuery(Search):
     """Which tasks to list. Conditions may be repeated: any of them, and of tags all."""
 
     pool: list[str] = []

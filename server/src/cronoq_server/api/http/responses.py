@@ -87,6 +87,7 @@ class Task(Answer, kw_only=True):
     labels: dict[str, str] = {}
     progress: Progress | None = None
     waiting_for: Annotated[list[str], Meta(description="What it lacks, in words.")] = []
+    worker: Annotated[str | None, Meta(description="The worker that runs it.")] = None
     starter: Annotated[Digits | None, Meta(description="The task whose subtask it is.")] = None
     journal: Annotated[Counted, Meta(description="Rows in its journal.")] = 0
     unavailable_shards: Shards = []
@@ -249,6 +250,14 @@ class Signalled(Answer, kw_only=True):
     duplicate: Annotated[bool, Meta(description="Whether the task had one with this id already.")]
 
 
+class QueuePosition(Answer, kw_only=True):
+    """Where a ready task stands in its pool's queue."""
+
+    waited_s: Annotated[float, Meta(description="Since it became ready.")]
+    ahead: Annotated[Counted | None, Meta(description="Estimated tasks before it.")] = None
+    start_in_s: Annotated[float | None, Meta(description="Estimated time to its start.")] = None
+
+
 class TaskDetail(Answer, kw_only=True):
     """Everything known of a task."""
 
@@ -257,6 +266,8 @@ class TaskDetail(Answer, kw_only=True):
     attempts: list[Attempt]
     parents: list[Parent]
     children: Annotated[list[Digits], Meta(description="The first 100.")]
+    queue: Annotated[QueuePosition | None, Meta(description="If it is ready.")] = None
+    signature: Annotated[str | None, Meta(description="Of its message, for searches.")] = None
     entries: Annotated[list[JournalEntry], Meta(description="Its journal, oldest first.")] = []
     entries_omitted: Annotated[Counted, Meta(description="Older entries that did not fit.")] = 0
     unavailable_shards: Shards = []
@@ -299,6 +310,8 @@ class Schedule(Answer, kw_only=True):
     paused: bool
     next_unix_ns: Annotated[Digits | None, Meta(description="Absent: never again.")] = None
     last_task_id: Digits | None = None
+    skipped_unix_ns: Annotated[Digits | None, Meta(description="The last skip.")] = None
+    skip_reason: str | None = None
 
 
 class ScheduleDetail(Answer, kw_only=True):
@@ -387,6 +400,9 @@ class Pool(Answer, kw_only=True):
     workers_connected: Counted
     groups: list[WorkerGroup]
     oldest_ready_s: float
+    ready: Counted
+    retrying: Counted
+    waiting_for: Annotated[list[str], Meta(description="What its oldest ready task lacks.")]
 
 
 class Pools(Answer, kw_only=True):

@@ -163,6 +163,7 @@ class Route:
         example: A body, as JSON would have it.
         headers: Request headers that it knows, with what they mean.
         mirrors: Methods of the gRPC contract that it offers; the first decides which role may call.
+        takes_slashes: Whether the variable at the path's end may contain slashes.
         submits: Whether it submits tasks.
         body_is_optional: Whether the body may be left out.
     """
@@ -180,6 +181,7 @@ class Route:
     headers: Mapping[str, str] = field(default_factory=dict)
     mirrors: tuple[str, ...]
     submits: bool = False
+    takes_slashes: bool = False
     body_is_optional: bool = False
 
     async def __call__(self, request: Request) -> Response:

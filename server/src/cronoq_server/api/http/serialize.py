@@ -22,7 +22,7 @@ from cronoq_server.sharding.answers import read_status
 T = TypeVar("T")
 
 
-def _converter(
+def converter(
     message_type: type[Message], shape: type[T], **special: Callable[[Any], Any]
 ) -> Callable[[Any], T]:
     """Makes the function that turns a message into its JSON struct.
@@ -66,7 +66,8 @@ def _sorted_dict(entries: Any) -> dict[str, Any]:
     return {name: entries[name] for name in sorted(entries)}
 
 
-def _each(convert: Callable[[Any], T]) -> Callable[[Iterable[Any]], list[T]]:
+def each(convert: Callable[[Any], T]) -> Callable[[Iterable[Any]], list[T]]:
+    """Makes the converter of a repeated field."""
     return lambda values: [convert(value) for value in values]
 
 
@@ -130,7 +131,7 @@ def _retry(message: task_pb2.RetryPolicy) -> responses.RetryPolicy:
     return policy
 
 
-task: Final = _converter(
+task: Final = converter(
     task_pb2.TaskInfo,
     responses.Task,
     id=str,
@@ -139,11 +140,11 @@ task: Final = _converter(
     priority=names.PRIORITY_WORDS.get,
     progress=_progress,
 )
-event: Final = _converter(
+event: Final = converter(
     task_pb2.StatusEvent, responses.Event, id=str, status=_status, progress=_progress
 )
-bulked: Final = _converter(tasks_pb2.BulkResponse, responses.Bulked, next_after=digits)
-_entry_fields: Final = _converter(
+bulked: Final = converter(tasks_pb2.BulkResponse, responses.Bulked, next_after=digits)
+_entry_fields: Final = converter(
     task_pb2.JournalEntry,
     responses.JournalEntry,
     kind=names.ENTRY_KIND_WORDS.get,
@@ -151,16 +152,17 @@ _entry_fields: Final = _converter(
     task_id=str,
     status=_status,
 )
-_attempt: Final = _converter(task_pb2.Attempt, responses.Attempt)
-_retry_fields: Final = _converter(task_pb2.RetryPolicy, responses.RetryPolicy)
-_result_fields: Final = _converter(task_pb2.TaskResult, responses.Result, id=str, status=_status)
-_spec_fields: Final = _converter(
+_queue: Final = converter(task_pb2.QueuePosition, responses.QueuePosition)
+_attempt: Final = converter(task_pb2.Attempt, responses.Attempt)
+_retry_fields: Final = converter(task_pb2.RetryPolicy, responses.RetryPolicy)
+_result_fields: Final = converter(task_pb2.TaskResult, responses.Result, id=str, status=_status)
+_spec_fields: Final = converter(
     task_pb2.TaskSpec,
     responses.Spec,
     priority=names.PRIORITY_WORDS.get,
     on_miss=names.MISS_POLICY_WORDS.get,
     retry=_retry,
-    deps=_each(lambda dep: responses.Dep(**_named(dep.target), cond=_condition(dep.cond))),
+    deps=each(lambda dep: responses.Dep(**_named(dep.target), cond=_condition(dep.cond))),
 )
 
 
@@ -204,6 +206,8 @@ def detail(message: task_pb2.TaskDetail) -> responses.TaskDetail:
         ],
         children=[str(child) for child in message.children],
         entries=[_entry(entry) for entry in message.entries],
+        queue=_queue(message.queue) if message.HasField("queue") else None,
+        signature=message.signature or None,
         entries_omitted=message.entries_omitted,
     )
 
@@ -222,7 +226,7 @@ def wait_error(error: tasks_pb2.WaitError) -> responses.WaitLine:
 
 # Schedules
 
-_schedule: Final = _converter(
+_schedule: Final = converter(
     admin_pb2.RecurringInfo,
     responses.Schedule,
     overlap=names.OVERLAP_WORDS.get,
@@ -231,14 +235,14 @@ _schedule: Final = _converter(
     catch_up=names.CATCH_UP_WORDS.get,
     last_task_id=str,
 )
-schedules: Final = _converter(
-    admin_pb2.ListRecurringResponse, responses.Schedules, schedules=_each(_schedule)
+schedules: Final = converter(
+    admin_pb2.ListRecurringResponse, responses.Schedules, schedules=each(_schedule)
 )
-backfilled: Final = _converter(
+backfilled: Final = converter(
     admin_pb2.BackfillRecurringResponse, responses.Backfilled, next_unix_ns=digits
 )
-occurrences: Final = _converter(
-    admin_pb2.PreviewRecurringResponse, responses.Occurrences, at_unix_ns=_each(str)
+occurrences: Final = converter(
+    admin_pb2.PreviewRecurringResponse, responses.Occurrences, at_unix_ns=each(str)
 )
 
 
@@ -260,38 +264,38 @@ def _classes(counts: list[int]) -> responses.Classes:
     return responses.Classes(critical=critical, high=high, normal=normal, low=low)
 
 
-_pool: Final = _converter(
+_pool: Final = converter(
     admin_pb2.PoolSnapshot,
     responses.Pool,
     pending_by_class=_classes,
-    groups=_each(_converter(admin_pb2.WorkerGroup, responses.WorkerGroup)),
+    groups=each(converter(admin_pb2.WorkerGroup, responses.WorkerGroup)),
 )
-pools: Final = _converter(admin_pb2.ListPoolsResponse, responses.Pools, pools=_each(_pool))
-resource: Final = _converter(admin_pb2.Resource, responses.Resource)
-resources: Final = _converter(
-    admin_pb2.ListResourcesResponse, responses.Resources, resources=_each(resource)
+pools: Final = converter(admin_pb2.ListPoolsResponse, responses.Pools, pools=each(_pool))
+resource: Final = converter(admin_pb2.Resource, responses.Resource)
+resources: Final = converter(
+    admin_pb2.ListResourcesResponse, responses.Resources, resources=each(resource)
 )
-workers: Final = _converter(
+workers: Final = converter(
     admin_pb2.ListWorkersResponse,
     responses.Workers,
-    workers=_each(_converter(admin_pb2.WorkerInfo, responses.Worker, id=str)),
+    workers=each(converter(admin_pb2.WorkerInfo, responses.Worker, id=str)),
 )
-snapshot: Final = _converter(
+snapshot: Final = converter(
     admin_pb2.SnapshotResponse,
     responses.Snapshot,
-    pools=_each(_pool),
-    totals=_converter(admin_pb2.Totals, responses.Totals),
-    resources=_each(resource),
+    pools=each(_pool),
+    totals=converter(admin_pb2.Totals, responses.Totals),
+    resources=each(resource),
 )
 
 
 # Outboxes
 
-_outbox: Final = _converter(
+_outbox: Final = converter(
     admin_pb2.OutboxInfo,
     responses.Outbox,
-    refused_rows=_each(_converter(admin_pb2.RefusedRow, responses.RefusedRow)),
+    refused_rows=each(converter(admin_pb2.RefusedRow, responses.RefusedRow)),
 )
-outboxes: Final = _converter(
-    admin_pb2.ListOutboxesResponse, responses.Outboxes, outboxes=_each(_outbox)
+outboxes: Final = converter(
+    admin_pb2.ListOutboxesResponse, responses.Outboxes, outboxes=each(_outbox)
 )

@@ -11,6 +11,7 @@ from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import requests, responses
 from cronoq_server.api.http.admin_table import operator_routes
 from cronoq_server.api.http.feed_routes import feed_routes
+from cronoq_server.api.http.insight_routes import insight_routes
 from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Handler, Route, answered
 from cronoq_server.api.http.streams import EVENTS, LINES, StreamRoutes
 from cronoq_server.api.http.task_routes import By, TaskRoutes
@@ -49,6 +50,7 @@ def all_routes(backend: Backend, reader: SpecReader) -> list[Route]:
         *feed_routes(backend, reader),
         *_many(tasks, streams),
         *operator_routes(backend),
+        *insight_routes(backend),
     ]
 
 
@@ -243,7 +245,7 @@ def _many(tasks: TaskRoutes, streams: StreamRoutes) -> list[Route]:
             method="POST",
             path="/v1/bulk",
             serve=tasks.bulk,
-            summary="Cancel or redrive one page of tasks",
+            summary="Cancel, redrive or delete one page of tasks",
             group=TASKS,
             body=requests.BulkOrder,
             example={"action": "retry", "filter": {"statuses": ["dead_lettered"]}, "limit": 100},

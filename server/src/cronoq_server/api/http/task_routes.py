@@ -254,13 +254,7 @@ class TaskRoutes:
 
     async def list_tasks(self, call: Call) -> Response:
         """One page of tasks."""
-        query = call.query(ListQuery)
-        message = parse.filter_message(parse.query_filter(query))
-        # The filter's fields have the same numbers in both messages.
-        request = tasks_pb2.ListTasksRequest.FromString(message.SerializeToString())
-        request.after = names.whole(query.after, "after", validators.ID_MAX)
-        request.limit, request.newest_first = query.limit, query.newest_first
-        page = await self._calls["ListTasks"](request)
+        page = await self._calls["ListTasks"](parse.list_request(call.query(ListQuery)))
         shown, following = self._fitting(page.tasks, page.next_after)
         reply = Reply(
             b'{"tasks":[%s],"next_after":%s,"unavailable_shards":%s}'

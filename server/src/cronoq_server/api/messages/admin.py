@@ -22,6 +22,7 @@ from cronoq_server.engine import (
     ResourceView,
     ScheduleSpec,
     SnapshotView,
+    Status,
     StoredSchedule,
     TaskSpec,
     WorkerView,
@@ -120,6 +121,9 @@ def fill_schedule(target: admin_pb2.RecurringInfo, stored: StoredSchedule) -> No
     target.paused = stored.paused
     if stored.next_at is not None:
         target.next_unix_ns = stored.next_at
+    if stored.skipped_at is not None:
+        target.skipped_unix_ns = stored.skipped_at
+        target.skip_reason = stored.skip_reason
     if stored.last_task:
         target.last_task_id = stored.last_task
 
@@ -219,6 +223,9 @@ def _fill_pool(target: admin_pb2.PoolSnapshot, pool: PoolView, now: Instant) -> 
     target.failed = pool.failed
     target.workers_connected = pool.workers_connected
     target.paused = pool.paused
+    target.ready = pool.by_status[Status.READY]
+    target.retrying = pool.by_status[Status.RETRYING]
+    target.waiting_for.extend(pool.waiting_for)
     for name in _POOL_FIGURES:
         setattr(target, name, getattr(pool, name))
     target.wait_p50_s, target.wait_p90_s, target.wait_p99_s = pool.waits

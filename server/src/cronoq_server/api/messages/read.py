@@ -141,6 +141,11 @@ class SpecReader:
             tags=validators.pairs(request.tags, "tags", NAMES_MAX),
             tenants=tuple(validators.name(tenant, "tenants") for tenant in request.tenants),
             schedule=validators.name(request.schedule, "schedule") if request.schedule else "",
+            text=validators.search(request.text, "text"),
+            signature=validators.search(request.signature, "signature"),
+            resource=request.resource and validators.resource(request.resource, "resource"),
+            ended_since=_instant(request, "ended_since_unix_ns"),
+            ended_before=_instant(request, "ended_before_unix_ns"),
         )
 
     def references(
@@ -322,6 +327,16 @@ class SpecReader:
                 total += _field_size(taken) - taken - 4
             specs.append(TaskSpec(pool, kind, payload, content_type, priority, key))
         return specs if total == size else None
+
+
+def is_search(request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter) -> bool:
+    """Whether a filter has a search field, which older servers ignore."""
+    by_time = request.HasField("ended_since_unix_ns") or request.HasField("ended_before_unix_ns")
+    return by_time or bool(request.text or request.signature or request.resource)
+
+
+def _instant(request: Message, field: str) -> int | None:
+    return validators.instant(getattr(request, field), field) if request.HasField(field) else None
 
 
 def read_wait(seconds: float | None, field: str, most_s: float) -> int:

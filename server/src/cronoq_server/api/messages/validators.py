@@ -120,6 +120,17 @@ def word(text: str, field: str, *, empty: bool = False, limit: int = LABEL_MAX) 
     return text
 
 
+def search(text: str, field: str) -> str:
+    """Checks a text to search for, which may be anything that a message can hold.
+
+    Raises:
+        Refused: It is too long, or holds NUL.
+    """
+    if len(text) > LABEL_MAX:
+        raise invalid(field, f"has {len(text)} characters, the limit is {LABEL_MAX}", LABEL_MAX)
+    return text and key(text, field, 4 * LABEL_MAX)
+
+
 def resource(text: str, field: str) -> str:
     """Checks what a task asks of: a resource's name, or `name:value` of one that counts per value.
 

@@ -17,6 +17,7 @@ from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.task_fields import FIELDS, fill_reference
 from cronoq_server.engine import (
     SCHEDULE_TAG,
+    SECOND,
     Admitted,
     Page,
     Pairs,
@@ -24,11 +25,13 @@ from cronoq_server.engine import (
     Progress,
     Refusal,
     Result,
+    Status,
     StatusEvent,
     TaskDetail,
     TaskRef,
     TaskSpec,
     TaskView,
+    signature,
 )
 from cronoq_server.runtime.watchers import WatchBatch
 
@@ -83,6 +86,8 @@ def fill_info(target: task_pb2.TaskInfo, view: TaskView) -> None:
 
 def _fill_marks(target: task_pb2.TaskInfo, view: TaskView) -> None:
     spec = view.spec
+    if view.worker:
+        target.worker = view.worker
     if spec.starter:
         target.starter = spec.starter
     if view.journal_rows:
@@ -208,6 +213,13 @@ def detail_response(detail: TaskDetail, bytes_max: int) -> task_pb2.TaskDetail:
         fill_reference(entry.task, parent.target)
         entry.cond = parent.condition  # type: ignore[assignment]
         entry.status = parent.status  # type: ignore[assignment]
+    if (queue := detail.queue) is not None:
+        response.queue.waited_s = queue.waited / SECOND
+        response.queue.ahead = queue.ahead
+        if queue.start_in is not None:
+            response.queue.start_in_s = queue.start_in / SECOND
+    if detail.view.message or detail.view.status in (Status.FAILED, Status.DEAD_LETTERED):
+        response.signature = signature(detail.view.message)
     response.children.extend(detail.children)
     for attempt in detail.attempts:
         _fill_attempt(response.attempts.add(), attempt)

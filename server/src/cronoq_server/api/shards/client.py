@@ -141,7 +141,7 @@ class ShardClient:
             with self.engine.limiter.request():
                 return await self.remotes[shard.name].ask(method, request)
         except Refused as refused:
-            if refused.refusal.reason not in LOST:
+            if refused.refusal.reason not in (*LOST, ErrorReason.UNSUPPORTED):
                 raise
             call_context().add_missing([shard.name])
             return None

@@ -13,9 +13,11 @@ from google.protobuf.message import Message
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.backend import Backend
-from cronoq_server.api.call_context import caller, missing_shards
+from cronoq_server.api.call_context import call_context, caller, missing_shards
 from cronoq_server.api.feeds import feed_wait_s
+from cronoq_server.api.insight import list_failures
 from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.read import is_search
 from cronoq_server.api.shards import streams, submits
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.remote import METHODS
@@ -49,6 +51,10 @@ def all_shards(shards: ShardClient) -> Backend:
         "Bulk": _bulk,
         "GetOutput": _own_shard,
         "Snapshot": _summed,
+        "ListFailures": _list_failures,
+        "GetLoad": _summed,
+        "GetHistory": _summed,
+        "ListServers": _summed,
         "ListWorkers": _summed,
         "ListPools": _summed,
         "ListResources": _summed,
@@ -206,7 +212,7 @@ async def _list_tasks(
     route = shards.fan_out(OnAll(shards.reader.filter(request).pools))
     after, size = request.after, shards.engine.page_size(request.limit)
     bytes_max = shards.engine.limits.max_message_bytes - PAGE_MARGIN
-    page = tasks_pb2.ListTasksResponse()
+    page = tasks_pb2.ListTasksResponse(searched=is_search(request))
     passed = 0  # the cursor behind the shards that are in the page
     for shard in _from_cursor(route.ask, after, request.newest_first):
         if len(page.tasks) >= size:
@@ -216,6 +222,9 @@ async def _list_tasks(
         request.limit = size - len(page.tasks)
         part = await shards.ask_part(shard, method, request)
         if part is None:
+            continue
+        if page.searched and not part.searched:  # an older server, which ignored the search
+            call_context().add_missing([shard.name])
             continue
         if page.tasks and page.ByteSize() + part.ByteSize() > bytes_max:
             page.next_after = passed
@@ -228,6 +237,10 @@ async def _list_tasks(
     return page
 
 
+async def _list_failures(shards: ShardClient, _method: str, request: Any) -> Any:
+    return await list_failures(partial(_list_tasks, shards, "ListTasks"), request)
+
+
 async def _bulk(
     shards: ShardClient, method: str, request: tasks_pb2.BulkRequest
 ) -> tasks_pb2.BulkResponse:
@@ -235,6 +248,10 @@ async def _bulk(
     route = shards.fan_out(OnAll(shards.reader.filter(request.filter).pools))
     left = _from_cursor(route.ask, request.after, newest_first=False)
     response = tasks_pb2.BulkResponse()
+    if request.action and is_search(request.filter):
+        # An older server must refuse this, not ignore the search and change every task.
+        request.search_action = request.action
+        request.ClearField("action")
     if left:
         if not _holds(left[0], request.after):
             request.after = 0
