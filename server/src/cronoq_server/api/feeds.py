@@ -90,7 +90,7 @@ class FeedCalls:
     ) -> tasks_pb2.FeedPart:
         loop, key = asyncio.get_running_loop(), task.key
         until = loop.time() + wait_s
-        with self._feeds.subscribed(feed, key) as changed:
+        with self._feeds.readers.subscribed(feed, key) as changed:
             while True:
                 if not self._feeds.enabled:
                     self._engine.leader()  # a server that no longer leads says that instead
@@ -104,7 +104,7 @@ class FeedCalls:
                     raise Refused(task.refusal)
                 if ended or loop.time() >= until:
                     return tasks_pb2.FeedPart(task_id=key[0], ended=ended)  # type: ignore[arg-type]
-                if not changed.is_set():
+                if not task.ended:
                     task = self._await_end(task)
                     timer = loop.call_at(until, changed.set)
                     try:
@@ -134,7 +134,8 @@ class FeedCalls:
         finally:
             task.waiting = None
             del self._awaited[task_id]
-            self._feeds.wake(task.key)
+            for feed in (LOG, LIVE):
+                self._feeds.readers.wake(feed, task.key)
 
 
 def feed_wait_s(reader: SpecReader, request: tasks_pb2.ReadFeedRequest) -> float:

@@ -1,4 +1,4 @@
-"""All feeds of a leader: adding, reading, waking readers, and moving logs to the archive.
+"""All feeds of a leader: adding, reading, and moving logs to the archive.
 
 Rules a change must keep:
 
@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NoReturn
 
 from cronoq_server.config import FeedsConfig
 from cronoq_server.feeds.archive import Archive, Volumes
-from cronoq_server.feeds.blocks import LIVE, LOG, Block, Key, Position, before_last
+from cronoq_server.feeds.blocks import LOG, Block, Key, Position, before_last
 from cronoq_server.feeds.memory import Memory
+from cronoq_server.feeds.readers import Readers
 from cronoq_server.runtime.refusals import unreachable
 from cronoq_server.stores.base import StoreError
 
@@ -36,11 +37,12 @@ class Feeds:
     """Disabled and empty outside of `serving`.
 
     Attributes:
+        readers: Those who wait for entries.
         unconfirmed: What to call, and with which number, once all lines so far are stored.
     """
 
     def __init__(self) -> None:
-        self._readers: dict[tuple[int, Key], set[asyncio.Event]] = {}
+        self.readers = Readers()
         self._reset(FeedsConfig(enabled=False), None)
 
     def _reset(self, config: FeedsConfig, archive: Archive | None) -> None:
@@ -73,7 +75,7 @@ class Feeds:
             "feed_memory_bytes": self._logs.size + self._live.size,
             "feed_stored_bytes": 0 if self._archive is None else self._archive.size,
             "feed_storing_paused": int(self._is_paused),
-            "feed_readers": sum(map(len, self._readers.values())),
+            "feed_readers": len(self.readers),
         }
 
     @asynccontextmanager
@@ -117,8 +119,7 @@ class Feeds:
         self._bytes += len(block.entries)
         while logs.size + live.size > self._config.memory_bytes:
             (logs if logs.size > live.size else live).evict()
-        for reader in self._readers.get((feed, key), ()):
-            reader.set()
+        self.readers.wake(feed, key)
 
     def store_soon(self, confirm: Callable[[int], None], number: int) -> None:
         """Has the log lines added so far stored, and then `confirm` called with `number`."""
@@ -171,25 +172,6 @@ class Feeds:
             yield batch
 
     # Reading
-
-    @contextmanager
-    def subscribed(self, feed: int, key: Key) -> Iterator[asyncio.Event]:
-        """An event that is set by new entries, and by `wake`."""
-        event = asyncio.Event()
-        readers = self._readers.setdefault((feed, key), set())
-        readers.add(event)
-        try:
-            yield event
-        finally:
-            readers.remove(event)
-            if not readers:
-                del self._readers[feed, key]
-
-    def wake(self, key: Key) -> None:
-        """Wakes the readers of both feeds of a task."""
-        for feed in (LOG, LIVE):
-            for reader in self._readers.get((feed, key), ()):
-                reader.set()
 
     async def read(self, feed: int, key: Key, position: Position, max_bytes: int) -> Block | None:
         """The next consecutive entries after a position, if there are any.

@@ -1,0 +1,140 @@
+"""`cronoq logs`: a task's log or live output."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from collections.abc import AsyncIterator
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from rich.text import Text
+
+from cronoq._calls import Caller
+from cronoq._feed_reader import Chunk, LogLine, read_chunks
+from cronoq._payload import JsonCodec
+from cronoq.client import Client
+from cronoq.errors import PayloadError
+from cronoq.spec import TaskStatus
+
+from .app import FAILED, app, session
+from .inputs import target, words
+from .show import Output, content
+
+STYLES = {"debug": "dim", "info": "", "warning": "yellow", "error": "red"}
+NO_LINES = "no log lines; workers capture them with cronoq.LogHandler() or write with attempt.log()"
+
+_CONTROLS = {
+    code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"
+}
+
+
+class Level(enum.IntEnum):
+    """The levels of log lines."""
+
+    DEBUG = 1
+    INFO = 2
+    WARNING = 3
+    ERROR = 4
+
+
+class _AnyContent(JsonCodec):
+    """Shows what it can't decode as text or base64."""
+
+    def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:
+        try:
+            value = super().decode(payload, content_type, wanted)
+        except PayloadError:
+            value = payload
+        if not isinstance(value, bytes):
+            return value
+        try:
+            return value.decode()
+        except UnicodeDecodeError:
+            return content(value)
+
+
+@app.command()
+def logs(
+    context: typer.Context,
+    task: Annotated[str, typer.Argument(help="Id, or key:KEY, of the task.")],
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Until the task ends.")] = False,
+    attempt: Annotated[int | None, typer.Option(min=1, help="Only this attempt.")] = None,
+    last: Annotated[int | None, typer.Option(min=1, help="Start with the last so many.")] = None,
+    level: Annotated[str, typer.Option(help="At least debug, info, warning or error.")] = "debug",
+    live: Annotated[bool, typer.Option("--live", help="Live output instead of the log.")] = False,
+) -> None:
+    """Show a task's log or live output; exits with 1 if the task has ended without success."""
+    here, named, lowest = session(context), target(task), words(Level, level, "--level")
+    if live and lowest is not Level.DEBUG:
+        raise typer.BadParameter("live output has no levels", param_hint="--level")
+    options: dict[str, Any] = {"follow": follow, "attempt": attempt or 0, "last": last or 0}
+
+    async def work(client: Client) -> TaskStatus:
+        task_id = (await client.get(named)).id  # following alone would wait for a server for ever
+        if live:
+            lenient = dataclasses.replace(client.options, codec=_AnyContent())
+            caller = Caller(lenient, client._caller.connection)
+            await _show_chunks(here.output, read_chunks(caller, task_id, Any, **options))
+        else:
+            await _show_lines(here.output, client.logs(task_id, **options), lowest)
+        return (await client.get(task_id)).status
+
+    raise typer.Exit(FAILED if here.run(work) > TaskStatus.SUCCEEDED else 0)
+
+
+async def _show_lines(output: Output, lines: AsyncIterator[LogLine], lowest: Level) -> None:
+    is_empty = True
+    async for line in lines:
+        is_empty = False
+        if line.missed:
+            output.warn(f"[{line.missed} lines missed]")
+        level = line.level.upper()
+        if Level[level] < lowest:
+            continue
+        if output.as_json:
+            _write(output, f"{_json(line)}\n")
+            continue
+        head = f"{line.at.astimezone().isoformat(timespec='milliseconds')} {line.position} "
+        text = _printable(line.text).rstrip("\n").replace("\n", "\n    ")
+        if output.console.is_terminal:
+            parts = ((head, "dim"), (level, STYLES[line.level]), f" {text}")
+            output.console.print(Text.assemble(*parts))
+        else:
+            _write(output, f"{head}{level} {text}\n")
+    if is_empty and not output.as_json:
+        output.warn(NO_LINES)
+
+
+async def _show_chunks(output: Output, chunks: AsyncIterator[Chunk]) -> None:
+    text = ""
+    async for chunk in chunks:
+        value = chunk.value
+        if output.as_json:
+            _write(output, f"{_json(chunk)}\n")
+            continue
+        if chunk.first and text:
+            _write(output, f"\n[attempt {chunk.attempt}]\n")
+        if chunk.missed:
+            output.warn(f"[{chunk.missed} chunks missed]")
+        shown = _printable(value if isinstance(value, str) else f"{_json(value)}\n")
+        _write(output, shown)
+        text = shown or text
+    if text and not text.endswith("\n"):
+        _write(output, "\n")
+
+
+def _json(value: Any) -> str:
+    return msgspec.json.encode(value).decode()
+
+
+def _printable(text: str) -> str:
+    return text.replace("\r\n", "\n").translate(_CONTROLS)
+
+
+def _write(output: Output, text: str) -> None:
+    """Writes past rich, which takes seconds for a full log."""
+    encoding = output.console.encoding
+    output.console.file.write(text.encode(encoding, "backslashreplace").decode(encoding))
+    output.console.file.flush()
