@@ -164,4 +164,4 @@ def _told(error: Exception) -> int:
     return next(code for kind, code in CODES if isinstance(error, kind))
 
 
-from . import dev, operating, tasks, top  # noqa: E402, F401 - they add their commands
+from . import dev, insight, operating, outbox, tasks, top  # noqa: E402, F401 - commands

@@ -59,6 +59,7 @@ def show_schedule(context: typer.Context, name: Name, pool: InPool = None) -> No
             ("kind", info.kind), ("overlap", info.overlap), ("gap", info.gap), ("fold", info.fold),
             ("catch up", info.catch_up), ("paused", info.paused), ("next", info.next_at),
             ("last task", info.last_task_id), ("passed over", found.skipped),
+            ("last skipped", info.skipped_at), ("because", info.skip_reason),
             ("chain broken", found.chain_broken),
         )
     )  # fmt: skip
@@ -245,6 +246,8 @@ def resource_row(one: ResourceInfo) -> tuple[Any, ...]:
         use, size = f"{one.held} held", str(one.permits)
     else:
         use, size = f"{one.tokens:.1f} tokens left", f"{one.rate:g}/s, burst {one.burst}"
+        if one.per_value and ":" not in one.name:
+            use = "per value"
     return one.name, one.kind, use, size, one.waiting, one.overridden
 
 
@@ -255,13 +258,16 @@ def set_resource(
     permits: Annotated[int | None, typer.Option(min=0, help="Of a semaphore.")] = None,
     rate: Annotated[float | None, typer.Option(help="Tokens per second of a bucket.")] = None,
     burst: Annotated[int | None, typer.Option(min=0, help="Most tokens of a bucket.")] = None,
+    restore: Annotated[bool, typer.Option(help="Go back to the default size.")] = False,
 ) -> None:
-    """Resize a resource."""
+    """Resize a resource, or one value of it: `customer_calls:acme`."""
     here = session(context)
-    if permits is None and rate is None and burst is None:
-        raise typer.BadParameter("say --permits, --rate or --burst")
+    if permits is None and rate is None and burst is None and not restore:
+        raise typer.BadParameter("say --permits, --rate, --burst or --restore")
     found = here.run(
-        lambda client: client.set_resource(name, permits=permits, rate=rate, burst=burst)
+        lambda client: client.set_resource(
+            name, permits=permits, rate=rate, burst=burst, restore=restore
+        )
     )
     if here.output.as_json:
         here.output.value(found)

@@ -16,10 +16,12 @@ from rich.table import Table
 from rich.text import Text
 
 from cronoq.spec import TaskStatus
-from cronoq.views import TaskInfo
+from cronoq.views import EntryKind, EntryState, JournalEntry, TaskInfo
 
 PAD_MAX = 40
 """In a file or a pipe, a longer cell is written whole but does not widen its column."""
+CONTENT_MAX = 200
+"""Characters of a journal entry that a table shows."""
 
 # Decimals stay unparsed, so that they keep every digit.
 _READER = msgspec.json.Decoder(float_hook=msgspec.Raw)
@@ -59,7 +61,16 @@ class Output:
 
     def say(self, text: str) -> None:
         """A line for people."""
-        self.console.print(text)
+        self.console.print(escaped(text))
+
+    def error(self, text: str) -> None:
+        """A line for people, on standard error."""
+        self.errors.print(escaped(text))
+
+    def progress(self, text: str) -> None:
+        """Replaces the progress line of a terminal; an empty text removes it."""
+        if sys.stderr.isatty():
+            print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
     def warn(self, text: str) -> None:
         """A line beside the answer."""
@@ -109,10 +120,12 @@ class Output:
 
 
 def _styled(cell: Any) -> Text:
-    """A cell for a terminal, without the escape sequences that a task's text may contain."""
-    if isinstance(cell, Text):
-        return cell
-    return Text("\n".join(line.translate(_CONTROLS) for line in plain(cell).split("\n")))
+    return cell if isinstance(cell, Text) else Text(escaped(plain(cell)))
+
+
+def escaped(text: str) -> str:
+    """Text for a terminal, without the escape sequences that a task's text may contain."""
+    return "\n".join(line.translate(_CONTROLS) for line in text.split("\n"))
 
 
 def status(of: TaskStatus) -> Text:
@@ -175,7 +188,7 @@ def _jsonable(value: Any, name: str = "") -> Any:
     if isinstance(value, msgspec.Struct):
         return {f: _jsonable(getattr(value, f), f) for f in value.__struct_fields__}
     if isinstance(value, Mapping):
-        return {str(key): _jsonable(one, str(key)) for key, one in value.items()}
+        return {str(key): _jsonable(one, "" if name else str(key)) for key, one in value.items()}
     if isinstance(value, (list, tuple, set, frozenset)):
         return [_jsonable(one, name) for one in value]
     if isinstance(value, int) and not isinstance(value, bool) and name in IDS:
@@ -185,7 +198,9 @@ def _jsonable(value: Any, name: str = "") -> Any:
     return None  # a marker of the SDK for what was not given
 
 
-IDS = frozenset({"id", "task_id", "last_task_id", "next_after", "target", "children", "deps"})
+IDS = frozenset(
+    {"id", "task_id", "last_task_id", "next_after", "target", "children", "deps", "starter"}
+)
 
 
 def content(raw: bytes) -> Any:
@@ -211,3 +226,19 @@ def task_rows(tasks: Iterable[TaskInfo]) -> Iterable[Sequence[Any]]:
 
 
 TASK_HEAD = ("id", "status", "kind", "pool", "key", "attempt", "created", "message")
+JOURNAL_HEAD = ("journal", "name", "state", "since", "attempt", "details")
+
+
+def journal_row(entry: JournalEntry) -> Sequence[Any]:
+    """A journal entry as a row of a table."""
+    is_open = entry.state is EntryState.OPEN
+    value = dumped(entry.content) if entry.content else ""
+    details = (
+        entry.signal and f"signal {entry.signal}",
+        entry.task_id and f"task {entry.task_id}",
+        is_open and entry.limit_at and f"ends {ago(entry.limit_at)}",
+        entry.message,
+        value if len(value) <= CONTENT_MAX else f"{value[:CONTENT_MAX]}...",
+    )
+    state = "unread" if entry.kind is EntryKind.SIGNAL else entry.state
+    return entry.kind, entry.name, state, entry.at, entry.attempt, [one for one in details if one]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -21,17 +22,32 @@ from cronoq.spec import (
     TaskSpec,
     TaskStatus,
 )
-from cronoq.views import TaskInfo, TaskResult
+from cronoq.views import TaskDetail, TaskInfo, TaskResult
 
 from .app import FAILED, UNAVAILABLE, WRONG, Session, app, session
+from .filters import Pool, task_filter, with_filter
 from .inputs import Encoding, amounts, pairs, payload_of, target, words
 from .ndjson import open_lines, submit_lines
-from .show import TASK_HEAD, Output, content, dumped, status, task_rows
+from .show import (
+    JOURNAL_HEAD,
+    TASK_HEAD,
+    Output,
+    content,
+    dumped,
+    duration,
+    escaped,
+    journal_row,
+    status,
+    task_rows,
+)
 
 PAGE_SIZE = 1000
+DONE = {BulkAction.CANCEL: "cancelled", BulkAction.RETRY: "put back", BulkAction.DELETE: "deleted"}
 GOOD = TaskStatus.SUCCEEDED
 
 TaskName = Annotated[str, typer.Argument(help="Id, or key:KEY, of the task.")]
+TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask.")]
 Pairs = Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE")]
 
 
@@ -109,7 +125,7 @@ def ended(output: Output, result: TaskResult) -> int:
     elif result.status is GOOD:
         write_output(output, result)
     else:
-        output.errors.print(f"{result.status.name.lower()}: {result.message}")
+        output.error(f"{result.status.name.lower()}: {result.message}")
     return 0 if result.status is GOOD else FAILED
 
 
@@ -129,31 +145,52 @@ def write_output(output: Output, result: TaskResult) -> None:
 def get(
     context: typer.Context,
     task: TaskName,
-    detail: Annotated[bool, typer.Option(help="With payload, attempts and dependencies.")] = False,
+    detail: Annotated[bool, typer.Option(help="Add payload, attempts, parents, journal.")] = False,
 ) -> None:
     """Show a task."""
     here, named = session(context), target(task)
     if detail:
         known = here.run(lambda client: client.detail(named))
-        if here.output.as_json:
-            here.output.value(known)
-            return
-        _about(here.output, known.task)
-        here.output.say(f"payload  {dumped(known.spec.payload)}")
-        for one in known.attempts:
-            here.output.say(f"attempt {one.number} on {one.worker}: {one.outcome}: {one.message}")
-        for parent in known.parents:
-            how = parent.status.name.lower() if parent.status is not None else "no longer known"
-            here.output.say(f"after {parent.target} ({parent.cond.name.lower()}): {how}")
+        here.output.value(known) if here.output.as_json else _detail(here.output, known)
         return
     found = here.run(lambda client: client.get(named))
     if here.output.as_json:
         here.output.value(found)
+    elif found.status is TaskStatus.READY:
+        known = here.run(lambda client: client.detail(named))
+        _about(here.output, known.task, _outlook(known))
     else:
         _about(here.output, found)
 
 
-def _about(output: Output, task: TaskInfo) -> None:
+def _outlook(known: TaskDetail) -> list[str]:
+    """How long a ready task has waited, and the estimate of what is to come."""
+    queue = known.queue
+    if queue is None:
+        return []
+    parts = [f"ready for {duration(queue.waited_s)}"]
+    if queue.ahead:
+        parts.append(f"about {queue.ahead} ahead")
+    if queue.start_in_s is not None:
+        parts.append(f"starts in about {duration(queue.start_in_s)}")
+    return parts
+
+
+def _detail(output: Output, known: TaskDetail) -> None:
+    _about(output, known.task, _outlook(known))
+    output.say(f"payload  {dumped(known.spec.payload)}")
+    for one in known.attempts:
+        output.say(f"attempt {one.number} on {one.worker}: {one.outcome}: {one.message}")
+    for parent in known.parents:
+        how = parent.status.name.lower() if parent.status is not None else "no longer known"
+        output.say(f"after {parent.target} ({parent.cond.name.lower()}): {how}")
+    if known.entries_omitted:
+        output.say(f"{known.entries_omitted} earlier journal entries are left out")
+    if known.entries:
+        output.table(JOURNAL_HEAD, map(journal_row, known.entries))
+
+
+def _about(output: Output, task: TaskInfo, outlook: Sequence[str] = ()) -> None:
     output.fields(
         (
             ("id", task.id), ("status", status(task.status)), ("kind", task.kind),
@@ -162,7 +199,8 @@ def _about(output: Output, task: TaskInfo) -> None:
             ("started", task.started_at), ("ended", task.finished_at),
             ("next run", task.next_run_at), ("message", task.message), ("tenant", task.tenant),
             ("schedule", task.schedule), ("tags", task.tags), ("labels", task.labels),
-            ("waits for", task.waiting_for),
+            ("worker", task.worker), ("subtask of", task.starter or None),
+            ("waits for", task.waiting_for), ("queue", outlook),
         )
     )  # fmt: skip
 
@@ -205,7 +243,7 @@ def output(context: typer.Context, task: TaskName) -> None:
         here.output.errors.print(f"{task} has not ended yet")
         raise typer.Exit(FAILED)
     if result.status is not GOOD:
-        here.output.errors.print(f"{result.status.name.lower()}: {result.message}")
+        here.output.error(f"{result.status.name.lower()}: {result.message}")
         raise typer.Exit(FAILED)
     if here.output.as_json:
         here.output.value({"content_type": result.content_type, "output": result.output})
@@ -213,48 +251,16 @@ def output(context: typer.Context, task: TaskName) -> None:
         write_output(here.output, result)
 
 
-def wanted(
-    pool: list[str] | None,
-    of: list[str] | None,
-    kind: list[str] | None,
-    key: list[str] | None,
-    tag: list[str] | None,
-    tenant: list[str] | None,
-    schedule: str,
-) -> TaskFilter:
-    """The filter that options describe."""
-    return TaskFilter(
-        pools=pool or (), statuses=[words(TaskStatus, one, "--status") for one in of or ()],
-        kinds=kind or (), keys=key or (), tags=pairs(tag, "--tag"), tenants=tenant or (),
-        schedule=schedule,
-    )  # fmt: skip
-
-
-Pool = Annotated[list[str] | None, typer.Option("--pool", help="Any of these pools.")]
-Statuses = Annotated[list[str] | None, typer.Option("--status", help="Any of these statuses.")]
-Kind = Annotated[list[str] | None, typer.Option("--kind", help="Any of these kinds.")]
-Key = Annotated[list[str] | None, typer.Option("--key", help="Any of these keys.")]
-Tag = Annotated[list[str] | None, typer.Option("--tag", metavar="NAME=VALUE", help="All of these.")]
-Tenant = Annotated[list[str] | None, typer.Option("--tenant", help="Any of these tenants.")]
-Schedule = Annotated[str, typer.Option("--schedule", help="Made by this schedule.")]
-
-
 @app.command("list")
+@with_filter
 def list_tasks(
     context: typer.Context,
-    pool: Pool = None,
-    of: Statuses = None,
-    kind: Kind = None,
-    key: Key = None,
-    tag: Tag = None,
-    tenant: Tenant = None,
-    schedule: Schedule = "",
+    chosen: TaskFilter,
     limit: Annotated[int, typer.Option(min=0, help="Most tasks; 0 = all.")] = 50,
     oldest: Annotated[bool, typer.Option(help="Oldest first.")] = False,
 ) -> None:
     """List tasks, newest first."""
     here = session(context)
-    chosen = wanted(pool, of, kind, key, tag, tenant, schedule)
 
     async def work(client: Client) -> None:
         size = min(limit or PAGE_SIZE, PAGE_SIZE)
@@ -277,38 +283,26 @@ def list_tasks(
 
 
 @app.command()
+@with_filter
 def cancel(
     context: typer.Context,
-    task: Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")] = None,
-    pool: Pool = None,
-    of: Statuses = None,
-    kind: Kind = None,
-    key: Key = None,
-    tag: Tag = None,
-    tenant: Tenant = None,
-    schedule: Schedule = "",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Don't ask.")] = False,
+    chosen: TaskFilter,
+    task: TaskOrFilter = None,
+    yes: Yes = False,
 ) -> None:
     """Cancel a task, or all that a filter finds."""
-    chosen = wanted(pool, of, kind, key, tag, tenant, schedule)
     _change(session(context), BulkAction.CANCEL, task, chosen, yes=yes)
 
 
 @app.command()
+@with_filter
 def retry(
     context: typer.Context,
-    task: Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")] = None,
-    pool: Pool = None,
-    of: Statuses = None,
-    kind: Kind = None,
-    key: Key = None,
-    tag: Tag = None,
-    tenant: Tenant = None,
-    schedule: Schedule = "",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Don't ask.")] = False,
+    chosen: TaskFilter,
+    task: TaskOrFilter = None,
+    yes: Yes = False,
 ) -> None:
     """Put an ended task back, or all that a filter finds."""
-    chosen = wanted(pool, of, kind, key, tag, tenant, schedule)
     _change(session(context), BulkAction.RETRY, task, chosen, yes=yes)
 
 
@@ -316,10 +310,10 @@ def _change(
     here: Session, action: BulkAction, task: str | None, chosen: TaskFilter, *, yes: bool
 ) -> None:
     """Does it to one task, or counts, asks, and does it to all that were found."""
-    filtered = chosen != TaskFilter(pools=(), statuses=[], kinds=(), keys=(), tags={}, tenants=())
+    filtered = chosen != task_filter()
     if (task is None) == (not filtered):
         raise typer.BadParameter("name a task, or give a filter such as --status or --kind")
-    word = {BulkAction.CANCEL: "cancelled", BulkAction.RETRY: "put back"}[action]
+    word = DONE[action]
     if task is not None:
         named = target(task)
         done = here.run(
@@ -355,14 +349,46 @@ async def _bulk(
         matched, changed = matched + step.matched, changed + step.changed
         missing.update(step.unavailable_shards)
         after = step.next_after
+        output.progress(f"{matched} tasks so far" if after else "")
         if not after:
             output.missing(missing)
             return matched, changed
 
 
 @app.command()
-def delete(context: typer.Context, task: TaskName) -> None:
-    """Forget a task that has ended."""
+def signal(
+    context: typer.Context,
+    task: TaskName,
+    name: Annotated[str, typer.Argument(help="The name that the handler receives it by.")],
+    payload: Annotated[
+        str | None, typer.Argument(help="JSON, or else a text; '-' reads standard input.")
+    ] = None,
+    file: Annotated[Path | None, typer.Option(help="File with the payload.")] = None,
+    encoding: Encoding = None,
+    raw: Annotated[bool, typer.Option(help="Send the bytes as they are.")] = False,
+    signal_id: Annotated[str, typer.Option("--id", help="Makes a repeat harmless.")] = "",
+) -> None:
+    """Send a signal to a task."""
+    here, named = session(context), target(task)
+    value, content_type = payload_of(payload, file, raw=raw, encoding=encoding)
+    is_new = here.run(
+        lambda client: client.signal(named, name, value, id=signal_id, content_type=content_type)
+    )
+    if here.output.as_json:
+        here.output.value({"duplicate": not is_new})
+    else:
+        here.output.say("sent" if is_new else "duplicate: the task had a signal with this id")
+
+
+@app.command()
+@with_filter
+def delete(
+    context: typer.Context, chosen: TaskFilter, task: TaskOrFilter = None, yes: Yes = False
+) -> None:
+    """Delete a task that has ended, or all ended ones that a filter finds."""
+    if task is None or chosen != task_filter():
+        _change(session(context), BulkAction.DELETE, task, chosen, yes=yes)
+        return
     here, named = session(context), target(task)
     done = here.run(lambda client: client.delete(named))
     here.output.value({"deleted": done}) if here.output.as_json else here.output.say(
@@ -392,7 +418,7 @@ def watch(
                 here.output.value(event)
             else:
                 line = status(event.status)
-                line.append(f"  {event.id}  {event.pool}  {event.key}  {event.message}", style="")
+                line.append(escaped(f"  {event.id}  {event.pool}  {event.key}  {event.message}"))
                 here.output.console.print(line)
             seen += 1
             if seen == count:

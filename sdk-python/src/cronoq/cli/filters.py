@@ -1,0 +1,84 @@
+"""The filter options that `list`, `failures`, `cancel`, `retry` and `delete` share."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime, time, timedelta
+from typing import Annotated, Any
+
+import typer
+
+from cronoq.spec import TaskFilter, TaskStatus
+
+from .inputs import instant, pairs, words
+
+UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+MOMENTS = "an age such as 90m, 2h or 7d, a local time such as 12:00, or ISO 8601"
+
+Pool = Annotated[list[str] | None, typer.Option("--pool", help="Any of these pools.")]
+
+
+def moment(text: str, option: str) -> datetime:
+    """An instant in one of the `MOMENTS`; a time of day means its last occurrence."""
+    now = datetime.now(UTC)
+    try:
+        if age := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
+            return now - timedelta(seconds=float(age[1]) * UNITS[age[2]])
+        if re.fullmatch(r"\d\d?(:\d\d){1,2}", text):
+            hour, minute, second = [*map(int, text.split(":")), 0][:3]
+            local = datetime.combine(now.astimezone().date(), time(hour, minute, second))
+            return (local if local.astimezone() <= now else local - timedelta(days=1)).astimezone()
+        return instant(text, option)
+    except (ValueError, OverflowError, typer.BadParameter):
+        raise typer.BadParameter(f"{option}: must be {MOMENTS}, not {text!r}") from None
+
+
+def task_filter(
+    pool: Pool = None,
+    status: Annotated[list[str] | None, typer.Option(help="Any of these statuses.")] = None,
+    kind: Annotated[list[str] | None, typer.Option(help="Any of these kinds.")] = None,
+    key: Annotated[list[str] | None, typer.Option(help="Any of these keys.")] = None,
+    tag: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=VALUE", help="All of these.")
+    ] = None,
+    tenant: Annotated[list[str] | None, typer.Option(help="Any of these tenants.")] = None,
+    schedule: Annotated[str, typer.Option(help="Made by this schedule.")] = "",
+    text: Annotated[str, typer.Option(help="Part of a key, kind, tag or message.")] = "",
+    since: Annotated[str | None, typer.Option(help=f"Ended since: {MOMENTS}.")] = None,
+    before: Annotated[str | None, typer.Option(help="Ended before; written like --since.")] = None,
+    signature: Annotated[str, typer.Option(help="An error as `failures` shows it.")] = "",
+    resource: Annotated[str, typer.Option(help="Needs this resource, or NAME:VALUE.")] = "",
+) -> TaskFilter:
+    """The filter that these options describe."""
+    return TaskFilter(
+        pools=pool or (),
+        statuses=[words(TaskStatus, one, "--status") for one in status or ()],
+        kinds=kind or (),
+        keys=key or (),
+        tags=pairs(tag, "--tag"),
+        tenants=tenant or (),
+        schedule=schedule,
+        text=text,
+        ended_since=None if since is None else moment(since, "--since"),
+        ended_before=None if before is None else moment(before, "--before"),
+        signature=signature,
+        resource=resource,
+    )
+
+
+def with_filter(command: Callable[..., None]) -> Callable[..., None]:
+    """Replaces a command's parameter `chosen` by the options of `task_filter`."""
+    options = inspect.signature(task_filter, eval_str=True).parameters
+    own = inspect.signature(command, eval_str=True).parameters
+    parameters = [*(one for one in own.values() if one.name != "chosen"), *options.values()]
+
+    def run(**given: Any) -> None:
+        chosen = task_filter(**{name: given.pop(name) for name in options})
+        command(chosen=chosen, **given)
+
+    run.__name__, run.__doc__ = command.__name__, command.__doc__
+    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    run.__annotations__ = {one.name: one.annotation for one in parameters}
+    return run

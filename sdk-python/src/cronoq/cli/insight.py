@@ -1,0 +1,95 @@
+"""The commands that answer "what is wrong?": failures, tenants and servers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, TypeVar
+
+import typer
+
+from cronoq.insight import FailureGroup, ServerInfo, TenantLoad
+from cronoq.operations import Gathered
+from cronoq.spec import TaskFilter
+
+from .app import FAILED, app, session
+from .filters import with_filter
+from .show import Output, duration
+
+T = TypeVar("T")
+TENANTS_NAMED = 3
+
+
+def _show(
+    output: Output, found: Gathered[T], head: Sequence[str], row: Callable[[T], Sequence[Any]]
+) -> None:
+    if output.as_json:
+        output.value(list(found))
+    else:
+        output.table(head, map(row, found))
+    output.missing(found.unavailable_shards)
+
+
+@app.command()
+@with_filter
+def failures(context: typer.Context, chosen: TaskFilter) -> None:
+    """Group failed tasks by kind and error: `cronoq failures --since 12:00`."""
+
+    def row(group: FailureGroup) -> Sequence[Any]:
+        named = [f"{name} ({n})" for name, n in Counter(group.tenants).most_common(TENANTS_NAMED)]
+        if len(group.tenants) > TENANTS_NAMED:
+            named.append(f"{len(group.tenants) - TENANTS_NAMED} more")
+        return group.count, group.kind, group.first_at, group.last_at, named, group.signature
+
+    here = session(context)
+    found = here.run(lambda client: client.failures(chosen))
+    _show(here.output, found, ("tasks", "kind", "first", "last", "tenants", "signature"), row)
+
+
+@app.command()
+def tenants(
+    context: typer.Context,
+    text: Annotated[str, typer.Argument(help="Part of a tenant's name.")] = "",
+    limit: Annotated[int, typer.Option(min=1, max=1000, help="Most rows.")] = 20,
+) -> None:
+    """Show which tenants cause the load, the busiest first."""
+
+    def row(one: TenantLoad) -> Sequence[Any]:
+        counts = (one.pending, one.running, one.succeeded, one.failed)
+        return one.tenant, one.pool, *counts, duration(one.recent_s), duration(one.used_s)
+
+    here = session(context)
+    counts = ("pending", "running", "succeeded", "failed")
+    found = here.run(lambda client: client.tenants(text, limit=limit))
+    _show(here.output, found, ("tenant", "pool", *counts, "recent slot time", "total"), row)
+
+
+@app.command()
+def servers(
+    context: typer.Context,
+    check: Annotated[
+        bool, typer.Option(help="Exit with 1 unless each leader has a ready standby set up alike.")
+    ] = False,
+) -> None:
+    """Show whether standbys can take over, and which settings differ or await a restart."""
+
+    def row(one: ServerInfo) -> Sequence[Any]:
+        standby = f"cannot take over: {one.blocker}" if one.blocker else "can take over"
+        settings = (one.differing or None, one.restart_required or None)
+        return (
+            one.name,
+            one.shard or None,
+            one.version,
+            *settings,
+            "leader" if one.leader else standby,
+        )
+
+    here = session(context)
+    found = here.run(lambda client: client.servers())
+    _show(
+        here.output, found, ("name", "shard", "version", "differs in", "restart for", "role"), row
+    )
+    covered = {one.shard for one in found if not (one.leader or one.blocker or one.differing)}
+    if check and (found.unavailable_shards or any(one.shard not in covered for one in found)):
+        here.output.warn("a leader has no ready standby with the same settings")
+        raise typer.Exit(FAILED)

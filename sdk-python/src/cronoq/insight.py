@@ -1,0 +1,65 @@
+"""What a server tells about failures, tenants and its replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+
+import msgspec
+
+
+class FailureGroup(msgspec.Struct, frozen=True, kw_only=True):
+    """Tasks of one kind whose messages differ only in numbers and ids.
+
+    Attributes:
+        signature: What the messages have in common; a `TaskFilter` takes it.
+        example: The error of the task that ended last.
+        tenants: Tasks by tenant, without those that have none.
+    """
+
+    kind: str
+    signature: str
+    example: str
+    count: int
+    first_at: datetime
+    last_at: datetime
+    tenants: Mapping[str, int]
+
+
+class TenantLoad(msgspec.Struct, frozen=True, kw_only=True):
+    """One tenant in one pool. Counters run since the leader took over.
+
+    Attributes:
+        used_s: Slot seconds of attempts that have ended.
+        recent_s: The same for the last five to ten minutes.
+    """
+
+    tenant: str
+    pool: str
+    pending: int
+    ready: int
+    running: int
+    succeeded: int
+    failed: int
+    used_s: float
+    recent_s: float
+
+
+class ServerInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A leader or a standby.
+
+    Attributes:
+        blocker: Why it could not take over; empty if it could, or leads.
+        age_s: Seconds since its last report.
+        restart_required: Reloaded settings that take effect only after a restart.
+        differing: Settings in which it differs from its leader.
+    """
+
+    name: str
+    shard: str
+    version: str
+    leader: bool
+    blocker: str
+    age_s: float
+    restart_required: Sequence[str]
+    differing: Sequence[str]
