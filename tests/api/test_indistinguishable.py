@@ -16,7 +16,7 @@ import pytest
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import Role
 from tests.api.conftest import Edge
-from tests.api.permissions import ADMIN, Credential, Target, methods
+from tests.api.permissions import ADMIN, NAMES_TASK, Credential, Target, methods
 from tests.api.test_permissions import Grpc, bearer, guarded, request
 
 SECRET = Target("other", "secret", "secret-done", "secret-schedule")
@@ -48,7 +48,7 @@ async def answer(edge: Edge, method: str, message: Any, token: str | None) -> An
     stub = Grpc(edge).stub(method)
     metadata = bearer(token)
     try:
-        if method in ("WaitMany", "Watch", "WatchBatches"):
+        if method in ("WaitMany", "Watch", "WatchBatches", "GetJournal"):
             got = await stub(message, metadata=metadata).read()
         else:
             got = await stub(message, metadata=metadata)
@@ -74,7 +74,7 @@ async def test_limited_caller_can_not_tell_what_is_there(
     """Every unary method about a task, a key, a schedule or a pool that is not theirs."""
     full, empty = servers
     for method in methods():
-        if method in ("Work", "Watch", "WatchBatches", "Snapshot"):
+        if method in ("Work", "Watch", "WatchBatches", "Snapshot", "GetHistory", "ListServers"):
             continue  # these show instants and cursors; what they let through is tested elsewhere
         message = request(method, SECRET)
         if method == "AddRecurring":
@@ -89,7 +89,7 @@ async def test_limited_client_can_not_tell_ids_and_parents(servers: tuple[Edge, 
     token = LIMITED[Role.CLIENT]
     get = tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=SECRET.live))
     task_id = (await full.tasks.Get(get, metadata=bearer(ADMIN.token))).id
-    for method in ("Cancel", "Retry", "Delete", "Get", "Describe", "Wait", "WaitMany"):
+    for method in sorted(NAMES_TASK):
         message = by_id(method, task_id)
         there = await answer(full, method, message, token)
         assert there == await answer(empty, method, message, token), method

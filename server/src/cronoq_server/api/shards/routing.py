@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 from google.protobuf.message import Message
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api.backend import Backend
+from cronoq_server.api.backend import Backend, Stream
 from cronoq_server.api.call_context import call_context, caller, missing_shards
 from cronoq_server.api.feeds import feed_wait_s
 from cronoq_server.api.insight import list_failures
@@ -71,7 +71,7 @@ def all_shards(shards: ShardClient) -> Backend:
         "BackfillRecurring": partial(_by_schedule, changes=True),
     }
     watch_batches = partial(streams.watch_batches, shards)
-    routed_streams = {
+    routed_streams: dict[str, Stream] = {
         "WaitMany": partial(streams.wait_many, shards),
         "GetJournal": shards.local.streams["GetJournal"],
         "Watch": unbatched(watch_batches),
