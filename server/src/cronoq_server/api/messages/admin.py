@@ -121,7 +121,7 @@ def fill_schedule(target: admin_pb2.RecurringInfo, stored: StoredSchedule) -> No
     target.paused = stored.paused
     if stored.next_at is not None:
         target.next_unix_ns = stored.next_at
-    if stored.skipped_at is not None:
+    if stored.skipped_at:
         target.skipped_unix_ns = stored.skipped_at
         target.skip_reason = stored.skip_reason
     if stored.last_task:
