@@ -164,4 +164,4 @@ def _told(error: Exception) -> int:
     return next(code for kind, code in CODES if isinstance(error, kind))
 
 
-from . import dev, insight, operating, outbox, tasks, top  # noqa: E402, F401 - commands
+from . import dev, insight, logs, operating, outbox, tasks, top  # noqa: E402, F401 - commands
