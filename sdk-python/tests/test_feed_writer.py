@@ -16,6 +16,7 @@ from cronoq.testing import run_handler
 
 
 async def test_each_attempt_captures_its_own_lines_and_its_traceback(monkeypatch):
+    """Concurrent attempts do not see each other's lines."""
     monkeypatch.setattr(LogHandler, "is_used", False)
     logger = logging.getLogger("captured")
     monkeypatch.setattr(logger, "handlers", [LogHandler()])
@@ -36,6 +37,7 @@ async def test_each_attempt_captures_its_own_lines_and_its_traceback(monkeypatch
 
 
 def test_lines_of_fifty_threads_are_numbered_without_gaps():
+    """Lone surrogates are replaced on the way."""
     sender, written = FeedSender(), []
     sender.connected(written.append, enabled=True)
     feeds = BufferedFeeds(sender, 1, 1, continues=False)
@@ -53,6 +55,7 @@ def test_lines_of_fifty_threads_are_numbered_without_gaps():
 
 
 async def test_emit_drops_the_oldest_chunks_when_the_server_reads_none(server, monkeypatch):
+    """The newest chunks still precede the report."""
     monkeypatch.setattr(cronoq.attempt, "EMIT_WAIT_S", 0.02)
     worker = Worker(endpoint=server.endpoint)
 

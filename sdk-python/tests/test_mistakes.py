@@ -213,6 +213,8 @@ async def test_run_handler_takes_a_sync_handler_too():
 
 
 async def test_a_server_without_search_neither_lists_nor_changes_everything(server):
+    """It would ignore the new conditions."""
+
     async def list_all(_):
         return tasks_pb2.ListTasksResponse()
 

@@ -165,6 +165,8 @@ async def test_attempts_are_traces_linked_to_their_submitter(
 
 
 async def test_only_steps_that_run_are_spans_and_a_wait_is_no_error(tracer, spans):
+    """A step's span is a child of the attempt's."""
+
     async def handler(attempt):
         with tracing(tracer)(attempt):
             await attempt.step("replayed", int)

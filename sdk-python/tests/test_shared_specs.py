@@ -13,6 +13,7 @@ from cronoq._proto import tasks_pb2
 
 
 def test_templates_survive_mutated_options_and_repeated_hours():
+    """Both request forms equal the plain encoding."""
     rng, codec = random.Random(1), JsonCodec()
     encoder, tags, deps = SpecEncoder(codec), {}, []
     twice = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))

@@ -34,6 +34,8 @@ pytest_plugins = ["pytest_cronoq"]
 
 @dataclass
 class Parcel:
+    """A result that JSON alone would not restore."""
+
     due: date
     size: tuple[int, int]
 
@@ -42,14 +44,17 @@ PARCEL = Parcel(date(2030, 1, 2), (1, 2))
 
 
 async def pack() -> Parcel:
+    """A step with a return hint."""
     return PARCEL
 
 
 def decline() -> None:
+    """A step that fails for good."""
     raise Permanent("declined")
 
 
 async def test_results_have_the_hinted_type_in_every_attempt():
+    """Without a hint, a tuple is a list in the first attempt too."""
     seen = []
 
     async def handler(task: Attempt):
@@ -64,6 +69,7 @@ async def test_results_have_the_hinted_type_in_every_attempt():
 
 
 def test_a_sync_handler_is_played_wait_by_wait():
+    """Each outcome's journal feeds the next attempt."""
     at = datetime(2030, 1, 2, tzinfo=UTC)
 
     def handler(task: Attempt):
@@ -98,6 +104,8 @@ def test_a_sync_handler_is_played_wait_by_wait():
     ],
 )
 async def test_a_mistake_fails_the_task_and_records_nothing(call, says):
+    """The message names the mistake."""
+
     async def handler(task: Attempt):
         await call(task)
 
@@ -107,6 +115,8 @@ async def test_a_mistake_fails_the_task_and_records_nothing(call, says):
 
 
 async def test_a_wait_in_a_task_group_suspends():
+    """The group wraps the unwinding in an exception group."""
+
     async def handler(task: Attempt):
         async with asyncio.TaskGroup() as group:
             group.create_task(task.all(task.sleep("nap", 1)))
@@ -115,6 +125,7 @@ async def test_a_wait_in_a_task_group_suspends():
 
 
 async def test_an_abort_frees_a_thread_and_a_missing_journal_frees_its_lease(server, monkeypatch):
+    """Neither handler gets past its step."""
     monkeypatch.setattr(_worker_run, "JOURNAL_PATIENCE_S", 0.1)
     worker, reached = Worker(endpoint=server.endpoint), []
 
@@ -136,6 +147,7 @@ async def test_an_abort_frees_a_thread_and_a_missing_journal_frees_its_lease(ser
 
 
 async def test_task_functions_fan_out_sleep_and_receive_on_one_slot(cronoq_server):
+    """Against a real server, with the blocking client's signal."""
     app, ran = App(slots=1), []
 
     @app.task
@@ -168,6 +180,7 @@ async def test_task_functions_fan_out_sleep_and_receive_on_one_slot(cronoq_serve
 
 @pytest.mark.usefixtures("cronoq_server")
 def test_the_agent_example_goes_on_after_a_restart():
+    """The second process repeats no model call and no tool."""
     command = [sys.executable, Path(__file__).parents[2] / "examples" / "agent.py"]
     first, second = (
         subprocess.check_output(command, input=answer, text=True, timeout=300)

@@ -132,9 +132,9 @@ class Journal:
 
     async def step(self, name: str, call: functools.partial[Any], as_type: Any) -> Any:
         """See `Attempt.step`."""
-        as_type = self._begin_step(name, call, as_type)
-        if name in self._steps:
-            return self._replay(name, as_type)
+        entry, as_type = self._begin_step(name, call, as_type)
+        if entry is not None:
+            return self._replay(entry, as_type)
         try:
             try:
                 with self._inside(name):
@@ -155,9 +155,9 @@ class Journal:
         """See `Attempt.step_blocking`."""
         if asyncio._get_running_loop() is not None:
             raise self.fail(f"step {name!r}: step_blocking would block the event loop; await step")
-        as_type = self._begin_step(name, call, as_type)
-        if name in self._steps:
-            return self._replay(name, as_type)
+        entry, as_type = self._begin_step(name, call, as_type)
+        if entry is not None:
+            return self._replay(entry, as_type)
         try:
             try:
                 with self._inside(name):
@@ -174,8 +174,10 @@ class Journal:
             self._end_step(name)
         return self._result(name, value)
 
-    def _begin_step(self, name: str, call: functools.partial[Any], as_type: Any) -> Any:
-        """Returns the type of the step's result."""
+    def _begin_step(
+        self, name: str, call: functools.partial[Any], as_type: Any
+    ) -> tuple[Entry | None, Any]:
+        """Returns the step's entry if it has one, and the type of its result."""
         with self._lock:
             self._claim("step", name)
             try:
@@ -186,13 +188,12 @@ class Journal:
                 if self._host.is_stopping:
                     raise self._decide(Suspended())
                 self._running.add(name)
-            return as_type
+            return self._steps.get(name), as_type
 
-    def _replay(self, name: str, as_type: Any) -> Any:
-        entry = self._steps[name]
+    def _replay(self, entry: Entry, as_type: Any) -> Any:
         if entry.state == task_pb2.ENTRY_STATE_FAILED:
-            raise StepFailedError(entry.message, name)
-        return self.decode(name, entry.content, entry.content_type, as_type)
+            raise StepFailedError(entry.message, entry.name)
+        return self.decode(entry.name, entry.content, entry.content_type, as_type)
 
     @contextlib.contextmanager
     def _inside(self, name: str) -> Iterator[None]:
@@ -299,6 +300,9 @@ class Journal:
     def _close(self, on_idle: Callable[[], None]) -> bool:
         with self._lock:
             self._is_closed = True
+            # Up to megabytes, which should not wait for the cycle collector.
+            self._steps.clear()
+            self._waits.clear()
             self._on_idle = on_idle
             return bool(self._running)
 

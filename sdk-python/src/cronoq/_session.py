@@ -279,6 +279,8 @@ class Session:
         for run, outcome in ended:
             lease = run.lease
             if runs.get(lease) is not run:
+                if type(outcome) is StepRecord and run.stop is None:
+                    run.tell(Stop.LOST)  # A step that began after its attempt gets no receipt.
                 continue  # Lost, or reported already by a stop that could not wait for it.
             if type(outcome) is StepRecord:
                 if run.stop is not aborted:
