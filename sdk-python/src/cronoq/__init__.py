@@ -27,6 +27,7 @@ from .errors import (
     TaskUnknownError,
     WaitTimeoutError,
 )
+from .insight import FailureGroup, ServerInfo, TenantLoad
 from .options import (
     Backoff,
     ClientOptions,
@@ -75,6 +76,9 @@ from .views import (
 from .worker import Worker
 
 __all__ = [
+    "FailureGroup",
+    "ServerInfo",
+    "TenantLoad",
     "Chunk",
     "LogLine",
     "QueuePosition",

@@ -96,7 +96,7 @@ async def read_chunks(
 
 
 def _request(
-    target: Target, feed: task_pb2.Feed, after: str, attempt: int, last: int
+    target: Target, feed: task_pb2.Feed.ValueType, after: str, attempt: int, last: int
 ) -> tasks_pb2.ReadFeedRequest:
     found = _POSITION.fullmatch(after or "0-0")
     if found is None:

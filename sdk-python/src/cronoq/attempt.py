@@ -233,7 +233,8 @@ class Attempt(JournalCalls):
         run = self._run
         if run.feeds is None:
             with FIRST_USE:
-                run.feeds = run.feeds or self._host.open_feeds(run)
+                if run.feeds is None:
+                    run.feeds = self._host.open_feeds(run)
         return run.feeds
 
     async def output(self, parent: int, as_type: Any = Any) -> Any:

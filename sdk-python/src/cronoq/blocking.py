@@ -17,6 +17,7 @@ from ._blocking import LoopThread
 from ._feed_reader import Chunk, LogLine
 from ._payload import Codec
 from .errors import CronoqError
+from .insight import FailureGroup, ServerInfo, TenantLoad
 from .operations import (
     Backfill,
     Gathered,
@@ -601,3 +602,25 @@ class Client:
     ) -> int:
         """Deletes an outbox's refused rows with these keys (None = all); returns how many."""
         return self._thread.run(self._client.drop_outbox(name, keys, call_deadline=call_deadline))
+
+    def failures(
+        self, wanted: TaskFilter | None = None, *, call_deadline: Seconds | None = None
+    ) -> Gathered[FailureGroup]:
+        """Groups the tasks of a filter by kind and error, the largest group first.
+
+        Without statuses these are the failed, dead-lettered, missed and shed ones. The deadline
+        applies to each page that is read.
+        """
+        return self._thread.run(self._client.failures(wanted, call_deadline=call_deadline))
+
+    def tenants(
+        self, text: str = "", *, limit: int = 50, call_deadline: Seconds | None = None
+    ) -> Gathered[TenantLoad]:
+        """Returns the tenants with the most live tasks among those whose name contains `text`."""
+        return self._thread.run(
+            self._client.tenants(text, limit=limit, call_deadline=call_deadline)
+        )
+
+    def servers(self, *, call_deadline: Seconds | None = None) -> Gathered[ServerInfo]:
+        """Returns the leaders and their standbys."""
+        return self._thread.run(self._client.servers(call_deadline=call_deadline))

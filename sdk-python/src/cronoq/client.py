@@ -17,7 +17,6 @@ from typing import Any, Self, TypeVar, Unpack, overload
 import msgspec
 
 from . import _calls
-from ._admin import AdminCalls
 from ._calls import Caller
 from ._coalesce import Member, SubmitCoalescer
 from ._convert import (
@@ -32,6 +31,7 @@ from ._convert import (
 )
 from ._endpoint import parse_configured
 from ._feed_reader import Chunk, LogLine, read_chunks, read_logs
+from ._insight import InsightCalls
 from ._pages import TaskPages, run_bulk
 from ._payload import Codec
 from ._proto import tasks_pb2
@@ -136,7 +136,7 @@ class _Shared:
         await self.waits.close()
 
 
-class Client(AdminCalls):
+class Client(InsightCalls):
     """A client of one cronoq server (or of the balancer in front of several).
 
     Use it as an async context manager, or call `close` at the end. All methods raise `CronoqError`

@@ -92,7 +92,8 @@ class JournalCalls:
         run = self._run
         if run.journal is None:
             with FIRST_USE:
-                run.journal = run.journal or Journal(run, self._host)
+                if run.journal is None:
+                    run.journal = Journal(run, self._host)
         return run.journal
 
     @overload
