@@ -149,7 +149,7 @@ def test_a_run_that_was_cut_short_goes_on_with_nothing_lost_and_nothing_twice(
     # One per file, four sums and their sum, and the two that are watched; as often as submitted.
     assert again.stdout.endswith("demo: ok 310 tasks\n")
     with closing(sqlite3.connect(file)) as db:
-        assert db.execute("SELECT count(*) FROM cronoq_tasks").fetchone() == (310,)
+        assert db.execute("SELECT count(*) FROM cronoq_ends").fetchone() == (310,)
 
 
 def test_names_too_long_for_a_key_are_told_apart() -> None:

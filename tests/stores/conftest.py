@@ -6,7 +6,9 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-pytest.register_assert_rewrite("cronoq_server.testing.store_suite", "tests.stores.durable_suite")
+pytest.register_assert_rewrite(
+    "cronoq_server.testing.store_suite", "tests.stores.durable_suite", "tests.stores.group_suite"
+)
 
 from tests.stores.pg import Cluster, running_cluster  # noqa: E402 (after the line above)
 from tests.stores.pg_place import PostgresPlace  # noqa: E402

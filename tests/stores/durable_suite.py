@@ -29,6 +29,7 @@ from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, output, task
 from cronoq_server.testing.store_suite import (
     Place,
+    acquire,
     all_pages,
     ids,
     lead,
@@ -42,6 +43,7 @@ __all__ = [
     "TestIdentity",
     "TestNul",
     "TestQuarantine",
+    "TestServers",
     "TestUnfitValues",
     "TestWhatAdmissionLetsThrough",
 ]
@@ -155,6 +157,21 @@ class TestIdentity:
         with pytest.raises(Unusable, match="shard 1"):
             await lead(await place.open())
         await lead(await place.open_as(1))
+
+
+class TestServers:
+    """The registry of servers."""
+
+    async def test_leader_and_standby_see_each_others_last_report(self, place) -> None:
+        """Until one withdraws it."""
+        leader, _ = await opened(place)
+        standby = await place.open()
+        assert await acquire(standby) is None
+        for report in (b"old", b"new"):
+            await standby.report_server("host/b:1", report)
+        seen = await leader.report_server("a", b"")
+        assert [(name, report) for name, _, report in seen] == [("a", b""), ("host/b:1", b"new")]
+        assert [name for name, _, _ in await standby.report_server("host/b:1", None)] == ["a"]
 
 
 class TestNul:

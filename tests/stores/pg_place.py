@@ -73,6 +73,10 @@ class PostgresPlace:
         finally:
             await db.close()
 
+    async def select(self, statement: str) -> list[tuple[Any, ...]]:
+        """Rows as tuples, in the same way for both dialects."""
+        return [tuple(row) for row in await self.execute(statement)]
+
     async def restart(self) -> None:
         """See `Place.restart`."""
         await self.close()

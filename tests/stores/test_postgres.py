@@ -6,6 +6,7 @@ import pytest
 
 from cronoq_server.testing.store_suite import *  # noqa: F403 (a store's tests are the suite)
 from tests.stores.durable_suite import *  # noqa: F403
+from tests.stores.group_suite import *  # noqa: F403
 from tests.stores.pg_place import PostgresPlace
 
 

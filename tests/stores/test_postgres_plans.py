@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from cronoq_server.engine.model import TaskFilter
-from cronoq_server.stores.base import FinishedQuery
+from cronoq_server.engine.model import Status, TaskFilter
+from cronoq_server.stores.base import LATEST, FinishedQuery
 from cronoq_server.stores.postgres import PostgresStore, reads
 from cronoq_server.stores.postgres.ledger import Segments
 from cronoq_server.stores.postgres.pruning import LATER, OLDEST
@@ -87,6 +87,7 @@ def place(postgres: PostgresPlace) -> PostgresPlace:
 
 Look = Callable[[Any, Segments], Awaitable[Any]]
 
+FAILED = TaskFilter(statuses=(Status.FAILED,))
 LOOKS: dict[str, Look] = {
     "by id": lambda db, at: reads.named(db, at, FinishedQuery(ids=tuple(NAMES)), 0),
     "by key": lambda db, at: reads.named(
@@ -106,6 +107,10 @@ LOOKS: dict[str, Look] = {
     ),
     "ends": lambda db, at: reads.page(
         db, at, FinishedQuery(filter=TaskFilter(), ended_after=2, limit=20), 0
+    ),
+    "failures": lambda db, at: reads.page(db, at, FinishedQuery(filter=FAILED), 0),
+    "the latest failures": lambda db, at: reads.page(
+        db, at, FinishedQuery(filter=FAILED, ended_until=LATEST), 0
     ),
     "the oldest ends": lambda db, _: db.fetch(OLDEST, 3, 700, 20),
 }

@@ -159,19 +159,38 @@ async def test_nothing_of_the_living_is_left_in_the_bitmaps_when_all_has_ended(
 
 
 async def test_tables_of_the_first_version_are_taken_over(place: PostgresPlace) -> None:
-    """Segments that were filled before nobody noted keys are looked into."""
+    """Segments that were filled before nobody noted keys are looked into, indexed and dropped."""
     store, leadership = await written(place, *finished(1, key="a"))
     await store.release_leadership(leadership)
     await store.close()
     await place.execute("ALTER TABLE cronoq_segments DROP COLUMN keys")
+    await place.execute("ALTER TABLE cronoq_tasks DROP first_id, DROP priorities, DROP payloads")
+    await place.execute("DROP TABLE cronoq_starts, cronoq_journals")
+    await place.execute("DROP INDEX cronoq_failures_by_id_1, cronoq_failures_by_position_1")
     await place.execute("DELETE FROM cronoq_schema_version WHERE version > 1")
     store, leadership = await opened(place)
-    for position in range(2, 5):
+    assert await place.select("SELECT to_regclass('cronoq_failures_by_id_1')") != [(None,)]
+    running = [changed(n, Status.RUNNING) for n in range(2, 10)]
+    await store.commit(leadership, batch(2, *map(inserted, range(2, 10)), *running))
+    for position in range(3, 6):
         numbers = range(position * 20, position * 20 + 20)
         rows = [m for n in numbers for m in finished(n, key=f"key-{n}")]
         await store.commit(leadership, batch(position, *rows))
-    found = await store.find_finished(FinishedQuery(keys=("a", "key-45", "key-99", "b")))
-    assert sorted(ids(found.tasks)) == [1, 45, 99]
+    found = await store.find_finished(FinishedQuery(keys=("a", "key-65", "key-99", "b")))
+    assert sorted(ids(found.tasks)) == [1, 65, 99]
+    await store.commit(leadership, batch(6, TasksPruned(EPOCH_START + 1, 100)))
+    assert 1 not in await segments(place)
+    assert [task.change for task in (await recovered(store, leadership)).live] == running
+
+
+async def test_a_damaged_row_of_starts_runs_no_task_again(place: PostgresPlace) -> None:
+    """Tasks of its block fail unless they have changed since."""
+    running = [changed(n, Status.RUNNING) for n in range(1, 6)]
+    store, leadership = await written(place, *map(inserted, (1, 2, 3, 4, 5, 200)), *running)
+    await store.commit(leadership, batch(2, changed(1, Status.RETRYING)))
+    await place.spoil("cronoq_starts", "changes", "position", 1)
+    found = await recovered(store, leadership)
+    assert (ids(found.live), ids(found.finished)) == ([1, 200], [5, 4, 3, 2])
 
 
 async def test_what_happens_in_one_batch_is_written_once(place: PostgresPlace) -> None:

@@ -19,6 +19,7 @@ from cronoq_server.testing.store_suite import *  # noqa: F403 (a store's tests a
 from cronoq_server.testing.store_suite import Place, finished, ids, recovered, written
 from tests.stores.durable_suite import *  # noqa: F403
 from tests.stores.durable_suite import GARBAGE
+from tests.stores.group_suite import *  # noqa: F403
 
 
 class HandClock:
@@ -80,6 +81,10 @@ class SqlitePlace:
                 return db.execute(statement, values).fetchall()
         finally:
             db.close()
+
+    async def select(self, statement: str) -> list[tuple[Any, ...]]:
+        """Rows as tuples, in the same way for both dialects."""
+        return self.execute(statement)
 
     async def restart(self) -> None:
         """See `Place.restart`."""

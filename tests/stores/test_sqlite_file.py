@@ -370,7 +370,7 @@ async def test_recovery_reads_what_lives_and_not_what_ended(tmp_path: Path) -> N
         await store.commit(leadership, batch(1, inserted(1), inserted(2), changed(2)))
     assert by_hand(path, "SELECT id FROM cronoq_live") == [(1,)]
     plan = by_hand(path, f"EXPLAIN QUERY PLAN {LIVE} WHERE l.id BETWEEN 1 AND 9 ORDER BY l.id")
-    steps = [str(row[3]) for row in plan]
+    steps = [str(row[3]).removesuffix(" LEFT-JOIN") for row in plan]
     assert steps == [
         "SEARCH l USING INTEGER PRIMARY KEY (rowid>? AND rowid<?)",
         "SEARCH t USING INTEGER PRIMARY KEY (rowid=?)",

@@ -69,6 +69,28 @@ async def write_settings(web: httpx.AsyncClient) -> None:
     await call(web, "PUT", "schedules/paused", cron="@hourly", template=template, paused=True)
 
 
+async def write_groups(edge: Edge, web: httpx.AsyncClient) -> None:
+    """Tasks without keys: some wait, some end, one is deleted, and one sleeps with a journal."""
+    for pool in ("paused", "bulk"):
+        tasks = [{"pool": pool, "payload": n, "priority": ("low", "high")[n % 2]} for n in range(4)]
+        await call(web, "POST", "batches", tasks=tasks)
+    worker = await edge.worker(worker_name="worker-2", pool="bulk", slots=4, protocol_version=5)
+    done, deleted, failed, asleep = await worker.leases(4)
+    wait = {"name": "approval", "signal": "approved", "limit_s": DAY_S}
+    reports: Any = [
+        {"complete": {"lease": done.lease, "output": b"1"}},
+        {"complete": {"lease": deleted.lease}},
+        {"fail": {"lease": failed.lease, "message": "no", "permanent": True}},
+        {"record": {"lease": asleep.lease, "name": "charge", "output": b"2"}},
+        {"suspend": {"lease": asleep.lease, "waits": [wait]}},
+    ]
+    await worker.say(reports=workers_pb2.Reports(number=1, reports=reports))
+    await worker.receipt(1)
+    await worker.close()
+    await call(web, "DELETE", f"tasks/{deleted.task_id}")
+    await call(web, "POST", f"tasks/{asleep.task_id}/signals", name="other", payload=3, id="a")
+
+
 async def write_tasks(edge: Edge, web: httpx.AsyncClient) -> WireWorker:
     """At least one task of each status, with the status as its key; returns the busy worker."""
 
@@ -117,6 +139,7 @@ async def write_store(text: str) -> dict[str, Any]:
     """Fills a store and stops its server while one attempt runs."""
     async with serving(text) as edge, browsing(edge) as web:
         await write_settings(web)
+        await write_groups(edge, web)
         worker = await write_tasks(edge, web)
         shown = await read_http(web)
         edge.server.stop()

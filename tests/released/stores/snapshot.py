@@ -36,6 +36,7 @@ async def read_rows(text: str) -> Any:
             "marks": [term.epoch, term.position, term.high_water],
             "recovered": found,
             "ended": sorted(await store.load_tasks(ended), key=lambda task: task.task_id),
+            "journals": [await store.load_journal(task.task_id) for task in found.live],
             "outputs": sorted((await store.load_outputs(ended)).items()),
         }
         await store.release_leadership(term)
@@ -63,8 +64,9 @@ async def read_http(web: httpx.AsyncClient) -> Any:
 
     tasks, outputs = {}, {}
     for task in (await get("tasks")).json()["tasks"]:
-        tasks[task["key"]] = (await get(f"tasks/{task['id']}/detail")).json()
+        name = task.get("key") or task["id"]
+        tasks[name] = (await get(f"tasks/{task['id']}/detail")).json()
         if task["status"] == "succeeded":
             output = await get(f"tasks/{task['id']}/output")
-            outputs[task["key"]] = [output.headers.get("content-type"), output.content.hex()]
+            outputs[name] = [output.headers.get("content-type"), output.content.hex()]
     return {"tasks": tasks, "outputs": outputs, "schedules": (await get("schedules")).json()}

@@ -30,11 +30,13 @@ from cronoq_server.engine.model import (
     Instant,
     Pairs,
     PastAttempt,
+    Priority,
     Progress,
     Status,
     TaskSpec,
 )
 from cronoq_server.engine.mutations import (
+    JournalState,
     ResourceResized,
     StatusChanged,
     StoredSchedule,
@@ -45,6 +47,7 @@ from cronoq_server.stores.validate_rows import (
     COUNT_BOUND,
     INSTANT_MAX,
     is_valid_history,
+    is_valid_journal,
     is_valid_schedule,
     is_valid_size,
     is_valid_spec,
@@ -61,6 +64,9 @@ _LOWEST, _HIGHEST = -_SIGN, _SIGN - 1
 
 UNREADABLE = "this task was set aside: what the store holds of it cannot be read"
 """Message of a task that was quarantined."""
+
+PRIORITY_OF_DIGIT = {str(int(priority)): int(priority) for priority in Priority}
+"""A group stores the priority of each member as one digit."""
 
 _SEEN_MAX = 4096
 """Specs that are kept for the next row that has the same."""
@@ -98,6 +104,7 @@ class _Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
     lease: Annotated[int, Meta(ge=0)] = 0
     holder: bytes = b""
     children: tuple[Annotated[int, Meta(ge=0)], ...] = ()
+    journal: JournalState | None = None
 
 
 _decode_change = msgspec.msgpack.Decoder(_Change).decode
@@ -183,6 +190,8 @@ def encode_change(change: StatusChanged) -> bytes:
         change.has_output,
         change.put_back,
     )
+    if change.journal is not None:
+        return _encode((*fields, change.lease, change.holder, change.children, change.journal))
     if change.lease or change.children:
         return _encode((*fields, change.lease, change.holder, change.children))
     return _encode(fields)
@@ -246,6 +255,8 @@ def read_change(number: int, blob: bytes) -> StatusChanged | None:
     history, progress = change.history, change.progress
     if (history or progress is not None) and not is_valid_history(history, progress):
         return None
+    if change.journal is not None and not is_valid_journal(change.journal):
+        return None
     return StatusChanged(
         number,
         change.status,
@@ -262,6 +273,7 @@ def read_change(number: int, blob: bytes) -> StatusChanged | None:
         change.lease,
         change.holder,
         change.children,
+        change.journal,
     )
 
 
@@ -289,7 +301,8 @@ def read_live(
 class EndedColumns(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """What a look-up reads of a task that has ended; numbers as SQL holds them.
 
-    `key`, `pool`, `kind` and `tenant` speak for the spec where that cannot be read.
+    `key`, `pool`, `kind` and `tenant` speak for the spec where that cannot be read. Only a member
+    of a group has a `priority`; its payload is read apart.
     """
 
     id: int
@@ -304,6 +317,17 @@ class EndedColumns(msgspec.Struct, frozen=True, gc=False, array_like=True):
     at: Instant
     status: int
     change: bytes
+    priority: str | None = None
+
+
+WHOLE = (
+    "e.id, t.created_at, t.key, t.pool, t.kind, t.tenant, t.spec, t.payload, "
+    "e.position, e.at, e.status, e.change, "
+    "substr(t.priorities, CAST(e.id - t.first_id + 1 AS INTEGER), 1) AS priority"
+)
+"""`EndedColumns` in SQL, from an end `e` and the row `t` of its spec."""
+
+SLIM = WHOLE.replace("t.payload", "NULL")
 
 
 def read_ended(columns: EndedColumns) -> StoredTask:
@@ -314,6 +338,8 @@ def read_ended(columns: EndedColumns) -> StoredTask:
         spec = TaskSpec(
             columns.pool, columns.kind, key=columns.key or "", tenant=columns.tenant or ""
         )
+    if columns.priority is not None:
+        spec = replace(spec, priority=PRIORITY_OF_DIGIT.get(columns.priority, spec.priority))
     change = read_change(task_id, columns.change)
     if change is None or change.status < FIRST_TERMINAL:
         is_end = FIRST_TERMINAL <= columns.status <= Status.SHED
@@ -329,4 +355,4 @@ def quarantined(task_id: int, at: Instant) -> StatusChanged:
 
 def signed_list(numbers: Iterable[int]) -> list[int]:
     """Ids as SQL holds them; ids that no task can have are left out."""
-    return [signed(number) for number in numbers if 0 <= number < _WRAP]
+    return [n if n < _SIGN else n - _WRAP for n in numbers if 0 <= n < _WRAP]

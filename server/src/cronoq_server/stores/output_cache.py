@@ -24,29 +24,30 @@ class OutputCache:
         self._bytes_max = bytes_max
         self._bytes = 0
         # A plain dictionary walks over the gaps at its front whenever the oldest is asked for.
-        self._kept: OrderedDict[int, Output] = OrderedDict()
+        self._kept: OrderedDict[int, OutputStored] = OrderedDict()
 
     def put(self, outputs: Iterable[OutputStored]) -> None:
         """Keeps outputs that were just committed; the oldest ones make room."""
         kept = self._kept
         for stored in outputs:
-            self.drop(stored.task_id)
-            kept[stored.task_id] = Output(stored.output, stored.content_type)
+            if stored.task_id in kept:
+                self.drop(stored.task_id)
+            kept[stored.task_id] = stored
             self._bytes += len(stored.output) + _OVERHEAD
         while self._bytes > self._bytes_max and kept:
-            self._bytes -= len(kept.popitem(last=False)[1].content) + _OVERHEAD
+            self._bytes -= len(kept.popitem(last=False)[1].output) + _OVERHEAD
 
     def split(self, ids: Sequence[int]) -> tuple[dict[int, Output], list[int]]:
         """The outputs that are here, and the ids to ask the store about."""
         kept = self._kept
-        found = {i: kept[i] for i in ids if i in kept}
+        found = {i: Output(kept[i].output, kept[i].content_type) for i in ids if i in kept}
         return found, [i for i in ids if i not in found]
 
     def drop(self, task_id: int) -> None:
         """Forgets one output, if it is here."""
         output = self._kept.pop(task_id, None)
         if output is not None:
-            self._bytes -= len(output.content) + _OVERHEAD
+            self._bytes -= len(output.output) + _OVERHEAD
 
     def clear(self) -> None:
         """Forgets everything."""

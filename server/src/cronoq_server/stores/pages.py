@@ -1,68 +1,289 @@
-"""What a filter means in SQL, for both dialects, and where a page goes on.
+"""Pages of finished tasks, for both SQL dialects.
 
-A page is a window of the ends in its order, at most `LOOKED_AT_MAX` of them, from which the filter
-takes what fits: a rare filter never makes one look-up read a whole history.
+A filter is applied to one bounded window of the history at a time, each in a transaction of its
+own, so that other look-ups get their turn. A window is read in one of two ways:
+
+- along the ends, or the index of failures, looking up each one's spec;
+- where nearly all ids have ended, along the specs, looking up the ends of those that match. That is
+  a sequential read which decides on a whole group at once, so the window is much larger.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from typing import Any, Self, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
-from cronoq_server.engine.filters import passes
-from cronoq_server.engine.model import TaskFilter
+from cronoq_server.engine.filters import fold_case, passes
+from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.engine.mutations import StoredTask
-from cronoq_server.stores.base import FinishedPage, FinishedQuery
+from cronoq_server.stores.base import LOOKED_AT_MAX, FinishedPage, FinishedQuery
+from cronoq_server.stores.codec import SLIM, id_spans, signed, unsigned
+from cronoq_server.stores.groups import BLOCK_MASK
+from cronoq_server.stores.recovery import OUT_OF_ORDER
 
+FAILURE = f"status > {int(Status.SUCCEEDED)}"
+"""The condition of the partial indexes; a statement must repeat it literally to use them."""
+
+SAMPLE = 2000
+"""Ends that show how densely ids have ended."""
+
+SPEC_WINDOW = 100_000
+"""Ids in a window that is read along the specs."""
+
+PAGE_S = 0.05
+"""How long further windows are read for a page that is not full."""
+
+_IDS_PER_END_MAX = 4
+_LOWEST, _HIGHEST = -(1 << 63), (1 << 63) - 1
 _encode = msgspec.msgpack.Encoder().encode
 
-Among = Callable[[str, list[Any]], str]
-"""Makes the condition that a column is among values, and keeps the values for the statement."""
-
-Contains = Callable[[str, bytes], str]
-"""Makes the condition that a blob column contains these bytes."""
+Key: TypeAlias = tuple[int, ...]
+"""A place in a page's order: (signed id,) or (position, signed id)."""
 
 
-def conditions(wanted: TaskFilter, among: Among, contains: Contains) -> list[str]:
-    """The filter's parts as conditions on `t` (tasks) and `e` (ends).
+class Statement(ABC):
+    """A statement being built in a store's dialect; `e` is an end and `t` the row of its spec.
 
-    Tags are looked for as bytes within the spec, which may find a few too many: `fit` judges.
+    Attributes:
+        is_probe: Whether its result is one row or None; otherwise it is a list of tasks.
     """
-    parts = [
+
+    task_of_end: str
+    """Joins `t` to `e`."""
+
+    def __init__(self) -> None:
+        self.sql = ""
+        self.values: list[Any] = []
+        self.is_probe = False
+
+    def saying(self, sql: str, *, is_probe: bool = False) -> Self:
+        """Completes it."""
+        self.sql, self.is_probe = sql, is_probe
+        return self
+
+    @abstractmethod
+    def bind(self, value: Any) -> str:
+        """The placeholder for a value."""
+
+    @abstractmethod
+    def among(self, column: str, values: Sequence[Any]) -> str:
+        """The condition that a column has one of these values."""
+
+    @abstractmethod
+    def contains(self, column: str, part: bytes) -> str:
+        """The condition that a blob contains these bytes."""
+
+    @abstractmethod
+    def mentions(self, column: str, part: bytes, *, is_blob: bool = False) -> str:
+        """The condition that a column, with ASCII in lower case, contains these bytes."""
+
+    @abstractmethod
+    def ends(self, keys: Sequence[str], failures_by: str, /) -> str:
+        """The source `e`: of these keys if there are any, else maybe by an index of failures."""
+
+    @abstractmethod
+    def ends_of_task(self) -> str:
+        """Joins `e` to `t`."""
+
+    def unpruned(self) -> list[str]:
+        """Conditions that hide ends which are pruned and still stored."""
+        return []
+
+
+class Window:
+    """The statements for one window behind a query's cursor; the store runs them."""
+
+    def __init__(self, query: FinishedQuery, statement: Callable[[], Statement]) -> None:
+        self._query = query
+        self._statement = statement
+        self._wanted = wanted = query.filter or TaskFilter()
+        self._columns = ("position", "id") if query.is_by_end else ("id",)
+        self._is_down = query.ended_until is not None if query.is_by_end else query.newest_first
+        self._only_failures = bool(wanted.statuses) and Status.SUCCEEDED not in wanted.statuses
+        self._may_read_specs = (
+            not (query.is_by_end or self._only_failures or wanted.keys)
+            and replace(wanted, statuses=(), ended_since=None, ended_before=None) != TaskFilter()
+        )
+
+    def steps(self) -> Generator[Statement | FinishedPage, Any, None]:
+        """Yields statements, is sent their results, and at last yields the page."""
+        found: list[StoredTask] = []
+        limit = self._query.limit
+        for start, end in self._ranges():
+            stop, is_last = end, True
+            edge = None if self._wanted == TaskFilter() else (yield self._probe(start, end))
+            if edge is not None:
+                stop = tuple(edge)[1:]
+                is_last = stop == end or self._is_too_old(edge[0])
+            if edge is not None and self._is_dense(start, stop):
+                step = min(SPEC_WINDOW, abs(end[0] - start[0]))
+                stop = (start[0] - step if self._is_down else start[0] + step,)
+                is_last = stop == end
+                tasks = yield self._along_specs(start, stop)
+                if self._wanted.text:  # only failures have messages
+                    tasks += yield self._along_ends(start, stop, only_failures=True)
+                    by_id = {task.task_id: task for task in tasks}
+                    tasks = [by_id[i] for i in sorted(by_id, reverse=self._is_down)]
+                found += tasks
+            else:
+                found += yield self._along_ends(start, stop, only_failures=self._only_failures)
+            if len(found) > limit:
+                yield _cut(found, self._query)
+                return
+            if not is_last:
+                yield FinishedPage(found, unsigned(stop[-1]), *stop[:-1])
+                return
+        yield FinishedPage(found)
+
+    def _ranges(self) -> list[tuple[Key, Key]]:
+        """First and last keys of what lies behind the cursor, in the page's order."""
+        query = self._query
+        after = signed(query.after)
+        if query.ended_until is not None:
+            start = (query.ended_until, after - 1 if after else _HIGHEST)
+            return [((start[0] - 1, _HIGHEST) if after == _LOWEST else start, (0, _LOWEST))]
+        if query.ended_after is not None:
+            start = (query.ended_after, after + 1 if after else _LOWEST)
+            return [((start[0] + 1, _LOWEST) if after == _HIGHEST else start, (_HIGHEST, _HIGHEST))]
+        return [
+            ((high,), (low,)) if self._is_down else ((low,), (high,))
+            for low, high in id_spans(query.after, newest_first=self._is_down)
+        ]
+
+    def _is_dense(self, start: Key, stop: Key) -> bool:
+        return self._may_read_specs and abs(stop[0] - start[0]) <= SAMPLE * _IDS_PER_END_MAX
+
+    def _is_too_old(self, at: int) -> bool:
+        """Whether nothing can match behind an end of this instant."""
+        since = self._wanted.ended_since
+        is_latest_first = self._query.ended_until is not None
+        return is_latest_first and since is not None and at < since - OUT_OF_ORDER
+
+    def _probe(self, start: Key, end: Key) -> Statement:
+        """Finds instant and key of the window's last end; no row if the range has fewer ends."""
+        s = self._statement()
+        source, where = self._source(s, start, end, self._only_failures)
+        size = SAMPLE if self._may_read_specs else LOOKED_AT_MAX
+        return s.saying(
+            f"SELECT e.at, {self._key()} FROM {source} WHERE {' AND '.join(where)} "
+            f"ORDER BY {self._order()} LIMIT 1 OFFSET {size - 1}",
+            is_probe=True,
+        )
+
+    def _along_ends(self, start: Key, stop: Key, *, only_failures: bool) -> Statement:
+        s = self._statement()
+        source, where = self._source(s, start, stop, only_failures)
+        where += _conditions(s, self._wanted, in_messages=True)
+        return self._select(s, f"{source} {s.task_of_end}", where, self._order())
+
+    def _along_specs(self, start: Key, stop: Key) -> Statement:
+        s = self._statement()
+        low, high = sorted((start[0], stop[0]))
+        where = [
+            f"t.id BETWEEN {s.bind(low)} AND {s.bind(high | BLOCK_MASK)}",
+            # The plus keeps SQLite from searching by this range instead of the group's.
+            f"+e.id BETWEEN {s.bind(low)} AND {s.bind(high)}",
+            *s.unpruned(),
+            *_conditions(s, self._wanted, in_messages=False),
+        ]
+        return self._select(s, f"cronoq_tasks t {s.ends_of_task()}", where, self._order("t.id"))
+
+    def _select(self, s: Statement, source: str, where: list[str], order: str) -> Statement:
+        return s.saying(
+            f"SELECT {SLIM} FROM {source} WHERE {' AND '.join(where)} "
+            f"ORDER BY {order} LIMIT {s.bind(self._query.limit + 1)}"
+        )
+
+    def _source(
+        self, s: Statement, start: Key, stop: Key, only_failures: bool
+    ) -> tuple[str, list[str]]:
+        keys = (stop, start) if self._is_down else (start, stop)
+        low, high = (", ".join(map(s.bind, key)) for key in keys)
+        where = [f"({self._key()}) >= ({low})", f"({self._key()}) <= ({high})", *s.unpruned()]
+        if only_failures:
+            where.append(f"e.{FAILURE}")
+        return s.ends(self._wanted.keys, self._columns[0] if only_failures else ""), where
+
+    def _key(self) -> str:
+        return ", ".join(f"e.{column}" for column in self._columns)
+
+    def _order(self, *first: str) -> str:
+        columns = (*first, *(f"e.{column}" for column in self._columns))
+        return ", ".join(f"{column} DESC" if self._is_down else column for column in columns)
+
+
+def _conditions(s: Statement, wanted: TaskFilter, *, in_messages: bool) -> list[str]:
+    """The filter except for its keys, which choose the source."""
+    parts: list[tuple[str, Sequence[Any]]] = [
         ("t.pool", wanted.pools),
         ("t.kind", wanted.kinds),
-        ("t.key", wanted.keys),
         ("t.tenant", wanted.tenants),
+        ("t.schedule", [wanted.schedule] if wanted.schedule else []),
         ("e.status", wanted.statuses),
     ]
-    found = [among(column, list(values)) for column, values in parts if values]
-    if wanted.schedule:
-        found.append(among("t.schedule", [wanted.schedule]))
-    found += [contains("t.spec", _encode(pair)) for pair in wanted.tags]
+    found = [s.among(column, values) for column, values in parts if values]
+    found += [s.contains("t.spec", _encode(pair)) for pair in wanted.tags]
+    if wanted.ended_since is not None:
+        found.append(f"e.at >= {s.bind(wanted.ended_since)}")
+    if wanted.ended_before is not None:
+        found.append(f"e.at < {s.bind(wanted.ended_before)}")
+    if wanted.text:
+        part = fold_case(wanted.text)
+        has_tags = s.contains("t.spec", _encode("tags"))
+        places = [
+            s.mentions("t.key", part),
+            s.mentions("t.kind", part),
+            f"{has_tags} AND {s.mentions('t.spec', part, is_blob=True)}",
+        ]
+        if in_messages:
+            places.append(f"e.{FAILURE} AND {s.mentions('e.change', part, is_blob=True)}")
+        found.append(f"({' OR '.join(places)})")
     return found
 
 
-def fit(tasks: list[StoredTask], wanted: TaskFilter) -> list[StoredTask]:
-    """Those that really pass."""
-    if not wanted.tags:
-        return tasks
-    return [t for t in tasks if t.change is not None and passes(t.spec, t.change.status, wanted)]
+def _cut(tasks: list[StoredTask], query: FinishedQuery) -> FinishedPage:
+    """A full page, which goes on behind its last task."""
+    last = tasks[query.limit - 1]
+    return FinishedPage(tasks[: query.limit], last.task_id, last.position if query.is_by_end else 0)
 
 
-def cut(tasks: list[StoredTask], query: FinishedQuery) -> FinishedPage | None:
-    """The page, if more were found than fit on it: it goes on behind its last task."""
-    if len(tasks) <= query.limit:
-        return None
-    page = tasks[: query.limit]
-    last = page[-1]
-    return page_until(page, last.task_id, last.position, query)
+def _is_past(query: FinishedQuery, page: FinishedPage) -> bool:
+    if not query.stop_at or query.is_by_end:
+        return False
+    last = page.next_after
+    return last <= query.stop_at if query.newest_first else last >= query.stop_at
 
 
-def page_until(
-    tasks: list[StoredTask], task_id: int, position: int, query: FinishedQuery
+async def fill(
+    query: FinishedQuery, base: int, read: Callable[[FinishedQuery], Awaitable[FinishedPage]]
 ) -> FinishedPage:
-    """A page that goes on behind this task."""
-    found = fit(tasks, query.filter or TaskFilter())
-    return FinishedPage(found, task_id, position if query.ended_after is not None else 0)
+    """Reads windows until the page is full, nothing is left, or its time is used up."""
+    wanted = query.filter or TaskFilter()
+    if "\0" in wanted.text:
+        return FinishedPage([])  # PostgreSQL refuses it, and no stored text has it
+    since, before = (
+        None if at is None else max(_LOWEST, min(at + base, _HIGHEST))
+        for at in (wanted.ended_since, wanted.ended_before)
+    )
+    query = replace(query, filter=replace(wanted, ended_since=since, ended_before=before))
+    began = time.monotonic()
+    tasks: list[StoredTask] = []
+    while True:
+        page = await read(query)
+        # SQL finds too many: it searches encoded bytes, and knows only part of the filter.
+        tasks += [
+            task
+            for task in page.tasks
+            if (end := task.change) and passes(task.spec, end.status, wanted, end.message, end.at)
+        ]
+        if len(tasks) > query.limit:
+            return _cut(tasks, query)
+        is_late = time.monotonic() - began > PAGE_S
+        if not page.next_after or len(tasks) == query.limit or is_late or _is_past(query, page):
+            return replace(page, tasks=tasks)
+        query = query.behind(page)

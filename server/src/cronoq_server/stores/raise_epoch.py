@@ -192,6 +192,10 @@ async def _rebuild_postgres_row(db: Connection, shard: int | None) -> Marks:
         "SELECT greatest((SELECT max(position) FROM cronoq_ends), "
         "(SELECT max(position) FROM cronoq_changes))"
     )
+    if await db.fetchval("SELECT to_regclass('cronoq_starts')"):  # the backup may be older
+        position = await db.fetchval(
+            "SELECT greatest(max(position), $1) FROM cronoq_starts", position
+        )
     highest = await db.fetch(f"{_HIGHEST_IDS} UNION ALL SELECT first_id FROM cronoq_segments")
     await db.execute(_INSERT_ROW)
     return _rebuilt_marks(highest, position, shard)

@@ -16,7 +16,7 @@ P = TypeVar("P")
 _NAMES = 1000
 """Parents looked up at once."""
 
-_OUT_OF_ORDER = 3600 * SECOND
+OUT_OF_ORDER = 3600 * SECOND
 """How far the instants of ends may be out of the order of their positions: clocks of hosts differ,
 and a leader's clock may be set back."""
 
@@ -54,7 +54,7 @@ def ended_within(
     if found or not newest_first:
         return found, True
     latest = max(t.change.at for t in newest_first if t.change is not None)
-    return found, latest >= horizon - _OUT_OF_ORDER
+    return found, latest >= horizon - OUT_OF_ORDER
 
 
 async def read_ahead(

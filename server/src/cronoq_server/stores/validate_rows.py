@@ -13,6 +13,8 @@ from math import isfinite
 from cronoq_server.engine.model import (
     YEAR,
     EdgeCondition,
+    EntryKind,
+    EntryState,
     MissPolicy,
     Overlap,
     PastAttempt,
@@ -20,9 +22,15 @@ from cronoq_server.engine.model import (
     Progress,
     RetryPolicy,
     ScheduleSpec,
+    Status,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import ResourceResized, StoredSchedule
+from cronoq_server.engine.mutations import (
+    JournalEntry,
+    JournalState,
+    ResourceResized,
+    StoredSchedule,
+)
 
 INSTANT_MAX = (1 << 63) - 1 - 2 * YEAR
 """Bound on instants, both ways: the latest that admission accepts, with room for sums."""
@@ -44,6 +52,7 @@ def is_valid_spec(spec: TaskSpec) -> bool:
         1 <= spec.priority <= len(Priority)
         and 1 <= spec.on_miss <= len(MissPolicy)
         and bool(spec.pool)
+        and spec.starter >= 0
         and _are_durations(spec)
         and is_instant(spec.deadline_at)
         and is_instant(spec.start_at)
@@ -88,6 +97,28 @@ def is_valid_history(history: tuple[PastAttempt, ...], progress: Progress | None
     return all(
         0 <= past.number < COUNT_BOUND and is_instant(past.started_at) and is_instant(past.ended_at)
         for past in history
+    )
+
+
+def is_valid_journal(state: JournalState) -> bool:
+    """Whether this may be the state of a journal."""
+    return (
+        0 <= state.rows < 1 << 31
+        and 0 <= state.size < COUNT_BOUND
+        and all(is_instant(wait.limit_at) and wait.subtask >= 0 for wait in state.waits)
+        and all(1 <= row <= state.rows for row, _, _ in state.unread)
+    )
+
+
+def is_valid_entry(entry: JournalEntry) -> bool:
+    """Whether this may be a row of a journal."""
+    return (
+        0 <= entry.kind <= len(EntryKind)
+        and 0 <= entry.state <= len(EntryState)
+        and 0 <= entry.status <= len(Status)
+        and min(entry.attempt, entry.signal_row, entry.subtask) >= 0
+        and is_instant(entry.at)
+        and is_instant(entry.limit_at)
     )
 
 

@@ -17,6 +17,9 @@ from typing import NamedTuple
 
 from cronoq_server.stores.base import Unusable
 
+MIGRATING = {"action": "store_migration"}
+"""For log lines about a migration's progress."""
+
 
 class Step(NamedTuple):
     """One step to a newer form."""

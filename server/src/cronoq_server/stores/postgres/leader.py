@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable
 from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import Fenced, StoreError
-from cronoq_server.stores.migrations import pending
+from cronoq_server.stores.migrations import MIGRATING, pending
 from cronoq_server.stores.postgres.session import (
     FAULTS,
     Connection,
@@ -151,11 +151,18 @@ async def migrate(connection: Connection, schema: str) -> None:
         await connection.execute("SELECT pg_advisory_xact_lock($1)", lock_key(schema, "migrations"))
         await _make_schema(connection, schema)
         version = await _version(connection)
-        for step in pending("postgres", version):
+        steps = pending("postgres", version)
+        # While a step waits for a table that a backup reads, the leader waits behind it.
+        await connection.execute("SET LOCAL lock_timeout = '2s'")
+        for step in steps:
+            if version:
+                log.info("migrating the store to format %d", step.version, extra=MIGRATING)
             await connection.execute(step.statements)
             await connection.execute(
                 "INSERT INTO cronoq_schema_version (version) VALUES ($1)", step.version
             )
+    if version and steps:
+        log.info("the store has format %d", steps[-1].version, extra=MIGRATING)
 
 
 async def _make_schema(connection: Connection, schema: str) -> None:

@@ -9,7 +9,7 @@ follows when the transaction is known to have been committed.
 from __future__ import annotations
 
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from cronoq_server.stores.postgres.keys import KeyFilter, that_may_hold
 
@@ -30,27 +30,20 @@ class Blocks:
         """Takes the blocks as they are stored."""
         self._alive = {block: int.from_bytes(bits, "little") for block, bits in rows}
 
-    def is_alive(self, task_id: int) -> bool:
-        """Whether this one lives."""
-        return bool(self._alive.get(task_id >> _BITS, 0) >> (task_id & _MASK) & 1)
+    def not_alive(self, ids: Sequence[int]) -> list[int]:
+        """Those of these sorted ids that do not live."""
+        alive = self._alive
+        if all(alive.get(block, 0) & bits == bits for block, bits in _bitmaps(ids)):
+            return []
+        return [i for i in ids if not alive.get(i >> _BITS, 0) >> (i & _MASK) & 1]
 
     def altered(self, born: Iterable[int], died: Iterable[int]) -> dict[int, int]:
-        """The blocks that change when these come to life and those end."""
+        """The blocks that change when these come to life and then those end."""
         alive = self._alive
-        found: dict[int, int] = {}
-        for task_id in born:
-            block = task_id >> _BITS
-            bits = found.get(block)
-            if bits is None:
-                bits = alive.get(block, 0)
-            found[block] = bits | 1 << (task_id & _MASK)
-        for task_id in died:
-            block = task_id >> _BITS
-            bits = found.get(block)
-            if bits is None:
-                bits = alive.get(block, 0)
-            found[block] = bits & ~(1 << (task_id & _MASK))
-        return found
+        found = {block: alive.get(block, 0) | bits for block, bits in _bitmaps(sorted(born))}
+        for block, bits in _bitmaps(sorted(died)):
+            found[block] = found.get(block, alive.get(block, 0)) & ~bits
+        return {block: bits for block, bits in found.items() if bits != alive.get(block, 0)}
 
     def apply(self, altered: dict[int, int]) -> None:
         """Takes over what was committed."""
@@ -67,13 +60,22 @@ class Blocks:
             first = block << _BITS
             if first >= high or first + BLOCK <= low:
                 continue
-            bits = self._alive[block]
-            while bits:
-                lowest = bits & -bits
-                task_id = first + lowest.bit_length() - 1
-                if low <= task_id < high:
-                    yield task_id
-                bits ^= lowest
+            digits = enumerate(reversed(f"{self._alive[block]:b}"), first)
+            yield from [i for i, digit in digits if digit == "1" and low <= i < high]
+
+
+def _bitmaps(ids: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Blocks and bits of these ids, which are sorted and distinct."""
+    start = 0
+    while start < len(ids):
+        first = ids[start]
+        end = bisect_right(ids, first | _MASK, start)
+        if ids[end - 1] - first == end - start - 1:
+            bits = ((1 << end - start) - 1) << (first & _MASK)
+        else:
+            bits = sum([1 << (i & _MASK) for i in ids[start:end]])
+        yield first >> _BITS, bits
+        start = end
 
 
 def block_bytes(bits: int) -> bytes:
@@ -88,6 +90,7 @@ class Segments:
         stragglers: Ids whose rows were moved to the segment of stragglers.
         filters: Which keys segments may hold, as far as that is known.
         unread: Segments whose filters are stored and were not read yet.
+        with_starts: Segments that have a partition of `cronoq_starts`.
     """
 
     def __init__(
@@ -95,12 +98,14 @@ class Segments:
         rows: Iterable[tuple[int, int]] = (),
         stragglers: Iterable[int] = (),
         unread: Iterable[int] = (),
+        with_starts: Iterable[int] = (),
     ) -> None:
         """Takes (first id, segment) pairs, stragglers, and segments whose filters are stored."""
         self._firsts = sorted(rows)
         self.stragglers = set(stragglers)
         self.filters: dict[int, KeyFilter] = {}
         self.unread = dict.fromkeys(unread)
+        self.with_starts = set(with_starts)
 
     def __len__(self) -> int:
         """How many there are, that of the stragglers not counted."""
@@ -118,8 +123,10 @@ class Segments:
         index = bisect_right(self._firsts, (task_id, 1 << 62))
         return self._firsts[index - 1][1] if index else STRAGGLERS
 
-    def by_segment(self, ids: Iterable[int]) -> dict[int, list[int]]:
+    def by_segment(self, ids: Sequence[int]) -> dict[int, list[int]]:
         """The same ids by the segment that holds their rows."""
+        if ids and self.stragglers.isdisjoint(ids) and self.of(min(ids)) == self.of(max(ids)):
+            return {self.of(ids[0]): list(ids)}
         found: dict[int, list[int]] = {}
         for task_id in ids:
             found.setdefault(self.of(task_id), []).append(task_id)
@@ -134,11 +141,13 @@ class Segments:
         """A new segment takes ids from this one on."""
         insort(self._firsts, (first_id, segment))
         self.filters[segment] = keys
+        self.with_starts.add(segment)
 
     def drop(self, segment: int) -> None:
         """A segment is no more."""
         self.filters.pop(segment, None)
         self.unread.pop(segment, None)
+        self.with_starts.discard(segment)
         self._firsts = [pair for pair in self._firsts if pair[1] != segment]
 
     def full_ones(self) -> list[tuple[int, int, int]]:

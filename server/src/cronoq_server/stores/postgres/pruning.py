@@ -10,11 +10,13 @@ from __future__ import annotations
 
 from itertools import islice, takewhile
 
-import asyncpg
-
 from cronoq_server.engine.mutations import TasksPruned
-from cronoq_server.stores.codec import signed, unsigned
+from cronoq_server.stores.codec import signed, signed_list, unsigned
+from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, Group, pack
+from cronoq_server.stores.postgres.changes import last_changes
 from cronoq_server.stores.postgres.ledger import STRAGGLERS, Ledger
+from cronoq_server.stores.postgres.partitions import drop_segment
+from cronoq_server.stores.postgres.reads import groups
 from cronoq_server.stores.postgres.session import Connection
 
 MOVED_MAX = 1000
@@ -109,27 +111,45 @@ async def _leave(
     return left
 
 
-async def delete(connection: Connection, ledger: Ledger, task_id: int) -> Pruned:
-    """Removes one finished task for good."""
+async def delete(connection: Connection, ledger: Ledger, ids: list[int]) -> Pruned:
+    """Removes those of these tasks that have ended."""
     done = Pruned()
-    segment = ledger.segments.of(task_id)
-    there = await connection.fetchval(
-        "SELECT 1 FROM cronoq_ends WHERE segment = $1 AND id = $2", segment, signed(task_id)
-    )
-    if there is not None:
-        await _delete(connection, [task_id], segment)
-        done.gone = [task_id]
-        done.left = [task_id] if segment == STRAGGLERS else []
+    for segment, some in ledger.segments.by_segment(ids).items():
+        gone = await _delete(connection, some, segment)
+        done.gone += gone
+        if segment == STRAGGLERS:
+            done.left = gone
     return done
 
 
-async def _delete(connection: Connection, ids: list[int], segment: int) -> None:
-    if ids:
-        numbers = [signed(i) for i in ids]
-        for table in ("ends", "changes", "tasks"):
-            await connection.execute(
-                f"DELETE FROM cronoq_{table}_{segment} WHERE id = ANY($1)", numbers
-            )
+async def _delete(connection: Connection, ids: list[int], segment: int) -> list[int]:
+    if not ids:
+        return []
+    rows = await connection.fetch(
+        f"DELETE FROM cronoq_ends_{segment} WHERE id = ANY($1) RETURNING id", signed_list(ids)
+    )
+    numbers = {number for (number,) in rows}
+    await connection.execute(f"DELETE FROM cronoq_changes_{segment} WHERE id = ANY($1)", numbers)
+    singles = await connection.fetch(
+        f"DELETE FROM cronoq_tasks_{segment} WHERE id = ANY($1) AND coalesce(first_id, id) = id "
+        "RETURNING id",
+        numbers,
+    )
+    if members := numbers - {number for (number,) in singles}:
+        for group in await groups(connection, segment, members):
+            await _erase(connection, segment, group, members)
+    return [unsigned(number) for number in numbers]
+
+
+async def _erase(connection: Connection, segment: int, group: Group, members: set[int]) -> None:
+    """Erases payloads from a group, whose row goes with the last one."""
+    table, payloads = f"cronoq_tasks_{segment}", group.payloads_without(members)
+    if payloads == pack([None] * len(group.priorities)):
+        await connection.execute(f"DELETE FROM {table} WHERE id = $1", group.id)
+    elif payloads != group.payloads:
+        await connection.execute(
+            f"UPDATE {table} SET payloads = $2 WHERE id = $1", group.id, payloads
+        )
 
 
 async def drop_oldest(connection: Connection, ledger: Ledger, mark: tuple[int, int]) -> Pruned:
@@ -144,7 +164,7 @@ async def drop_oldest(connection: Connection, ledger: Ledger, mark: tuple[int, i
             continue
         done.moved = list(islice(living, MOVED_MAX))
         await _move_to_stragglers(connection, segment, done.moved)
-        if len(done.moved) == len(living) and await _drop(connection, segment):
+        if len(done.moved) == len(living) and await drop_segment(connection, segment):
             done.dropped.append(segment)
         break
     return done
@@ -157,31 +177,28 @@ async def _move_to_stragglers(connection: Connection, segment: int, ids: list[in
     numbers = [signed(i) for i in ids]
     await connection.execute(
         "INSERT INTO cronoq_tasks_0 SELECT 0, id, created_at, key, pool, kind, tenant, schedule, "
-        f"spec, payload, change FROM cronoq_tasks_{segment} WHERE id = ANY($1)",
+        f"spec, payload, change FROM cronoq_tasks_{segment} WHERE id = ANY($1) "
+        "AND first_id IS NULL",
         numbers,
     )
-    await connection.execute(
-        "INSERT INTO cronoq_changes_0 SELECT DISTINCT ON (id) 0, id, position, change "
-        f"FROM cronoq_changes_{segment} WHERE id = ANY($1) ORDER BY id, position DESC",
-        numbers,
+    wanted = set(numbers)
+    await connection.executemany(  # a member becomes a group of one
+        f"INSERT INTO cronoq_tasks_0 (segment, {', '.join(GROUP_COLUMNS)}) SELECT 0, $1::bigint, "
+        f"{', '.join(SPEC_COLUMNS[1:])}, $1, $2, $3 FROM cronoq_tasks_{segment} WHERE id = $4",
+        [
+            (number, digit, pack([payload]), group.id)
+            for group in await groups(connection, segment, numbers)
+            for number, digit, payload in group.members()
+            if number in wanted
+        ],
+    )
+    changes = await last_changes(connection, segment, numbers)
+    await connection.executemany(
+        "INSERT INTO cronoq_changes_0 (segment, id, position, change) VALUES (0, $1, $2, $3)",
+        [(number, *last) for number, last in changes.items()],
     )
     await connection.execute(
         "INSERT INTO cronoq_ends_0 SELECT 0, id, position, at, status, change, content_type, "
         f"output FROM cronoq_ends_{segment} WHERE id = ANY($1)",
         numbers,
     )
-
-
-async def _drop(connection: Connection, segment: int) -> bool:
-    """Drops a segment; False when somebody reads from it just now: another time, then."""
-    await connection.execute("SAVEPOINT dropping; SET LOCAL lock_timeout = '100ms'")
-    try:
-        await connection.execute(
-            f"DROP TABLE cronoq_tasks_{segment}, cronoq_changes_{segment}, cronoq_ends_{segment}; "
-            f"DELETE FROM cronoq_segments WHERE segment = {segment}; "
-            "SET LOCAL lock_timeout = DEFAULT; RELEASE SAVEPOINT dropping"
-        )
-    except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
-        await connection.execute("ROLLBACK TO SAVEPOINT dropping")
-        return False
-    return True

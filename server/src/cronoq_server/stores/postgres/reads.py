@@ -10,29 +10,34 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from cronoq_server.engine.model import TaskFilter
 from cronoq_server.engine.mutations import (
+    JournalEntry,
     Output,
     RecoveredChunk,
     StoredSchedule,
     StoredTask,
 )
 from cronoq_server.stores import leader_row
-from cronoq_server.stores.base import LOOKED_AT_MAX, FinishedPage, FinishedQuery, Forgotten
+from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
 from cronoq_server.stores.codec import (
+    SLIM,
+    WHOLE,
     EndedColumns,
     decode_resized,
     decode_schedule,
-    id_spans,
     read_ended,
     read_live,
     signed,
+    signed_list,
     unsigned,
 )
-from cronoq_server.stores.pages import conditions, cut, fit, page_until
+from cronoq_server.stores.groups import BLOCK_MASK, Group, read_live_members, spans, with_payloads
+from cronoq_server.stores.journals import read_journal
+from cronoq_server.stores.pages import Statement, Window
+from cronoq_server.stores.postgres.changes import last_changes
 from cronoq_server.stores.postgres.keys import KeyFilter
 from cronoq_server.stores.postgres.ledger import STRAGGLERS, Blocks, Ledger, Segments
-from cronoq_server.stores.postgres.session import Connection, transaction
+from cronoq_server.stores.postgres.session import Connection, id_array, transaction
 from cronoq_server.stores.timebase import shift_schedule, shift_task
 
 CHUNK = 1000
@@ -43,26 +48,20 @@ ONE_STATE = "ISOLATION LEVEL REPEATABLE READ READ ONLY"
 
 PLANNING = (
     "SET enable_seqscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off; "
-    "SET enable_bitmapscan = off; SET plan_cache_mode = force_generic_plan"
+    "SET enable_bitmapscan = off; SET enable_sort = off; SET plan_cache_mode = force_generic_plan"
 )
 """All look-ups are walks along an index with others beside it; statistics, which lag behind tables
 that grow this fast, must not talk the planner into reading them whole. For the same reason rows
 are joined one by one (`LATERAL … LIMIT 1`), which is an order that it cannot turn round."""
 
-_COLUMNS = (
-    "t.id, t.created_at, t.key, t.pool, t.kind, t.tenant, t.spec, {payload}, "
-    "e.position, e.at, e.status, e.change"
-)
-_SLIM = _COLUMNS.format(payload="NULL::bytea")
-_WHOLE = _COLUMNS.format(payload="t.payload")
 _END = """CROSS JOIN LATERAL (
     SELECT id, position, at, status, change, content_type, output FROM cronoq_ends
     WHERE segment = w.segment AND id = w.id LIMIT 1
 ) e"""
-_TASK = """CROSS JOIN LATERAL (
-    SELECT id, created_at, key, pool, kind, tenant, schedule, spec, payload, change
-    FROM cronoq_tasks WHERE segment = w.segment AND id = w.id LIMIT 1
-) t"""
+_TASK = """JOIN LATERAL (
+    SELECT id, first_id, created_at, key, pool, kind, tenant, schedule, spec, payload, priorities
+    FROM cronoq_tasks WHERE segment = w.segment AND id >= w.id ORDER BY id LIMIT 1
+) t ON coalesce(t.first_id, t.id) <= w.id"""
 _TASK_OF_END = _TASK.replace("w.", "e.")
 _ENDS = "SELECT e.segment, e.id, e.position, e.at, e.status, e.change"
 _KEPT = "(e.position, e.id) > (l.pruned_position, l.pruned_id)"
@@ -72,7 +71,7 @@ _IDS = "unnest($1::integer[], $2::bigint[]) AS w (segment, id)"
 _NAMED = f"{_IDS} {_END} CROSS JOIN cronoq_leader l"
 
 _KEYED = """(
-    SELECT k.segment, k.id FROM unnest(${}::integer[], ${}::text[]) AS p (segment, key)
+    SELECT k.segment, k.id FROM unnest({}::integer[], {}::text[]) AS p (segment, key)
     CROSS JOIN LATERAL (
         SELECT segment, id FROM cronoq_tasks WHERE segment = p.segment AND key = p.key OFFSET 0
     ) k
@@ -105,6 +104,12 @@ async def outputs(db: Connection, segments: Segments, ids: Sequence[int]) -> dic
     return {unsigned(number): Output(content, kind or "") for number, content, kind in rows}
 
 
+async def journal(db: Connection, task_id: int, base: int) -> list[JournalEntry]:
+    """The rows of a task's journal."""
+    select = "SELECT number, entry FROM cronoq_journals WHERE id = $1 ORDER BY number"
+    return read_journal(task_id, await db.fetch(select, signed(task_id)), base)
+
+
 async def named(
     db: Connection, segments: Segments, query: FinishedQuery, base: int
 ) -> FinishedPage:
@@ -112,14 +117,14 @@ async def named(
     found: dict[int, StoredTask] = {}
     if query.ids:
         rows = await db.fetch(
-            f"SELECT {_SLIM} FROM {_NAMED} {_TASK} WHERE {_SPARED}", *places(segments, query.ids)
+            f"SELECT {SLIM} FROM {_NAMED} {_TASK} WHERE {_SPARED}", *places(segments, query.ids)
         )
         found = {task.task_id: task for task in _ended(rows, base)}
     if query.keys:
         await read_filters(db, segments)
         rows = await db.fetch(
-            f"SELECT {_SLIM} FROM {_KEYED.format(1, 2)} {_END} CROSS JOIN cronoq_leader l {_TASK} "
-            f"WHERE {_SPARED} ORDER BY e.position, e.id",
+            f"SELECT {SLIM} FROM {_KEYED.format('$1', '$2')} {_END} CROSS JOIN cronoq_leader l "
+            f"{_TASK} WHERE {_SPARED} ORDER BY e.position, e.id",
             *segments.that_may_hold(query.keys),
         )
         newest = {task.spec.key: task for task in _ended(rows, base)}
@@ -144,38 +149,43 @@ async def tasks(
 ) -> list[StoredTask]:
     """Tasks with their payloads, whether they live or have ended."""
     where = places(segments, dict.fromkeys(ids))
-    rows = await db.fetch(f"SELECT {_WHOLE} FROM {_NAMED} {_TASK} WHERE {_SPARED}", *where)
+    rows = await db.fetch(f"SELECT {WHOLE} FROM {_NAMED} {_TASK} WHERE {_SPARED}", *where)
     found = _ended(rows, base)
-    seen = {task.task_id for task in found}
+    members = [unsigned(row["id"]) for row in rows if row["priority"] is not None]
+    for segment, some in segments.by_segment(members).items():
+        found = with_payloads(found, await groups(db, segment, signed_list(some)))
+    if len(found) == len(where[1]):
+        return found
     # Of the others those live that have no end at all, not even one behind the mark.
     rows = await db.fetch(
-        f"{_LIVE} AND NOT EXISTS "
+        f"SELECT w.id FROM {_IDS} WHERE NOT EXISTS "
         "(SELECT FROM cronoq_ends e WHERE e.segment = w.segment AND e.id = w.id)",
         *where,
     )
-    live = [task for row in rows if (task := read_live(*row)) is not None]
-    live = [shift_task(task, -base) for task in live] if base else live
-    return found + [task for task in live if task.task_id not in seen]
+    return found + (await live(db, segments, [unsigned(number) for (number,) in rows], base))[0]
+
+
+async def stored(db: Connection, segments: Segments, ids: Iterable[int]) -> list[int]:
+    """Those of these ids that have a spec."""
+    rows = await db.fetch(f"SELECT w.id FROM {_IDS} {_TASK}", *places(segments, ids))
+    return [unsigned(number) for (number,) in rows]
+
+
+async def groups(db: Connection, segment: int, numbers: Iterable[int]) -> list[Group]:
+    """At least the groups of these (signed) ids."""
+    bounds = spans(numbers)
+    rows = await db.fetch(
+        "SELECT t.* FROM unnest($2::bigint[], $3::bigint[]) s (low, high) CROSS JOIN LATERAL ("
+        f"SELECT {', '.join(Group._fields)} FROM cronoq_tasks WHERE segment = $1 "
+        f"AND id BETWEEN s.low AND (s.high | {BLOCK_MASK}) AND first_id <= s.high OFFSET 0) t",
+        segment,
+        [low for low, _ in bounds],
+        [high for _, high in bounds],
+    )
+    return [Group(*row) for row in rows]
 
 
 # --- recovery ------------------------------------------------------------------------------------
-
-_LIVE = f"""
-SELECT t.id, t.created_at, t.key, t.spec, t.payload, coalesce(c.change, t.change)
-FROM {_IDS} {_TASK}
-LEFT JOIN LATERAL (
-    SELECT change FROM cronoq_changes
-    WHERE segment = w.segment AND id = w.id ORDER BY position DESC LIMIT 1
-) c ON true
-WHERE true"""
-
-_LIVE_IN = """
-SELECT t.id, t.created_at, t.key, t.spec, t.payload, coalesce(c.change, t.change)
-FROM cronoq_tasks_{segment} t
-LEFT JOIN LATERAL (
-    SELECT change FROM cronoq_changes_{segment} WHERE id = t.id ORDER BY position DESC LIMIT 1
-) c ON true
-WHERE t.id = ANY($1)"""
 
 
 async def ledger(db: Connection) -> Ledger:
@@ -183,7 +193,9 @@ async def ledger(db: Connection) -> Ledger:
     async with transaction(db, ONE_STATE):
         leader = leader_row.required(await db.fetchrow("SELECT * FROM cronoq_leader"))
         segments = await db.fetch(
-            "SELECT first_id, segment, keys IS NOT NULL FROM cronoq_segments ORDER BY segment"
+            "SELECT first_id, segment, keys IS NOT NULL AS has_keys, "
+            "to_regclass('cronoq_starts_' || segment) IS NOT NULL AS has_starts "
+            "FROM cronoq_segments ORDER BY segment"
         )
         stragglers = await db.fetch(f"SELECT id FROM cronoq_tasks_{STRAGGLERS}")
         blocks = await db.fetch("SELECT block, alive FROM cronoq_blocks")
@@ -194,9 +206,10 @@ async def ledger(db: Connection) -> Ledger:
         leader["segment_rows"],
         (leader["pruned_position"], leader["pruned_id"]),
         Segments(
-            ((unsigned(first), segment) for first, segment, _ in segments),
+            ((unsigned(first), segment) for first, segment, *_ in segments),
             (unsigned(number) for (number,) in stragglers),
-            (segment for _, segment, is_known in segments if is_known),
+            (row["segment"] for row in segments if row["has_keys"]),
+            (row["segment"] for row in segments if row["has_starts"]),
         ),
         Blocks((block, bits) for block, bits in blocks),
     )
@@ -232,13 +245,27 @@ async def live(
     Each segment is asked for its own: a million rows are too many to look for each one's table.
     """
     found: dict[int, StoredTask] = {}
-    for segment, numbers in segments.by_segment(ids).items():
-        rows = await db.fetch(_LIVE_IN.format(segment=segment), [signed(i) for i in numbers])
-        for row in rows:
-            task = read_live(*row)
-            if task is not None:
-                found[task.task_id] = shift_task(task, -base) if base else task
-    return [found[i] for i in ids if i in found], [i for i in ids if i not in found]
+    for segment, some in segments.by_segment(ids).items():
+        numbers = signed_list(some)
+        changes: dict[int, bytes | None] = dict.fromkeys(numbers)
+        for number, (_, blob) in (await last_changes(db, segment, numbers)).items():
+            changes[number] = blob
+        found |= read_live_members(await groups(db, segment, numbers), changes)
+        if singles := [number for number in numbers if number not in found]:
+            for number, at, key, spec, payload, first in await db.fetch(
+                "SELECT id, created_at, key, spec, payload, change FROM cronoq_tasks "
+                "WHERE segment = $1 AND id = ANY($2::text::bigint[]) AND first_id IS NULL",
+                segment,
+                id_array(singles),
+            ):
+                last = changes[number]
+                task = read_live(number, at, key, spec, payload, first if last is None else last)
+                if task is not None:
+                    found[number] = task
+    numbers = signed_list(ids)
+    read = [found[number] for number in numbers if number in found]
+    broken = [unsigned(number) for number in numbers if number not in found]
+    return [shift_task(task, -base) for task in read] if base else read, broken
 
 
 async def ends_before(
@@ -246,7 +273,7 @@ async def ends_before(
 ) -> tuple[list[StoredTask], tuple[int, int] | None]:
     """Ends before a (position, signed id), newest first; and where the rest begins."""
     rows = await db.fetch(
-        f"SELECT {_SLIM} FROM ({_ENDS} FROM cronoq_ends e, cronoq_leader l "
+        f"SELECT {SLIM} FROM ({_ENDS} FROM cronoq_ends e, cronoq_leader l "
         f"WHERE (e.position, e.id) < ($1, $2) AND {_KEPT} "
         f"ORDER BY e.position DESC, e.id DESC LIMIT $3) e {_TASK_OF_END} "
         "ORDER BY e.position DESC, e.id DESC",
@@ -262,94 +289,66 @@ async def ends_before(
 # --- pages ---------------------------------------------------------------------------------------
 
 
-class _Filter:
-    """A filter's conditions, and the values for them, behind those that were there before."""
+class _Statement(Statement):
+    task_of_end = _TASK_OF_END
 
-    def __init__(self, wanted: TaskFilter, values: list[Any]) -> None:
-        self.values = values
-        self.sql = "".join(
-            f" AND {condition}" for condition in conditions(wanted, self._among, self._contains)
+    def __init__(self, segments: Segments, mark: tuple[int, int]) -> None:
+        super().__init__()
+        self._segments = segments
+        self._mark = mark
+
+    def bind(self, value: Any) -> str:
+        self.values.append(value)
+        return f"${len(self.values)}"
+
+    def among(self, column: str, values: Sequence[Any]) -> str:
+        return f"{column} = ANY({self.bind(values)})"
+
+    def contains(self, column: str, part: bytes) -> str:
+        return f"position({self.bind(part)} IN {column}) > 0"
+
+    def mentions(self, column: str, part: bytes, *, is_blob: bool = False) -> str:
+        if is_blob:
+            column, wanted = f"encode({column}, 'escape')", f"encode({self.bind(part)}, 'escape')"
+        else:
+            wanted = self.bind(part.decode())
+        return f'strpos(lower({column} COLLATE "C"), {wanted}) > 0'
+
+    def ends(self, keys: Sequence[str], _failures_by: str, /) -> str:
+        if not keys:
+            return "cronoq_ends e"
+        keyed = _KEYED.format(*map(self.bind, self._segments.that_may_hold(dict.fromkeys(keys))))
+        return f"(SELECT w.segment, e.* FROM {keyed} {_END}) e"
+
+    def ends_of_task(self) -> str:
+        return (
+            f"CROSS JOIN LATERAL ({_ENDS} FROM cronoq_ends e WHERE e.segment = t.segment "
+            "AND e.id BETWEEN coalesce(t.first_id, t.id) AND t.id OFFSET 0) e"
         )
 
-    def _among(self, column: str, values: list[Any]) -> str:
-        self.values.append(values)
-        return f"{column} = ANY(${len(self.values)})"
-
-    def _contains(self, column: str, part: bytes) -> str:
-        self.values.append(part)
-        return f"position(${len(self.values)} IN {column}) > 0"
+    def unpruned(self) -> list[str]:
+        # The plus keeps the planner from starting an index scan at the mark, far from the cursor.
+        return [f"(+e.position, e.id) > ({', '.join(map(self.bind, self._mark))})"]
 
 
 async def page(db: Connection, segments: Segments, query: FinishedQuery, base: int) -> FinishedPage:
-    """A page in order of ids or of ends.
+    """A page from one window.
 
     Raises:
         Forgotten: An end that would be in it was pruned.
     """
     if query.filter is not None and query.filter.keys:
         await read_filters(db, segments)
-    if query.ended_after is None:
-        return await _page_by_id(db, segments, query, base)
-    forgotten = await db.fetchval("SELECT pruned_position FROM cronoq_leader")
-    if forgotten and forgotten >= query.ended_after:
-        raise Forgotten
-    after = signed(query.after) if query.after else -(1 << 63)
-    window = ("(e.position, e.id) > ($1, $2)", [query.ended_after, after], ("position", "id"))
-    return await _window(db, segments, query, window, [], base)
-
-
-async def _page_by_id(
-    db: Connection, segments: Segments, query: FinishedQuery, base: int
-) -> FinishedPage:
-    found: list[StoredTask] = []
-    for span in id_spans(query.after, newest_first=query.newest_first):
-        window = ("e.id BETWEEN $1 AND $2", list(span), ("id",))
-        result = await _window(db, segments, query, window, found, base)
-        if result.next_after:
-            return result
-        found = result.tasks
-    return FinishedPage(found)
-
-
-_BY_KEY = f"""(
-    SELECT w.segment, w.id, e.position, e.at, e.status, e.change
-    FROM {_KEYED.format(3, 4)} {_END}
-)"""
-
-
-async def _window(
-    db: Connection,
-    segments: Segments,
-    query: FinishedQuery,
-    ordered: tuple[str, list[Any], tuple[str, ...]],
-    before: list[StoredTask],
-    base: int,
-) -> FinishedPage:
-    """A page from one window of the ends, behind tasks that were found before."""
-    where, bounds, columns = ordered
-    wanted = query.filter or TaskFilter()
-    down = " DESC" if query.newest_first and query.ended_after is None else ""
-    order = ", ".join(f"e.{column}{down}" for column in columns)
-    source, among = "cronoq_ends", bounds
-    if wanted.keys:  # few tasks have one key: the window is made of those
-        source, among = _BY_KEY, [*bounds, *segments.that_may_hold(wanted.keys)]
-    window = f"{_ENDS} FROM {source} e, cronoq_leader l WHERE {where} AND {_KEPT} ORDER BY {order}"
-    room = query.limit + 1 - len(before)
-    place = len(among) + 1
-    only = _Filter(wanted, [*among, room, room])
-    if only.sql:
-        only.values[place - 1] = LOOKED_AT_MAX
-    rows = await db.fetch(
-        f"SELECT {_SLIM} FROM ({window} LIMIT ${place}) e {_TASK_OF_END} "
-        f"WHERE true{only.sql} ORDER BY {order} LIMIT ${place + 1}",
-        *only.values,
+    position, number = leader_row.required(
+        await db.fetchrow("SELECT pruned_position, pruned_id FROM cronoq_leader")
     )
-    found = before + _ended(rows, base)
-    full = cut(found, query)
-    if full is not None:
-        return full
-    if only.sql:
-        last = await db.fetchrow(f"{window} LIMIT 1 OFFSET {LOOKED_AT_MAX - 1}", *among)
-        if last is not None:
-            return page_until(found, unsigned(last["id"]), last["position"], query)
-    return FinishedPage(fit(found, wanted))
+    if position and query.ended_after is not None and position >= query.ended_after:
+        raise Forgotten
+    steps = Window(query, lambda: _Statement(segments, (position, number))).steps()
+    step = next(steps)
+    while isinstance(step, Statement):
+        if step.is_probe:
+            step = steps.send(await db.fetchrow(step.sql, *step.values))
+        else:
+            step = steps.send(_ended(await db.fetch(step.sql, *step.values), base))
+    return step

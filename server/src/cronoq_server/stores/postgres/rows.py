@@ -1,7 +1,7 @@
 """How a batch becomes rows of PostgreSQL tables: planned first, then sent in a few calls.
 
 Planning needs no database: it knows from the ledger what lives and which segment holds it. Tasks,
-changes and ends go in by COPY; what happens seldom is a statement each.
+changes and ends go in by COPY unless they are few; what happens seldom is a statement each.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import msgspec
 
 from cronoq_server.engine.model import FIRST_TERMINAL
 from cronoq_server.engine.mutations import (
+    JournalAppended,
     PoolPaused,
     ResourceResized,
     ScheduleRemoved,
@@ -21,19 +22,32 @@ from cronoq_server.engine.mutations import (
     TaskInserted,
 )
 from cronoq_server.stores.base import Batch, Rejected
-from cronoq_server.stores.codec import encode_change, encode_schedule, signed, task_row, unsigned
+from cronoq_server.stores.codec import (
+    encode_change,
+    encode_schedule,
+    signed,
+    task_row,
+    unsigned,
+)
+from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, duplicate, new_ids, split
+from cronoq_server.stores.journals import begun, journal_rows
+from cronoq_server.stores.postgres import reads
+from cronoq_server.stores.postgres.changes import change_rows
 from cronoq_server.stores.postgres.keys import KeyFilter
 from cronoq_server.stores.postgres.ledger import Ledger, block_bytes
-from cronoq_server.stores.postgres.session import Connection
+from cronoq_server.stores.postgres.partitions import begin_segment
+from cronoq_server.stores.postgres.session import Connection, id_array
 from cronoq_server.stores.timebase import shift_change, shift_inserted, shift_schedule
 
 SEGMENTS_WANTED = 64
 """Segments grow so that there are no more than about so many: pages and unknown keys visit each."""
 
-_TASKS = (
-    *("segment", "id", "created_at", "key", "pool", "kind", "tenant", "schedule"),
-    *("spec", "payload", "change"),
-)
+_COPY_MIN = 16
+"""For fewer rows a prepared INSERT is faster: COPY takes more round trips."""
+
+_TASKS = ("segment", *SPEC_COLUMNS, "payload", "change")
+_GROUPS = ("segment", *GROUP_COLUMNS)
+_STARTS = ("segment", "block", "position", "changes")
 _CHANGES = ("segment", "id", "position", "change")
 _ENDS = ("segment", "id", "position", "at", "status", "change", "content_type", "output")
 
@@ -57,15 +71,29 @@ class Plan:
             inserted = [shift_inserted(row, base) for row in inserted]
             changed = {i: shift_change(row, base) for i, row in changed.items()}
         self._ledger = ledger
-        self.returned: list[int] = []
         self.begins = self._new_segment(segment_rows)
         self.rows = len(inserted) + (0 if self.begins else ledger.rows)
         self.top = max(ledger.top, batch.high_water)
         self.tasks: list[tuple[Any, ...]] = []
+        self.groups: list[tuple[Any, ...]] = []
+        self.starts: list[tuple[Any, ...]] = []
         self.changes: list[tuple[Any, ...]] = []
         self.ends: list[tuple[Any, ...]] = []
         self.outputs = dict(batch.outputs)
-        self.altered = self._changes(self._inserts(inserted, changed), changed)
+        self._new = new_ids(inserted)
+        older = sorted(changed.keys() - self._new)
+        self.returned = ledger.blocks.not_alive(older)
+        self._died: list[int] = []
+        self._live: dict[int, list[StatusChanged]] = {}
+        for segment, ids in ledger.segments.by_segment(older).items():
+            self._changes(segment, [changed[i] for i in ids])
+        self._inserts(inserted, changed)
+        for segment, live in self._live.items():
+            has_starts = segment > ledger.segments.newest or segment in ledger.segments.with_starts
+            singles, starts = change_rows(live, segment, batch.position, has_starts=has_starts)
+            self.changes += singles
+            self.starts += starts
+        self.altered = ledger.blocks.altered([*self._new, *self.returned], self._died)
 
     def _new_segment(self, segment_rows: int) -> tuple[int, int, KeyFilter] | None:
         segments, batch = self._ledger.segments, self._batch
@@ -74,68 +102,49 @@ class Plan:
             return None
         return segments.newest + 1, batch.inserted[0].task_id, KeyFilter.for_rows(wanted)
 
-    def _inserts(
-        self, inserted: Sequence[TaskInserted], changed: dict[int, StatusChanged]
-    ) -> set[int]:
-        """Plans new tasks, with their change if they live on; returns their ids."""
+    def _inserts(self, inserted: Sequence[TaskInserted], changed: dict[int, StatusChanged]) -> None:
+        """Plans new tasks and their changes; a row of its own holds that of a live task."""
         segments = self._ledger.segments
         segment = self.begins[0] if self.begins else segments.newest
+        singles, groups = split(inserted)
         keys = self.begins[2] if self.begins else segments.filters.get(segment)
         if keys is not None:
-            keys.add(row.spec.key for row in inserted if row.spec.key)
-        add = self.tasks.append
-        for row in inserted:
+            keys.add(row.spec.key for row in singles if row.spec.key)
+        self.groups = [(segment, *group) for group in groups]
+        left = self._new.intersection(changed)
+        for row in singles:
             change = changed.get(row.task_id)
             blob = None
             if change is not None and change.status < FIRST_TERMINAL:
                 blob = encode_change(change)
-            add((segment, *task_row(row), blob))
-        return {row.task_id for row in inserted}
+                left.remove(row.task_id)
+            self.tasks.append((segment, *task_row(row), blob))
+        self._changes(segment, [changed[i] for i in sorted(left)])
 
-    def _changes(self, new: set[int], changed: dict[int, StatusChanged]) -> dict[int, int]:
-        """Plans changes and ends; returns the blocks that change by all that is planned."""
-        position, segments, blocks = (
-            self._batch.position,
-            self._ledger.segments,
-            self._ledger.blocks,
-        )
-        segment = self.begins[0] if self.begins else segments.newest
-        born: list[int] = []
-        died: list[int] = []
-        for task_id, change in changed.items():
-            is_end = change.status >= FIRST_TERMINAL
-            if task_id in new:
-                place = segment
-            else:
-                place = segments.of(task_id)
-                if not blocks.is_alive(task_id):
-                    self.returned.append(task_id)
-                    if not is_end:
-                        born.append(task_id)
-                elif is_end:
-                    died.append(task_id)
-            number = signed(task_id)
-            if is_end:
-                self._end(place, number, change)
-            elif task_id not in new:
-                self.changes.append((place, number, position, encode_change(change)))
-        born += [i for i in new if i not in changed or changed[i].status < FIRST_TERMINAL]
-        return blocks.altered(born, died)
-
-    def _end(self, segment: int, number: int, change: StatusChanged) -> None:
-        output = self.outputs.pop(change.task_id, None)
-        content_type, content = (
-            (None, None) if output is None else (output.content_type or None, output.output)
-        )
-        row = (number, self._batch.position, change.at, int(change.status), encode_change(change))
-        self.ends.append((segment, *row, content_type, content))
+    def _changes(self, segment: int, changes: list[StatusChanged]) -> None:
+        """Plans the ends among these, and notes the others."""
+        self._live.setdefault(segment, []).extend([c for c in changes if c.status < FIRST_TERMINAL])
+        ends = [c for c in changes if c.status >= FIRST_TERMINAL]
+        self._died += [end.task_id for end in ends]
+        position, outputs, add = self._batch.position, self.outputs, self.ends.append
+        for end in ends:
+            output = outputs.pop(end.task_id, None)
+            kind = content = None
+            if output is not None:
+                kind, content = output.content_type or None, output.output
+            blob = encode_change(end)
+            add((segment, signed(end.task_id), position, end.at, end.status, blob, kind, content))
 
     async def write(self, connection: Connection, schema: str) -> None:
         """Sends it, within the transaction that is open.
 
         Raises:
-            Rejected: A task that is changed is not there.
+            Rejected: A new task is there already, or one that is changed is not.
         """
+        if self._new and min(self._new) <= self._ledger.top:
+            known = await reads.stored(connection, self._ledger.segments, self._new)
+            if known:
+                raise duplicate(min(known))
         if self.begins:
             segment, first_id, _ = self.begins
             await begin_segment(connection, segment, first_id)
@@ -143,12 +152,19 @@ class Plan:
         await self._take_back(connection)
         for table, columns, rows in (
             ("cronoq_tasks", _TASKS, self.tasks),
+            ("cronoq_tasks", _GROUPS, self.groups),
+            ("cronoq_starts", _STARTS, self.starts),
             ("cronoq_changes", _CHANGES, self.changes),
             ("cronoq_ends", _ENDS, self.ends),
         ):
-            if rows:
+            if len(rows) >= _COPY_MIN:
                 await connection.copy_records_to_table(
                     table, records=rows, columns=columns, schema_name=schema
+                )
+            elif rows:
+                marks = ", ".join(f"${n + 1}" for n in range(len(columns)))
+                await connection.executemany(
+                    f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({marks})", rows
                 )
         await write_blocks(connection, self.altered)
         for task_id, output in self.outputs.items():
@@ -200,22 +216,28 @@ async def write_blocks(connection: Connection, altered: dict[int, int]) -> None:
         await connection.execute("DELETE FROM cronoq_blocks WHERE block = ANY($1)", empty)
 
 
-async def begin_segment(connection: Connection, segment: int, first_id: int) -> None:
-    """Makes the tables of a segment; attached afterwards, which no reader has to wait for."""
-    statements = ["SET LOCAL client_min_messages = warning"]
-    for table, primary in (("tasks", "id"), ("changes", "id, position"), ("ends", "id")):
-        parent = f"cronoq_{table}"
-        statements += [
-            f"CREATE TABLE {parent}_{segment} (LIKE {parent} INCLUDING ALL, "
-            f"CHECK (segment = {segment}), PRIMARY KEY ({primary}))",
-            f"ALTER TABLE {parent} ATTACH PARTITION {parent}_{segment} FOR VALUES IN ({segment})",
-        ]
-    statements += [
-        f"CREATE INDEX ON cronoq_tasks_{segment} (key) WHERE key IS NOT NULL",
-        f"CREATE INDEX ON cronoq_ends_{segment} (position, id)",
-        f"INSERT INTO cronoq_segments (segment, first_id) VALUES ({segment}, {signed(first_id)})",
-    ]
-    await connection.execute("; ".join(statements))
+async def write_journals(
+    connection: Connection, appended: list[JournalAppended], base: int
+) -> None:
+    """Appends rows to journals."""
+    await drop_journals(connection, begun(appended))
+    ids, numbers, entries = zip(*journal_rows(appended, base), strict=True)
+    await connection.execute(
+        "INSERT INTO cronoq_journals (id, number, entry) "
+        "SELECT * FROM unnest($1::text::bigint[], $2::text::bigint[], $3::bytea[]) "
+        "ON CONFLICT (id, number) DO UPDATE SET entry = EXCLUDED.entry",
+        id_array(list(ids)),
+        id_array(list(numbers)),
+        entries,
+    )
+
+
+async def drop_journals(connection: Connection, numbers: list[int]) -> None:
+    """Removes the journals of these (signed) ids."""
+    if numbers:
+        await connection.execute(
+            "DELETE FROM cronoq_journals WHERE id = ANY($1::text::bigint[])", id_array(numbers)
+        )
 
 
 Setting = ScheduleSaved | ScheduleRemoved | PoolPaused | ResourceResized

@@ -98,6 +98,11 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
+def id_array(numbers: list[int]) -> str:
+    """The parameter for `$n::text::bigint[]`: asyncpg encodes a long list much more slowly."""
+    return f"{{{msgspec.json.encode(numbers)[1:-1].decode()}}}"
+
+
 def literal(text: str) -> str:
     """A text as an SQL literal (of a server with standard strings)."""
     return "'" + text.replace("'", "''") + "'"

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import (
+    JournalEntry,
     Output,
     RecoveredChunk,
     StoredTask,
@@ -43,13 +44,16 @@ from cronoq_server.stores.base import (
     Leadership,
     Misconfigured,
     Rejected,
+    ServerReport,
     StoreError,
     TimeBase,
     Unavailable,
     Unusable,
 )
-from cronoq_server.stores.codec import signed
+from cronoq_server.stores.codec import signed, signed_list
+from cronoq_server.stores.migrations import MIGRATING
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
+from cronoq_server.stores.pages import fill
 from cronoq_server.stores.postgres import reads
 from cronoq_server.stores.postgres.leader import (
     LockSession,
@@ -59,6 +63,7 @@ from cronoq_server.stores.postgres.leader import (
     read_epoch,
 )
 from cronoq_server.stores.postgres.ledger import Ledger, Segments
+from cronoq_server.stores.postgres.partitions import index_failures, unindexed
 from cronoq_server.stores.postgres.preflight import (
     check_privileges,
     check_same_database,
@@ -66,7 +71,14 @@ from cronoq_server.stores.postgres.preflight import (
 )
 from cronoq_server.stores.postgres.pruning import Pruned, delete, drop_oldest, prune
 from cronoq_server.stores.postgres.quarantine import quarantine_schedules, quarantine_tasks
-from cronoq_server.stores.postgres.rows import Plan, Setting, write_setting
+from cronoq_server.stores.postgres.rows import (
+    Plan,
+    Setting,
+    drop_journals,
+    write_journals,
+    write_setting,
+)
+from cronoq_server.stores.postgres.servers import report_server
 from cronoq_server.stores.postgres.session import (
     Connection,
     ConnectionPool,
@@ -137,6 +149,7 @@ class PostgresStore:
         self._segments: Segments | None = None
         self._epoch: int | None = None
         self._is_migrated = False
+        self._is_indexed = False
         self._has_worked = False
         self._preflight_due: Instant = 0
         self._base = 0
@@ -144,7 +157,9 @@ class PostgresStore:
     @property
     def capabilities(self) -> Capabilities:
         """See `Store.capabilities`."""
-        return Capabilities(survives_restart=True, spans_hosts=True, remembers=True)
+        return Capabilities(
+            survives_restart=True, spans_hosts=True, remembers=True, journals=True, searches=True
+        )
 
     async def _connect(self) -> Connection:
         settings = self._settings
@@ -225,6 +240,23 @@ class PostgresStore:
         self._writer.drop()  # an open connection outlives a revoked login
         async with self._time_limit():
             await self._writer.run(check)
+        if not self._is_indexed:
+            self._is_indexed = True
+            await self._index_segments()
+
+    async def _index_segments(self) -> None:
+        """Indexes the failures in older segments. Only speed depends on it, so it may fail."""
+        index = partial(index_failures, schema=self._settings.schema)
+        try:
+            async with self._time_limit():
+                segments = await self._writer.run(unindexed)
+            for count, segment in enumerate(segments, 1):
+                async with self._time_limit():
+                    await self._writer.run(partial(index, segment=segment))
+                if len(segments) > 1:
+                    log.info("indexed %d of %d segments", count, len(segments), extra=MIGRATING)
+        except Unavailable as error:
+            log.warning("indexing resumes at the next start: %s", str(error), extra=MIGRATING)
 
     @asynccontextmanager
     async def _time_limit(self) -> AsyncIterator[None]:
@@ -328,7 +360,7 @@ class PostgresStore:
             return []
         try:
             await plan.write(db, self._settings.schema)
-            pruned = await self._write_others(db, ledger, batch)
+            pruned = await self._write_others(db, ledger, batch, plan)
             await commit(db)
         except StoreError:
             await db.execute("ROLLBACK")
@@ -378,21 +410,26 @@ class PostgresStore:
         self._segments = term.ledger.segments
         self._cache.clear()
 
-    async def _write_others(self, db: Connection, ledger: Ledger, batch: Batch) -> list[Pruned]:
-        done: list[Pruned] = []
+    async def _write_others(
+        self, db: Connection, ledger: Ledger, batch: Batch, plan: Plan
+    ) -> list[Pruned]:
+        if batch.journal:
+            await write_journals(db, batch.journal, self._base)
+        deleted = [m.task_id for m in batch.others if isinstance(m, TaskDeleted)]
+        done = [await delete(db, ledger, deleted)] if deleted else []
         mark = ledger.pruned
         for mutation in batch.others:
             if isinstance(mutation, TasksPruned):
                 wanted = replace(mutation, before=mutation.before + self._base)
                 done.append(await prune(db, ledger, mark, wanted))
                 mark = done[-1].mark or mark
-            elif isinstance(mutation, TaskDeleted):
-                done.append(await delete(db, ledger, mutation.task_id))
             elif isinstance(mutation, Setting):
                 await write_setting(db, mutation, self._base)
-            else:
+            elif not isinstance(mutation, TaskDeleted):
                 raise AssertionError(f"a batch keeps {mutation!r} elsewhere")
-        if any(isinstance(mutation, TasksPruned) for mutation in batch.others):
+        await drop_journals(db, signed_list(i for part in done for i in part.gone))
+        # The ledger does not know yet that a redriven task lives: it would go with its segment.
+        if not plan.returned and any(isinstance(m, TasksPruned) for m in batch.others):
             done.append(await drop_oldest(db, ledger, mark))
         return done
 
@@ -486,7 +523,12 @@ class PostgresStore:
         """See `Store.find_finished`."""
         if query.ids or query.keys:
             return await self._look_up(partial(reads.named, query=query, base=self._base))
-        return await self._look_up(partial(reads.page, query=query, base=self._base))
+        page = partial(reads.page, base=self._base)
+        return await fill(query, self._base, lambda rest: self._look_up(partial(page, query=rest)))
+
+    async def load_journal(self, task_id: int) -> list[JournalEntry]:
+        """See `JournalStore.load_journal`."""
+        return await self._reader.run(lambda db: reads.journal(db, task_id, self._base))
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
@@ -502,6 +544,16 @@ class PostgresStore:
                 return await work(db, segments=self._segments)
 
         return await self._reader.run(look)
+
+    async def report_server(self, name: str, report: bytes | None) -> list[ServerReport]:
+        """See `ServerRegistry.report_server`."""
+        if not self._has_worked:
+            raise Unavailable("the store was not opened yet")
+        try:
+            async with self._time_limit():
+                return await self._reader.run(lambda db: report_server(db, name, report))
+        except Unusable as error:
+            raise Unavailable(str(error)) from error
 
     async def close(self) -> None:
         """See `Store.close`; a lock that was not released is free once its session is closed."""

@@ -6,9 +6,11 @@ Everything here blocks; it runs on a store's own threads.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import sqlite3
 import stat
+import time
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -17,7 +19,9 @@ import msgspec
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.stores.base import Unavailable, Unusable
-from cronoq_server.stores.migrations import pending
+from cronoq_server.stores.migrations import MIGRATING, Step, pending
+
+log = logging.getLogger(__name__)
 
 NETWORK_FILE_SYSTEMS = frozenset(
     {
@@ -36,6 +40,8 @@ _CHECKPOINT_PAGES = 4000
 _JOURNAL_BYTES = 64 * 1024 * 1024
 _CACHE_KIB = 64 * 1024
 _STATEMENTS_CACHED = 256
+_PROGRESS_INSTRUCTIONS = 1_000_000
+_PROGRESS_S = 5
 _VERSION_TABLE = """
 CREATE TABLE IF NOT EXISTS cronoq_schema_version (
     version INTEGER PRIMARY KEY, applied_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP
@@ -218,15 +224,37 @@ def _migrate(db: sqlite3.Connection) -> None:
     db.execute("BEGIN IMMEDIATE")
     try:
         db.execute(_VERSION_TABLE)
-        for step in pending("sqlite", schema_version(db)):
-            for statement in statements(step.statements):
-                db.execute(statement)
-            db.execute("INSERT INTO cronoq_schema_version (version) VALUES (?)", (step.version,))
+        version = schema_version(db)
+        steps = pending("sqlite", version)
+        for step in steps:
+            if version:
+                log.info("migrating the store to format %d", step.version, extra=MIGRATING)
+            _apply(db, step)
         db.execute("COMMIT")
     except (sqlite3.Error, Unusable):
         if db.in_transaction:
             db.execute("ROLLBACK")
         raise
+    if version and steps:
+        log.info("the store has format %d", steps[-1].version, extra=MIGRATING)
+
+
+def _apply(db: sqlite3.Connection, step: Step) -> None:
+    """Runs a step, and logs progress while it takes long: an index reads its whole table."""
+    parts = statements(step.statements)
+    logged_at = time.monotonic()
+
+    def report(number: int) -> None:
+        nonlocal logged_at
+        if time.monotonic() - logged_at >= _PROGRESS_S:
+            logged_at = time.monotonic()
+            log.info("still migrating: statement %d of %d", number, len(parts), extra=MIGRATING)
+
+    for number, statement in enumerate(parts, 1):
+        db.set_progress_handler(partial(report, number), _PROGRESS_INSTRUCTIONS)
+        db.execute(statement)
+    db.set_progress_handler(None, 0)
+    db.execute("INSERT INTO cronoq_schema_version (version) VALUES (?)", (step.version,))
 
 
 def schema_version(db: sqlite3.Connection) -> int:

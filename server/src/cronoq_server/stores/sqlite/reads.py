@@ -12,31 +12,35 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Any
 
 import msgspec
 
-from cronoq_server.engine.model import TaskFilter
 from cronoq_server.engine.mutations import (
+    JournalEntry,
     Output,
     RecoveredChunk,
     StoredSchedule,
     StoredTask,
 )
-from cronoq_server.stores.base import LOOKED_AT_MAX, FinishedPage, FinishedQuery, Forgotten
+from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
 from cronoq_server.stores.codec import (
+    SLIM,
+    WHOLE,
     EndedColumns,
     decode_resized,
     decode_schedule,
-    id_spans,
     read_ended,
     read_live,
     signed,
     signed_list,
     unsigned,
 )
-from cronoq_server.stores.pages import conditions, cut, fit, page_until
-from cronoq_server.stores.sqlite.rows import IDS, id_list
+from cronoq_server.stores.groups import read_live_members, with_payloads
+from cronoq_server.stores.journals import read_journal
+from cronoq_server.stores.pages import Statement, Window
+from cronoq_server.stores.sqlite.sql import IDS, groups, id_list, task_of
 from cronoq_server.stores.timebase import shift_schedule, shift_task
 
 CHUNK = 1000
@@ -45,16 +49,12 @@ CHUNK = 1000
 CHUNK_BYTES = 16 * 1024 * 1024
 """Bytes of payloads after which a chunk of tasks is full."""
 
-_COLUMNS = (
-    "t.id, t.created_at, t.key, t.pool, t.kind, t.tenant, t.spec, {payload}, "
-    "e.position, e.at, e.status, e.change"
-)
-_SLIM = _COLUMNS.format(payload="NULL")
-_WHOLE = _COLUMNS.format(payload="t.payload")
-_ENDED = f"SELECT {_SLIM} FROM cronoq_ends e CROSS JOIN cronoq_tasks t ON t.id = e.id"
+_TASK_OF_END = task_of("e.id")
+_ENDED = f"SELECT {SLIM} FROM cronoq_ends e {_TASK_OF_END}"
 _AS_JSON = (
     "SELECT json_group_array(json_array(id, created_at, CAST(key AS TEXT), CAST(pool AS TEXT), "
-    "CAST(kind AS TEXT), CAST(tenant AS TEXT), hex(spec), position, at, status, hex(change)))"
+    "CAST(kind AS TEXT), CAST(tenant AS TEXT), hex(spec), position, at, status, hex(change), "
+    "CAST(priority AS TEXT)))"
 )
 
 
@@ -72,6 +72,7 @@ class _Slim(msgspec.Struct, array_like=True, gc=False):
     at: int
     status: int
     change: str
+    priority: str | None
 
 
 _slim = msgspec.json.Decoder(list[_Slim]).decode
@@ -88,6 +89,7 @@ def _ended(
                 *(row.id, row.created_at, row.key, row.pool, row.kind, row.tenant),
                 *(bytes.fromhex(row.spec), None, row.position, row.at, row.status),
                 bytes.fromhex(row.change),
+                row.priority,
             )
             for row in _slim(text)
         ]
@@ -114,6 +116,17 @@ def outputs(db: sqlite3.Connection, ids: Sequence[int]) -> dict[int, Output]:
     return {unsigned(number): Output(content, kind or "") for number, content, kind in rows}
 
 
+def journal(db: sqlite3.Connection, task_id: int, base: int) -> list[JournalEntry]:
+    """The rows of a task's journal."""
+    (text,) = db.execute(
+        "SELECT json_group_array(json_array(CAST(number AS INTEGER), hex(entry))) "
+        "FROM cronoq_journals WHERE id = ?",
+        (signed(task_id),),
+    ).fetchone()
+    rows = sorted((number, bytes.fromhex(entry)) for number, entry in msgspec.json.decode(text))
+    return read_journal(task_id, rows, base)
+
+
 def named(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPage:
     """Finished tasks by id and by key, each once."""
     found: dict[int, StoredTask] = {}
@@ -132,7 +145,7 @@ def named(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPa
 def by_keys(db: sqlite3.Connection, keys: Sequence[str], base: int) -> list[StoredTask]:
     """Finished tasks with these keys, the last ended ones last."""
     select = (
-        f"SELECT {_SLIM} FROM cronoq_tasks t CROSS JOIN cronoq_ends e ON e.id = t.id "
+        f"SELECT {SLIM} FROM cronoq_tasks t CROSS JOIN cronoq_ends e ON e.id = t.id "
         f"WHERE t.key IN {IDS}"
     )
     found = _ended(db, select, (msgspec.json.encode(keys).decode(),), base)
@@ -142,24 +155,39 @@ def by_keys(db: sqlite3.Connection, keys: Sequence[str], base: int) -> list[Stor
 def tasks(db: sqlite3.Connection, ids: Sequence[int], base: int) -> list[StoredTask]:
     """Tasks with their payloads, whether they live or have ended."""
     numbers = id_list(signed_list(ids))
-    rows = db.execute(
-        f"SELECT {_WHOLE} FROM cronoq_ends e CROSS JOIN cronoq_tasks t ON t.id = e.id "
-        f"WHERE e.id IN {IDS}",
-        (numbers,),
-    )
-    found = _tasks([EndedColumns(*row) for row in rows], base)
-    rows = db.execute(f"{LIVE} WHERE l.id IN {IDS}", (numbers,))
-    live = [task for row in rows.fetchall() if (task := read_live(*row)) is not None]
-    return found + ([shift_task(task, -base) for task in live] if base else live)
+    select = f"SELECT {WHOLE} FROM cronoq_ends e {_TASK_OF_END} WHERE e.id IN {IDS}"
+    ended = [EndedColumns(*row) for row in db.execute(select, (numbers,))]
+    found = _tasks(ended, base)
+    if members := [row.id for row in ended if row.priority is not None]:
+        found = with_payloads(found, groups(db, members))
+    rows = db.execute(f"{LIVE} WHERE l.id IN {IDS}", (numbers,)).fetchall()
+    return found + _live_tasks(db, rows, base)[0]
 
 
 # --- recovery ------------------------------------------------------------------------------------
 
 LIVE = (
     "SELECT l.id, t.created_at, t.key, t.spec, t.payload, l.change "
-    "FROM cronoq_live l CROSS JOIN cronoq_tasks t ON t.id = l.id"
+    "FROM cronoq_live l LEFT JOIN cronoq_tasks t ON t.id = l.id AND t.first_id IS NULL"
 )
-"""Reads what lives and nothing else: CROSS JOIN keeps the order of the two tables."""
+"""Reads what lives and nothing else; members of groups come without a spec."""
+
+
+def _live_tasks(
+    db: sqlite3.Connection, rows: list[Any], base: int
+) -> tuple[list[StoredTask], list[int]]:
+    """Tasks from rows of `LIVE`, and the ids of those that cannot be read."""
+    changes = {row[0]: row[5] for row in rows if row[3] is None}
+    members = read_live_members(groups(db, changes), changes) if changes else {}
+    found: list[StoredTask] = []
+    broken: list[int] = []
+    for row in rows:
+        task = members.get(row[0]) if row[3] is None else read_live(*row)
+        if task is None:
+            broken.append(unsigned(row[0]))
+        else:
+            found.append(shift_task(task, -base) if base else task)
+    return found, broken
 
 
 def settings(db: sqlite3.Connection, base: int) -> tuple[RecoveredChunk, list[str]]:
@@ -192,29 +220,16 @@ def live(
     Returns:
         The tasks; ids of those that cannot be read; where the rest begins, None = nothing is left.
     """
-    found: list[StoredTask] = []
-    broken: list[int] = []
+    rows: list[Any] = []
     size = 0
-    rows = db.execute(f"{LIVE} WHERE l.id BETWEEN ? AND ? ORDER BY l.id", (low, high))
-    for count, row in enumerate(rows, 1):
-        task = read_live(*row)
-        if task is None:
-            broken.append(unsigned(row[0]))
-        else:
-            found.append(shift_task(task, -base) if base else task)
-        size += len(row[4] or b"")
-        if count == CHUNK or size >= CHUNK_BYTES:
-            rows.close()
-            return found, broken, row[0] + 1
-    return found, broken, None
-
-
-def orphans(db: sqlite3.Connection) -> list[int]:
-    """Ids that are marked as live and have no row."""
-    rows = db.execute(
-        "SELECT l.id FROM cronoq_live l LEFT JOIN cronoq_tasks t ON t.id = l.id WHERE t.id IS NULL"
-    )
-    return [number for (number,) in rows.fetchall()]
+    select = f"{LIVE} WHERE l.id BETWEEN ? AND ? ORDER BY l.id LIMIT {CHUNK}"
+    with closing(db.execute(select, (low, high))) as cursor:
+        for row in cursor:
+            rows.append(row)
+            if row[4] and (size := size + len(row[4])) >= CHUNK_BYTES:
+                break
+    goes_on = (len(rows) == CHUNK or size >= CHUNK_BYTES) and rows[-1][0] < high
+    return *_live_tasks(db, rows, base), rows[-1][0] + 1 if goes_on else None
 
 
 def ends_before(
@@ -235,88 +250,56 @@ def ends_before(
 # --- pages ---------------------------------------------------------------------------------------
 
 
-class _Filter:
-    """A filter's conditions, and the values for them."""
+class _Statement(Statement):
+    task_of_end = _TASK_OF_END
 
-    def __init__(self, wanted: TaskFilter) -> None:
-        self.values: list[Any] = []
-        self.sql = "".join(
-            f" AND {condition}" for condition in conditions(wanted, self._among, self._contains)
-        )
+    def bind(self, value: Any) -> str:
+        self.values.append(value)
+        return f"?{len(self.values)}"
 
-    def _among(self, column: str, values: list[Any]) -> str:
-        self.values.append(msgspec.json.encode(values).decode())
-        return f"{column} IN {IDS}"
+    def among(self, column: str, values: Sequence[Any]) -> str:
+        if len(values) == 1:
+            return f"{column} = {self.bind(values[0])}"
+        listed = self.bind(msgspec.json.encode(values).decode())
+        return f"{column} IN (SELECT value FROM json_each({listed}))"
 
-    def _contains(self, column: str, part: bytes) -> str:
-        self.values.append(part)
-        return f"instr({column}, ?) > 0"
+    def contains(self, column: str, part: bytes) -> str:
+        return f"instr({column}, {self.bind(part)}) > 0"
+
+    def mentions(self, column: str, part: bytes, *, is_blob: bool = False) -> str:
+        if is_blob:
+            return self.contains(f"CAST(lower({column}) AS BLOB)", part)
+        return f"instr(lower({column}), {self.bind(part.decode())}) > 0"
+
+    def ends(self, keys: Sequence[str], failures_by: str) -> str:
+        if keys:
+            return (
+                "cronoq_tasks k INDEXED BY cronoq_tasks_by_key CROSS JOIN cronoq_ends e "
+                f"ON e.id = k.id AND {self.among('k.key', keys)}"
+            )
+        if failures_by:
+            return f"cronoq_ends e INDEXED BY cronoq_failures_by_{failures_by}"
+        return "cronoq_ends e"
+
+    def ends_of_task(self) -> str:
+        return "CROSS JOIN cronoq_ends e ON e.id BETWEEN coalesce(t.first_id, t.id) AND t.id"
 
 
 def page(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPage:
-    """A page in order of ids or of ends.
+    """A page from one window.
 
     Raises:
         Forgotten: An end that would be in it was pruned.
     """
-    if query.ended_after is None:
-        return _page_by_id(db, query, base)
-    (forgotten,) = db.execute("SELECT max(forgotten) FROM cronoq_leader").fetchone()
-    if forgotten and forgotten >= query.ended_after:
-        raise Forgotten
-    after = signed(query.after) if query.after else -(1 << 63)
-    where = "position >= ? AND (position > ? OR id > ?)"
-    bounds = (query.ended_after, query.ended_after, after)
-    return _window(db, query, (where, bounds, ("position", "id")), [], base)
-
-
-def _page_by_id(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPage:
-    found: list[StoredTask] = []
-    for span in id_spans(query.after, newest_first=query.newest_first):
-        result = _window(db, query, ("id BETWEEN ? AND ?", span, ("id",)), found, base)
-        if result.next_after:
-            return result
-        found = result.tasks
-    return FinishedPage(found)
-
-
-_BY_KEY = (
-    "(SELECT e.id, e.position FROM cronoq_tasks k CROSS JOIN cronoq_ends e ON e.id = k.id "
-    f"WHERE k.key IN {IDS})"
-)
-
-
-def _window(
-    db: sqlite3.Connection,
-    query: FinishedQuery,
-    ordered: tuple[str, tuple[int, ...], tuple[str, ...]],
-    before: list[StoredTask],
-    base: int,
-) -> FinishedPage:
-    """A page from one window of the ends, behind tasks that were found before."""
-    where, bounds, columns = ordered
-    wanted = query.filter or TaskFilter()
-    down = " DESC" if query.newest_first and query.ended_after is None else ""
-    order = ", ".join(f"{column}{down}" for column in columns)
-    among: tuple[Any, ...] = bounds
-    source = "cronoq_ends"
-    if wanted.keys:  # few tasks have one key: the window is made of those
-        source, among = _BY_KEY, (msgspec.json.encode(wanted.keys).decode(), *bounds)
-    window = f"SELECT id, position FROM {source} WHERE {where} ORDER BY {order}"
-    only = _Filter(wanted)
-    room = query.limit + 1 - len(before)
-    select = (
-        f"SELECT {_SLIM} FROM ({window} LIMIT ?) w "
-        "CROSS JOIN cronoq_ends e ON e.id = w.id CROSS JOIN cronoq_tasks t ON t.id = w.id "
-        f"WHERE 1{only.sql} ORDER BY {', '.join(f'w.{c}{down}' for c in columns)} LIMIT ?"
-    )
-    values = (*among, LOOKED_AT_MAX if only.sql else room, *only.values, room)
-    found = before + _ended(db, select, values, base)
-    full = cut(found, query)
-    if full is not None:
-        return full
-    if only.sql:
-        last = db.execute(f"{window} LIMIT 1 OFFSET {LOOKED_AT_MAX - 1}", among).fetchone()
-        if last is not None:
-            return page_until(found, unsigned(last[0]), last[1], query)
-    return FinishedPage(fit(found, wanted))
+    if query.ended_after is not None:
+        (forgotten,) = db.execute("SELECT max(forgotten) FROM cronoq_leader").fetchone()
+        if forgotten and forgotten >= query.ended_after:
+            raise Forgotten
+    steps = Window(query, _Statement).steps()
+    step = next(steps)
+    while isinstance(step, Statement):
+        if step.is_probe:
+            step = steps.send(db.execute(step.sql, step.values).fetchone())
+        else:
+            step = steps.send(_ended(db, step.sql, step.values, base))
+    return step

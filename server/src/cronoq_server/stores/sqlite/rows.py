@@ -1,11 +1,12 @@
 """How a batch becomes rows of a SQLite file.
 
-A task is a row when it comes and a row when it ends; while it lives, a narrow row beside them
+A task has a spec row, often its group's, and a row when it ends. While it lives, a narrow row
 holds its last change, so that recovery reads what lives and nothing else. Submitted and dispatched
 in one batch it is one change fewer, submitted and ended in one batch it never is among the live.
 
 Rows go in many at a time: every statement lets go of the interpreter's lock once, and gets it back
-from a busy event loop only after a while.
+from a busy event loop only after a while. `sqlite3` binds int, str and bytearray directly and
+searches for an adapter for anything else, so frequent rows avoid bytes, enums and None.
 """
 
 from __future__ import annotations
@@ -13,12 +14,14 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Sequence
 from itertools import chain, takewhile
+from operator import itemgetter
 from typing import Any, assert_never
 
 import msgspec
 
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant
 from cronoq_server.engine.mutations import (
+    JournalAppended,
     Mutation,
     OutputStored,
     PoolPaused,
@@ -35,32 +38,36 @@ from cronoq_server.stores.codec import (
     encode_change,
     encode_schedule,
     signed,
+    signed_list,
     task_row,
     unsigned,
 )
+from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, duplicate, new_ids, split
+from cronoq_server.stores.journals import begun, journal_rows
+from cronoq_server.stores.sqlite.sql import IDS, IN_SPANS, groups, id_list, span_list, task_of
 from cronoq_server.stores.timebase import shift_change, shift_inserted, shift_schedule
 
 ROWS_MAX = 512
 """Rows written by one statement."""
 
-IDS = "(SELECT value FROM json_each(?))"
-"""A list of numbers, given as one JSON text."""
-
 # Columns are named: a newer build may add some while this one leads.
 _INTO_TASKS = (
-    "INSERT INTO cronoq_tasks (id, created_at, key, pool, kind, tenant, schedule, spec, payload)"
+    f"INSERT INTO cronoq_tasks ({', '.join(SPEC_COLUMNS)}, payload) "
+    "SELECT column1, column2, nullif(column3, 0), column4, column5, nullif(column6, 0), "
+    "nullif(column7, 0), column8, nullif(column9, 0)"
 )
-_INTO_LIVE = "INSERT OR REPLACE INTO cronoq_live (id, change)"
-_INTO_ENDS = "INSERT INTO cronoq_ends (id, position, at, status, change, content_type, output)"
+_INTO_GROUPS = f"INSERT INTO cronoq_tasks ({', '.join(GROUP_COLUMNS)}) SELECT *"
+_INTO_LIVE = "INSERT OR REPLACE INTO cronoq_live (id, change) SELECT *"
+_INTO_JOURNALS = "INSERT OR REPLACE INTO cronoq_journals (id, number, entry) SELECT *"
+_DROP_JOURNALS = f"DELETE FROM cronoq_journals WHERE id IN {IDS}"
+_INTO_ENDS = (
+    "INSERT INTO cronoq_ends (id, position, at, status, change, content_type, output) "
+    "SELECT column1, column2, column3, column4, column5, nullif(column6, ''), nullif(column7, 0)"
+)
 
 
-def id_list(ids: Iterable[int]) -> str:
-    """The parameter for `IDS`."""
-    return msgspec.json.encode(list(ids)).decode()
-
-
-def write_batch(db: sqlite3.Connection, batch: Batch, base: int) -> list[int]:
-    """Writes all of a batch within the transaction that is open.
+def write_batch(db: sqlite3.Connection, batch: Batch, base: int, top: int) -> list[int]:
+    """Writes all of a batch within the transaction that is open; no stored id is above `top`.
 
     Returns:
         Ids of tasks that were pruned or deleted.
@@ -74,8 +81,10 @@ def write_batch(db: sqlite3.Connection, batch: Batch, base: int) -> list[int]:
     if base:
         inserted = [shift_inserted(row, base) for row in inserted]
         changed = {i: shift_change(row, base) for i, row in changed.items()}
-    _insert(db, _INTO_TASKS, [task_row(row) for row in inserted])
-    new = {row.task_id for row in inserted}
+    new = new_ids(inserted)
+    if new and min(new) <= top and (known := _stored(db, map(signed, new))):
+        raise duplicate(unsigned(min(known)))
+    _write_specs(db, inserted)
     outputs = dict(batch.outputs)
     _write_changes(db, new, changed, outputs, batch.position)
     for task_id, output in outputs.items():
@@ -83,10 +92,26 @@ def write_batch(db: sqlite3.Connection, batch: Batch, base: int) -> list[int]:
             "UPDATE cronoq_ends SET content_type = ?, output = ? WHERE id = ?",
             (output.content_type or None, output.output, signed(task_id)),
         )
-    gone: list[int] = []
+    if batch.journal:
+        if first := begun(batch.journal):
+            db.execute(_DROP_JOURNALS, (id_list(first),))
+        _insert(db, _INTO_JOURNALS, journal_rows(batch.journal, base))
+    deleted = [m.task_id for m in batch.others if isinstance(m, TaskDeleted)]
+    gone = _delete(db, deleted) if deleted else []
     for mutation in batch.others:
-        gone += _write_other(db, mutation, base)
+        if not isinstance(mutation, TaskDeleted):
+            gone += _write_other(db, mutation, base)
     return gone
+
+
+def _write_specs(db: sqlite3.Connection, inserted: Sequence[TaskInserted]) -> None:
+    singles, grouped = split(inserted)
+    rows = []
+    for number, at, key, pool, kind, tenant, schedule, spec, payload in map(task_row, singles):
+        blob, content = bytearray(spec), bytearray(payload) if payload else 0
+        rows.append((number, at, key or 0, pool, kind, tenant or 0, schedule or 0, blob, content))
+    _insert(db, _INTO_TASKS, rows)
+    _insert(db, _INTO_GROUPS, grouped)
 
 
 def _write_changes(
@@ -97,12 +122,12 @@ def _write_changes(
     position: int,
 ) -> None:
     """Writes where tasks stand now; takes the outputs that it has written out of `outputs`."""
-    live: list[tuple[int, bytes | None]] = []
-    ends: list[tuple[int, int, Instant, int, bytes, str | None, bytes | None]] = []
+    live: list[tuple[int, bytearray]] = []
+    ends: list[tuple[int, int, Instant, int, bytearray, str, bytearray | int]] = []
     moved: list[int] = []
     ended: list[int] = []
     for task_id, change in changed.items():
-        number, blob = signed(task_id), encode_change(change)
+        number, blob = signed(task_id), bytearray(encode_change(change))
         if change.status < FIRST_TERMINAL:
             live.append((number, blob))
             if task_id not in new:
@@ -110,12 +135,16 @@ def _write_changes(
             continue
         output = outputs.pop(task_id, None)
         content_type, content = (
-            (None, None) if output is None else (output.content_type or None, output.output)
+            ("", 0) if output is None else (output.content_type, bytearray(output.output))
         )
-        ends.append((number, position, change.at, change.status, blob, content_type, content))
+        ends.append((number, position, change.at, int(change.status), blob, content_type, content))
         if task_id not in new:
             ended.append(number)
-    live += [(signed(task_id), None) for task_id in new if task_id not in changed]
+    if waiting := sorted(new.difference(changed)):
+        db.execute(
+            "INSERT INTO cronoq_live (id) SELECT value FROM json_each(?)",
+            (id_list(signed_list(waiting)),),
+        )
     _bring_back(db, moved)
     _take_leave(db, ended)
     live.sort()
@@ -150,10 +179,14 @@ def _drop_ends(db: sqlite3.Connection, ids: str) -> int:
     return db.execute(f"DELETE FROM cronoq_ends WHERE id IN {IDS}", (ids,)).rowcount
 
 
+def _stored(db: sqlite3.Connection, numbers: Iterable[int]) -> set[int]:
+    """Those of these (signed) ids that have a spec."""
+    select = f"SELECT j.value FROM json_each(?) j {task_of('j.value')}"
+    return {number for (number,) in db.execute(select, (id_list(numbers),))}
+
+
 def _unknown(db: sqlite3.Connection, ids: list[int]) -> Rejected:
-    known = {
-        i for (i,) in db.execute(f"SELECT id FROM cronoq_tasks WHERE id IN {IDS}", (id_list(ids),))
-    }
+    known = _stored(db, ids)
     task_id = unsigned(next((i for i in ids if i not in known), ids[0]))
     return Rejected(f"task {task_id} is not there", "StatusChanged", task_id, "task_id")
 
@@ -162,7 +195,7 @@ def _insert(db: sqlite3.Connection, into: str, rows: Sequence[tuple[Any, ...]]) 
     """Inserts rows, so many by one statement.
 
     Statements come in few sizes, so that they stay prepared: what is missing to the next one is
-    filled with rows of NULL, which are passed over.
+    filled with rows of empty texts, which are passed over.
     """
     for start in range(0, len(rows), ROWS_MAX):
         part = rows[start : start + ROWS_MAX]
@@ -170,9 +203,9 @@ def _insert(db: sqlite3.Connection, into: str, rows: Sequence[tuple[Any, ...]]) 
         width = len(part[0])
         row = f"({','.join('?' * width)})"
         parameters = list(chain.from_iterable(part))
-        parameters += [None] * (width * (size - len(part)))
+        parameters += [""] * (width * (size - len(part)))
         db.execute(
-            f"{into} SELECT * FROM (VALUES {','.join([row] * size)}) WHERE column1 IS NOT NULL",
+            f"{into} FROM (VALUES {','.join([row] * size)}) WHERE column1 <> ''",
             parameters,
         )
 
@@ -191,9 +224,6 @@ def _write_other(db: sqlite3.Connection, mutation: Mutation, base: int) -> list[
     match mutation:
         case TasksPruned(before, limit, keep):
             return _prune(db, before + base, limit, keep)
-        case TaskDeleted(task_id):
-            ended = "SELECT id FROM cronoq_ends WHERE id = ?"
-            return _forget(db, [i for (i,) in db.execute(ended, (signed(task_id),))])
         case ScheduleSaved(schedule):
             blob = encode_schedule(shift_schedule(schedule, base) if base else schedule)
             db.execute(
@@ -211,8 +241,8 @@ def _write_other(db: sqlite3.Connection, mutation: Mutation, base: int) -> list[
                 "INSERT OR REPLACE INTO cronoq_resized (name, resized) VALUES (?, ?)",
                 (mutation.name, msgspec.msgpack.encode(mutation)),
             )
-        case TaskInserted() | StatusChanged() | OutputStored():
-            raise AssertionError(f"a batch keeps {mutation!r} elsewhere")
+        case TaskInserted() | StatusChanged() | OutputStored() | JournalAppended() | TaskDeleted():
+            raise AssertionError(f"{mutation!r} is written elsewhere")
         case _:
             assert_never(mutation)
     return []
@@ -220,11 +250,12 @@ def _write_other(db: sqlite3.Connection, mutation: Mutation, base: int) -> list[
 
 def _prune(db: sqlite3.Connection, before: Instant, limit: int, keep: Sequence[int]) -> list[int]:
     # The whole list of ends is never looked through: those that stay are few, and at its front.
-    oldest = db.execute(
-        f"SELECT id, position, at FROM cronoq_ends WHERE id NOT IN {IDS} "
-        "ORDER BY position, id LIMIT ?",
+    (text,) = db.execute(
+        "SELECT json_group_array(json_array(id, position, at)) FROM (SELECT id, position, at "
+        f"FROM cronoq_ends WHERE id NOT IN {IDS} ORDER BY position, id LIMIT ?)",
         (id_list(map(signed, keep)), limit),
-    ).fetchall()
+    ).fetchone()
+    oldest = sorted(msgspec.json.decode(text), key=itemgetter(1, 0))
     victims = list(takewhile(lambda end: end[2] < before, oldest))
     if not victims:
         return []
@@ -234,8 +265,30 @@ def _prune(db: sqlite3.Connection, before: Instant, limit: int, keep: Sequence[i
     return _forget(db, [number for number, _, _ in victims])
 
 
+def _delete(db: sqlite3.Connection, ids: list[int]) -> list[int]:
+    """Removes those that have ended, and erases their payloads from groups that remain."""
+    ended = f"SELECT json_group_array(id) FROM cronoq_ends WHERE id IN {IDS}"
+    (text,) = db.execute(ended, (id_list(signed_list(ids)),)).fetchone()
+    numbers = msgspec.json.decode(text, type=set[int])
+    gone = _forget(db, list(numbers))
+    for group in groups(db, numbers):
+        payloads = group.payloads_without(numbers)
+        if payloads != group.payloads:
+            db.execute("UPDATE cronoq_tasks SET payloads = ? WHERE id = ?", (payloads, group.id))
+    return gone
+
+
 def _forget(db: sqlite3.Connection, numbers: list[int]) -> list[int]:
+    """Removes ended tasks; a group's row goes with its last member."""
     ids = id_list(numbers)
     db.execute(f"DELETE FROM cronoq_ends WHERE id IN {IDS}", (ids,))
-    db.execute(f"DELETE FROM cronoq_tasks WHERE id IN {IDS}", (ids,))
+    db.execute(_DROP_JOURNALS, (ids,))
+    singles = db.execute(f"DELETE FROM cronoq_tasks WHERE id IN {IDS} AND first_id IS NULL", (ids,))
+    if singles.rowcount < len(numbers):
+        db.execute(
+            f"DELETE FROM cronoq_tasks WHERE id IN (SELECT t.id FROM {IN_SPANS} "
+            "WHERE NOT EXISTS (SELECT 1 FROM cronoq_ends e WHERE e.id BETWEEN t.first_id AND t.id) "
+            "AND NOT EXISTS (SELECT 1 FROM cronoq_live l WHERE l.id BETWEEN t.first_id AND t.id))",
+            (span_list(numbers),),
+        )
     return [unsigned(number) for number in numbers]

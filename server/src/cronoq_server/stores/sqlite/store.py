@@ -16,6 +16,7 @@ What may take a lease, how rows look, how a file is opened: `lease`, `rows`,
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -24,7 +25,12 @@ from functools import partial
 from typing import TypeVar
 
 from cronoq_server.engine.model import Instant
-from cronoq_server.engine.mutations import Output, RecoveredChunk, StoredTask
+from cronoq_server.engine.mutations import (
+    JournalEntry,
+    Output,
+    RecoveredChunk,
+    StoredTask,
+)
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import (
     Batch,
@@ -35,12 +41,14 @@ from cronoq_server.stores.base import (
     Leadership,
     Misconfigured,
     Rejected,
+    ServerReport,
     TimeBase,
     Unavailable,
     Unusable,
 )
 from cronoq_server.stores.codec import encode_change, id_spans, quarantined, signed, unsigned
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
+from cronoq_server.stores.pages import fill
 from cronoq_server.stores.recovery import Parents, ended_within
 from cronoq_server.stores.sqlite import reads
 from cronoq_server.stores.sqlite.file import (
@@ -56,7 +64,9 @@ from cronoq_server.stores.sqlite.lease import (
     decode_holder,
     encode_holder,
 )
-from cronoq_server.stores.sqlite.rows import IDS, id_list, write_batch
+from cronoq_server.stores.sqlite.rows import write_batch
+from cronoq_server.stores.sqlite.servers import report_server
+from cronoq_server.stores.sqlite.sql import IDS, id_list
 from cronoq_server.stores.sqlite.thread import DbThread, transaction
 
 log = logging.getLogger(__name__)
@@ -64,6 +74,7 @@ log = logging.getLogger(__name__)
 QUARANTINED = {"action": "row_quarantined"}
 
 T = TypeVar("T")
+Q = TypeVar("Q")
 
 
 class SqliteLeadership:
@@ -121,7 +132,9 @@ class SqliteStore:
     @property
     def capabilities(self) -> Capabilities:
         """See `Store.capabilities`."""
-        return Capabilities(survives_restart=True, spans_hosts=False, remembers=True)
+        return Capabilities(
+            survives_restart=True, spans_hosts=False, remembers=True, journals=True, searches=True
+        )
 
     # --- the lease -------------------------------------------------------------------------------
 
@@ -258,10 +271,11 @@ class SqliteStore:
         try:
             with self._guarded_transaction(db, term):
                 if not self._claim(db, term, batch.position, top):
+                    term.top = top
                     return None
-                gone = write_batch(db, batch, self._base)
+                gone = write_batch(db, batch, self._base, term.top)
         except sqlite3.IntegrityError as error:
-            raise _rejected(db, batch, error) from error
+            raise Rejected(f"a constraint of the file forbids it: {error}", "Batch") from error
         except (sqlite3.DataError, OverflowError, UnicodeError) as error:
             raise Rejected(f"a value does not fit: {error}", "Batch") from error
         term.top = top
@@ -324,8 +338,6 @@ class SqliteStore:
 
     async def _live(self, term: SqliteLeadership) -> AsyncIterator[list[StoredTask]]:
         base = self._base
-        orphans = await self._read(term, reads.orphans)
-        await self._quarantine(term, orphans)
         for span in id_spans(0, newest_first=False):
             low: int | None = span[0]
             while low is not None:
@@ -397,22 +409,35 @@ class SqliteStore:
 
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""
-        look = reads.named if query.ids or query.keys else reads.page
+        if query.ids or query.keys:
+            return await self._look_up(reads.named, query)
+        return await fill(query, self._base, partial(self._look_up, reads.page))
 
-        def find(db: sqlite3.Connection) -> FinishedPage:
-            with transaction(db, "DEFERRED"):
-                return look(db, query, self._base)
-
-        return await self._reader.run(find)
+    async def load_journal(self, task_id: int) -> list[JournalEntry]:
+        """See `JournalStore.load_journal`."""
+        return await self._reader.run(lambda db: reads.journal(db, task_id, self._base))
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
+        return await self._look_up(reads.tasks, ids)
 
-        def load(db: sqlite3.Connection) -> list[StoredTask]:
+    async def _look_up(self, read: Callable[[sqlite3.Connection, Q, int], T], wanted: Q) -> T:
+        """Reads from one snapshot."""
+
+        def look(db: sqlite3.Connection) -> T:
             with transaction(db, "DEFERRED"):
-                return reads.tasks(db, ids, self._base)
+                return read(db, wanted, self._base)
 
-        return await self._reader.run(load)
+        return await self._reader.run(look)
+
+    async def report_server(self, name: str, report: bytes | None) -> list[ServerReport]:
+        """See `ServerRegistry.report_server`."""
+        if not self._has_worked:
+            raise Unavailable("the store was not opened yet")
+        try:
+            return await asyncio.to_thread(report_server, self._settings.path, name, report)
+        except OSError as error:
+            raise Unavailable(str(error)) from error
 
     async def close(self) -> None:
         """See `Store.close`; a lease that was not released runs out, or dies with the process."""
@@ -444,13 +469,3 @@ def _check_compatible(db: sqlite3.Connection, shard: int | None) -> None:
     """Raises `Unusable` if the tables are newer than this build, or another shard's."""
     schema_version(db)
     leader_row.check_shard(db.execute("SELECT shard FROM cronoq_identity").fetchone(), shard)
-
-
-def _rejected(db: sqlite3.Connection, batch: Batch, error: sqlite3.Error) -> Rejected:
-    """What a broken constraint means, found out after nothing was written."""
-    ids = [signed(row.task_id) for row in batch.inserted]
-    known = db.execute(f"SELECT id FROM cronoq_tasks WHERE id IN {IDS}", (id_list(ids),)).fetchone()
-    if known is not None:
-        task_id = unsigned(known[0])
-        return Rejected(f"task {task_id} is there already", "TaskInserted", task_id, "task_id")
-    return Rejected(f"a constraint of the file forbids it: {error}", "Batch")

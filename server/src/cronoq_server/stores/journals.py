@@ -1,0 +1,41 @@
+"""Journal entries as rows of `cronoq_journals`, for both SQL dialects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from cronoq_server.engine.mutations import JournalAppended, JournalEntry
+from cronoq_server.stores.base import Unreadable
+from cronoq_server.stores.codec import signed
+from cronoq_server.stores.timebase import shift_entry
+from cronoq_server.stores.validate_rows import is_valid_entry
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(JournalEntry).decode
+
+
+def journal_rows(appended: Sequence[JournalAppended], base: int) -> list[tuple[int, int, bytes]]:
+    """Signed id, number and entry of each row, in the order of the primary key."""
+    last = {(signed(each.task_id), each.row): each.entry for each in appended}
+    return [(*key, _encode(shift_entry(last[key], base))) for key in sorted(last)]
+
+
+def begun(appended: Sequence[JournalAppended]) -> list[int]:
+    """Signed ids whose journal begins; a quarantined task may have rows of an earlier one."""
+    return [signed(each.task_id) for each in appended if each.row == 1]
+
+
+def read_journal(task_id: int, rows: Iterable[tuple[int, bytes]], base: int) -> list[JournalEntry]:
+    """The entries of rows in order; raises `Unreadable` at a gap or a damaged one."""
+    entries: list[JournalEntry] = []
+    for expected, (number, blob) in enumerate(rows, 1):
+        try:
+            entry = _decode(blob)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            entry = None
+        if number != expected or entry is None or not is_valid_entry(entry):
+            raise Unreadable(f"row {expected} of the journal of task {task_id} cannot be read")
+        entries.append(shift_entry(entry, -base))
+    return entries

@@ -1,0 +1,42 @@
+"""The registry of servers: a file each, in a directory beside the database.
+
+With a table, a standby that freezes while it reports would hold the leader's write lock.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from cronoq_server.stores.base import REPORT_TTL_S, ServerReport
+
+_decode = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
+
+
+def report_server(path: str, name: str, report: bytes | None) -> list[ServerReport]:
+    """See `ServerRegistry.report_server`; blocks, and raises `OSError`."""
+    directory = Path(f"{os.path.realpath(path)}-servers")
+    directory.mkdir(mode=0o700, exist_ok=True)
+    own = directory / hashlib.sha256(name.encode()).hexdigest()
+    if report is None:
+        own.unlink(missing_ok=True)
+    else:
+        draft = own.with_suffix(".new")
+        draft.write_bytes(msgspec.msgpack.encode((name, report)))
+        draft.replace(own)
+    found: list[ServerReport] = []
+    for file in directory.iterdir():
+        # Others remove files meanwhile, and a power failure may leave one empty.
+        with suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+            age_s = max(0.0, time.time() - file.stat().st_mtime)
+            if age_s > REPORT_TTL_S:
+                file.unlink()
+            elif not file.suffix:
+                other, content = _decode(file.read_bytes())
+                found.append((other, age_s, content))
+    return sorted(found)
