@@ -23,10 +23,10 @@ import msgspec
 from cronoq_server import __version__
 from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.console import pages
-from cronoq_server.api.console.history import History
 from cronoq_server.api.console.pages import About, Shown
 from cronoq_server.api.http.gateway import HttpServer, application
 from cronoq_server.api.http.profiling import Profiler
+from cronoq_server.api.insight_servers import Servers
 from cronoq_server.api.listener import SERVICES, TESTING, Listener, claim
 from cronoq_server.api.metrics import Metrics
 from cronoq_server.api.testing_api import ClockService
@@ -43,6 +43,7 @@ from cronoq_server.assembly import (
 )
 from cronoq_server.config import Address, Config, ConfigError, ignored_variables, localized
 from cronoq_server.engine import Engine, Reconfigured
+from cronoq_server.feeds.volumes import volumes_of
 from cronoq_server.ha import Outcome, Replica
 from cronoq_server.reloading import plan
 from cronoq_server.runtime import (
@@ -57,7 +58,7 @@ from cronoq_server.runtime import (
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.stores import open_store
-from cronoq_server.stores.base import Leadership, Store
+from cronoq_server.stores.base import Leadership, Store, StoreError
 from cronoq_server.telemetry import configure
 
 CLOSE_GRACE_S: Final = 1.0
@@ -154,7 +155,16 @@ class Server:
         self._tracing: Tracing | None = None
         if config.server.otlp_endpoint is not None:
             self.follow(Tracing.to_collector(config.server.otlp_endpoint, __version__))
-        self.history = History()
+        self.metrics.top = config.server.metrics_top
+        self.history = self.api.insight.history
+        self._servers = self.api.insight.servers = Servers(
+            self.address.port,
+            __version__,
+            config,
+            lambda: self._replica.takeover_blocker,
+            getattr(self._store, "report_server", None),
+            StoreError,
+        )
         self._defect: BaseException | None = None
         self.authenticator = Authenticator(config.auth)
         handlers = self.api.grpc_handlers(self.authenticator)
@@ -203,6 +213,8 @@ class Server:
         return {
             "can_lead": int(self._replica.takeover_blocker is None),
             "certificate_expiry_timestamp_seconds": expiry,
+            **self._servers.gauges(),
+            **self.api.feeds.metrics(),
         }
 
     def _shards_answering(self) -> dict[str, bool]:
@@ -268,6 +280,7 @@ class Server:
         self._http.replace_limits(config.limits)
         self._config = config
         self._tell_engine()
+        self._servers.reloaded(config, waiting)
         self.api.outboxes.configure(config.outboxes)
         log.info(
             "settings read again; changed: %s",
@@ -296,7 +309,7 @@ class Server:
             Unusable: The store must not be used as it is set up.
         """
         self._announce = announce
-        background: list[asyncio.Task[Any]] = []
+        background: list[asyncio.Task[Any]] = [asyncio.create_task(self._servers.run())]
         if self.peers is not None:
             background.append(asyncio.create_task(self.peers.run()))
         if self.certificates is not None:
@@ -337,6 +350,10 @@ class Server:
                 driver.on_scaled(scalers.want)
             await stack.enter_async_context(self.api.outboxes.leading())
             assert self._leadership is not None
+            store = store_settings(localized(self._config))
+            volumes = volumes_of(store, self._leadership.high_water)
+            feeds = self.api.feeds.serving(self._config.feeds, volumes, self._stop_for)
+            await stack.enter_async_context(feeds)
             told = told_of_leader(self._config, self._leadership.epoch, self.address)
             await self._listener.lead(told)
             self._http.lead()

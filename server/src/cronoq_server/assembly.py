@@ -224,6 +224,7 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         finished_max=limits.finished_max,
         max_list=limits.max_list,
         store_remembers=store.capabilities.remembers,
+        store_journals=store.capabilities.journals,
         catch_up_max=limits.catch_up_max,
         catch_up_window=nanoseconds(limits.catch_up_window_s),
         backfill_max=limits.backfill_max,
