@@ -37,8 +37,9 @@ def main(arguments: Sequence[str]) -> int:
     python = str(VENV / "bin/python")
     env = os.environ | {"PATH": f"{VENV / 'bin'}{os.pathsep}{os.environ['PATH']}"}
     install = ("uv", "pip", "install", "--quiet", "--system-certs", "--python", python)
+    oldest = subprocess.check_output([ROOT / "tools/find-python", "3.11"], text=True).strip()
     for command in (
-        (sys.executable, "-m", "venv", "--clear", "--without-pip", str(VENV)),
+        (oldest, "-m", "venv", "--clear", "--without-pip", str(VENV)),
         (*install, "--resolution", "lowest-direct", *PACKAGES, *locked_tools()),
         # Old libraries call what their own, newer dependencies have deprecated since.
         (python, "-m", "pytest", "-W", "ignore::DeprecationWarning", *(arguments or DEFAULT_TESTS)),
