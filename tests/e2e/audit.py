@@ -105,5 +105,6 @@ def judge(rows: list[Row]) -> int:
     for before, after in pairwise(rows):
         begins = after[0] == before[0] + 1 and after[2] == before[2]
         goes_on = after[0] == before[0] and after[2] == before[2] + 1
-        assert begins or goes_on, f"{after} was written after {before}"
+        # A repeated commit rewrites the row unchanged, to wait for a synchronous standby.
+        assert begins or goes_on or after == before, f"{after} was written after {before}"
     return len(holders)
