@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
+import random
 import signal
 import socket
 import sys
@@ -61,12 +63,17 @@ permits = 100
 """
 
 
+_PORTS = itertools.cycle(random.sample(range(12_000, 20_000), 8000))
+"""Below the ephemeral range, so that no outgoing connection takes one before its server does."""
+
+
 def free_port() -> int:
     """Returns a port on which nobody listens."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
+    while True:
+        port = next(_PORTS)
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
 
 
 class ServerProcess:
