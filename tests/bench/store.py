@@ -57,6 +57,7 @@ class Bench:
     """A store, and where its log and its ids have come to.
 
     Attributes:
+        keys: Whether tasks have keys, and so a row each.
         commit_s: Seconds spent in commits.
         slowest_s: Seconds that the slowest of them took.
     """
@@ -75,6 +76,7 @@ class Bench:
         self._server = server
         self.store = store
         self.place = place
+        self.keys = True
         self.commit_s = self.slowest_s = 0.0
         self._leadership = leadership
         self._position = leadership.position
@@ -91,7 +93,7 @@ class Bench:
         self._next += tasks
         mutations: list[Mutation] = []
         for task_id in ids:
-            spec = TaskSpec("default", "bench", PAYLOAD, key=f"key-{task_id}")
+            spec = TaskSpec("default", "bench", PAYLOAD, key=f"key-{task_id}" if self.keys else "")
             mutations.append(TaskInserted(task_id, now, spec))
             if end:
                 mutations.append(StatusChanged(task_id, Status.RUNNING, 1, 3, now, now))
@@ -249,6 +251,7 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
             ]
         return result
     async with opened(options.store, options.segment_rows) as bench:
+        result["keys"] = bench.keys = not options.no_keys
         result["lives"] = [await bench.lives(options.lives, size) for size in sizes]
         result |= await bench.size()
         if options.churn:
@@ -285,6 +288,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--store", choices=("memory", "sqlite", "postgres"), default="sqlite")
     parser.add_argument("--batches", default="100,500,2000", help="sizes of batches")
     parser.add_argument("--lives", type=int, default=100_000, help="lives per size")
+    parser.add_argument("--no-keys", action="store_true", help="tasks that share rows")
     parser.add_argument("--churn", type=int, default=0, help="lives with pruning")
     parser.add_argument("--minutes", type=float, default=5, help="retention in churn")
     parser.add_argument("--most-s", type=float, default=1500, help="seconds that churn may take")

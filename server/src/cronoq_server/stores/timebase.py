@@ -82,5 +82,6 @@ def shift_schedule(schedule: StoredSchedule, by: int) -> StoredSchedule:
         schedule,
         put_at=schedule.put_at + by,
         processed_at=schedule.processed_at + by,
+        skipped_at=schedule.skipped_at and schedule.skipped_at + by,
         next_at=_moved(schedule.next_at, by),
     )

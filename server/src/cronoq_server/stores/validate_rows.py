@@ -133,6 +133,7 @@ def is_valid_schedule(stored: StoredSchedule) -> bool:
         and is_instant(stored.put_at)
         and is_instant(stored.processed_at)
         and is_instant(stored.next_at)
+        and is_instant(stored.skipped_at)
         and 0 <= stored.last_task < ID_BOUND
         and 0 <= stored.first_task < ID_BOUND
         and 0 <= stored.skipped < COUNT_BOUND
