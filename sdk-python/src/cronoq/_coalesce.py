@@ -65,11 +65,6 @@ class _Call(asyncio.Future[None]):
     ends_at: float
     open: int
 
-    def count_down(self) -> None:
-        self.open -= 1
-        if not self.open and not self.done():
-            self.set_result(None)
-
 
 class Member(EncodedTask, eq=False):
     """One task's place in a request; its `outcome` becomes its id or the error that refused it."""
@@ -82,7 +77,10 @@ class Member(EncodedTask, eq=False):
     def settle(self, outcome: int | Exception) -> None:
         if self.outcome is None:
             self.outcome = outcome
-            self.call.count_down()
+            call = self.call
+            call.open -= 1
+            if not call.open and not call.done():
+                call.set_result(None)
 
 
 class _Batch:
@@ -208,12 +206,16 @@ class _PoolBatcher:
     async def _try(self, batch: _Batch) -> None:
         """Sends once and leaves in the batch what has to be sent again."""
         now = self._loop.time()
-        for member in [member for member in batch.members if member.call.ends_at <= now]:
-            self.expire(member)
-        batch.keep_open()
-        if not batch.members:
+        calls = {member.call for member in batch.members}
+        ends = [call.ends_at for call in calls if call.ends_at > now and not call.done()]
+        if len(ends) < len(calls):
+            for member in batch.members:
+                if member.call.ends_at <= now:
+                    self.expire(member)
+            batch.keep_open()
+        if not ends:
             return
-        left = max([member.call.ends_at for member in batch.members]) - now
+        left = max(ends) - now
         try:
             refused = await self._submit(batch.members, left)
         except UnsupportedError:
@@ -378,7 +380,7 @@ class SubmitCoalescer:
         A spec that does not fit the wire has its error in its place.
         """
         call = _Call(loop=self._loop)
-        call.ends_at, call.open = ends_at, 1
+        call.ends_at, call.open = ends_at, 1  # One more, until all are queued.
         places: list[Member | CronoqError] = []
         encode = self._encoder.encode
         timer = None
@@ -396,9 +398,10 @@ class SubmitCoalescer:
                 places.append(member)
                 if is_ahead:
                     await batcher.wait_for_room(ends_at)
-            call.count_down()
-            timer = self._loop.call_at(ends_at, self._expire, places)
-            await call
+            call.open -= 1
+            if call.open:
+                timer = self._loop.call_at(ends_at, self._expire, places)
+                await call
         finally:
             call.cancel()
             if timer is not None:

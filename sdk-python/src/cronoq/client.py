@@ -393,6 +393,8 @@ class Client(InsightCalls):
             WaitTimeoutError: The task had not ended by then.
             TaskUnknownError: There is no such task.
         """
+        if timeout is None and not isinstance(target, str):
+            return (await self._here().waits.wait((task_id_of(target),)))[0]
         try:
             async with _time_limit(timeout):
                 if isinstance(target, str):
