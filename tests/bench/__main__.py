@@ -9,6 +9,7 @@
     heartbeats  how late heartbeats are answered beside payloads at the size limit
     http        single submits and batches over HTTP
     idle        many workers and nothing to do
+    live        what logs and live output cost, and how soon a chunk is read
     peers       other job systems beside this one, on the same work
     placement   what one start costs, by what tasks ask for
     recovery    a new leader: from asking for the leadership until it serves
@@ -35,6 +36,7 @@ BENCHES = (
     "heartbeats",
     "http",
     "idle",
+    "live",
     "page",
     "peers",
     "placement",

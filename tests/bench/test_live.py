@@ -1,0 +1,10 @@
+"""The benchmark of logs and live output runs."""
+
+from tests.bench.test_benchmarks import bench, result_of
+
+
+def test_chunks_reach_their_readers() -> None:
+    """Only loads with readers have a delay."""
+    rows = result_of(bench("live", "--lines", "100", "--streams", "10", "--seconds", "0.3"))["rows"]
+
+    assert [row["chunk_p99_ms"] is not None for row in rows] == [False, False, True, True, True]

@@ -1,0 +1,83 @@
+"""Feeds as JSON, plain text and server-sent events."""
+
+import json
+
+from cronoq_server.api.http import feed_routes
+from tests.api.web import refused
+from tests.feeds.writer import LIVE, LOG, block, running
+
+SSE = {"accept": "text/event-stream"}
+
+
+def events(text):
+    """The fields of each event; comments are left out."""
+    blocks = [one for one in text.split("\n\n") if one and not one.startswith(":")]
+    return [dict(line.split(": ", 1) for line in one.split("\n")) for one in blocks]
+
+
+async def test_pages_and_filters(edge, web):
+    """A gap before hidden lines is told with the next line that is shown."""
+    task, writer = await running(edge, key="k")
+    await writer.send(block(task, LOG, 3, "ab"), block(task, LOG, 5, "c", level=4))
+    await writer.retry()
+    await writer.send(block(task, LOG, 1, "de", attempt=2))
+
+    async def page(query):
+        got = (await web.get(f"/v1/task-by-key/log?key=k&{query}")).json()
+        shown = "".join("." * one["missed"] + one["text"] for one in got["entries"])
+        return shown, got["next_after"], got["more"], got["ended"]
+
+    assert await page("limit=4") == ("..abcd", "2-1", True, None)
+    assert await page("after=2-2&wait_s=0.01") == ("", "2-2", False, None)
+    assert await page("level=warning") == ("..c", "2-2", False, None)
+    assert await page("attempt=1&last=2") == ("bc", "1-5", False, None)
+    await writer.complete()
+    assert await page("last=3") == ("cde", "2-2", False, "succeeded")
+
+
+async def test_refusals(edge, web):
+    """They name the field, and come before a stream's headers."""
+    task = await edge.submit()
+    for query in ("after=17", "level=loud", "limit=0", "wait_s=-1", "follow=true"):
+        answer = await web.get(f"/v1/tasks/{task}/log?{query}")
+        assert refused(answer) == (400, "invalid_field", query.partition("=")[0])
+    assert (await web.get(f"/v1/tasks/{task + 1}/live", headers=SSE)).status_code == 404
+
+
+async def test_text_stays_text(edge, web):
+    """NUL, bad UTF-8, escape sequences and line breaks reach no terminal and forge no event."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LOG, 2, [b"\x00\xff\x1b[2J\r\xc2\x9b\n\nevent: end"]))
+    await writer.complete()
+    url = f"/v1/tasks/{task}/log"
+    assert (await web.get(url, headers={"accept": "text/plain"})).text == (
+        "[1 lines missed]\n2026-01-01T00:00:00.000Z 1-2 INFO "
+        "\\x00\ufffd\\x1b[2J\\x0d\\x9b\n    \n    event: end\n"
+    )
+    line, _end = events((await web.get(url, headers=SSE)).text)
+    assert json.loads(line["data"])["text"] == "\x00\ufffd\x1b[2J\r\x9b\n\nevent: end"
+
+
+async def test_events_through_a_retry_and_a_reconnect(edge, web, monkeypatch):
+    """`first` marks a fresh attempt, and `Last-Event-ID` wins over the URL."""
+    monkeypatch.setattr(feed_routes, "KEEPALIVE_S", 0.01)
+    task, writer = await running(edge)
+    url = f"/v1/tasks/{task}/live?after=0-0"
+    assert (await web.head(url, headers=SSE)).status_code == 200
+    async with web.stream("GET", url, headers=SSE) as answer:
+        assert answer.headers["x-accel-buffering"] == "no"
+        lines = answer.aiter_lines()
+        assert [await anext(lines) for _ in range(4)] == [": waiting", ""] * 2
+        await writer.send(block(task, LIVE, 1, "x" * 20))
+        await writer.retry()
+        await writer.send(block(task, LIVE, 1, "ab", attempt=2))
+        await writer.retry()
+        await writer.send(block(task, LIVE, 1, "c", attempt=3, continues=True))
+        await writer.complete()
+        *chunks, end = events("".join([f"{line}\n" async for line in lines]))
+    assert [one["id"] for one in chunks if json.loads(one["data"])["first"]] == ["1-1", "2-1"]
+    assert end == {"event": "end", "id": "end", "data": '{"status":"succeeded"}'}
+    again = await web.get(url, headers=SSE | {"last-event-id": "1-19"})
+    assert events(again.text) == [*chunks[19:], end]
+    assert (await web.get(url, headers=SSE | {"last-event-id": "end"})).status_code == 204
+    assert (await web.get(f"{url}&format=text")).text == "x" * 20 + "\n[attempt 2]\nabc"

@@ -1,0 +1,87 @@
+"""The Python SDK and `cronoq logs` against real servers."""
+
+import asyncio
+import json
+import sys
+from contextlib import asynccontextmanager
+
+import cronoq
+from tests.cli.test_cli import Terminal
+from tests.feeds.writer import LIVE, LOG, block, running
+from tests.sharding.conftest import free_ports
+
+
+@asynccontextmanager
+async def killed_afterwards(config):
+    """A server process."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "cronoq_server", "--config", config, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        assert b"serving" in await process.stdout.readline()
+        yield
+    finally:
+        process.kill()
+        await process.communicate()
+
+
+async def test_nothing_is_lost_or_repeated_when_the_leader_is_killed(tmp_path):
+    """The worker resends what it wrote before the kill and while no server was there."""
+    endpoint, config = f"127.0.0.1:{free_ports(1)[0]}", tmp_path / "cronoq.toml"
+    config.write_text(
+        f"[server]\ngrpc_addr = '{endpoint}'\nhttp_addr = '127.0.0.1:0'\n"
+        f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
+    )
+    worker, words = cronoq.Worker(endpoint=endpoint), asyncio.Queue()
+
+    @worker.handler("speak")
+    async def speak(attempt: cronoq.Attempt) -> None:
+        while word := await words.get():
+            attempt.log(word)
+            await attempt.emit(word)
+
+    async with cronoq.Client(endpoint=endpoint) as client:
+        async with killed_afterwards(config):
+            worker.start()
+            task = await client.submit("speak")
+            early = client.follow(task, str)
+            for word in "ab":
+                words.put_nowait(word)
+                chunk = await anext(early)
+                assert (chunk.value, chunk.first) == (word, word == "a")
+        words.put_nowait("c")
+        waiting = asyncio.ensure_future(anext(early))
+        async with killed_afterwards(config):
+            chunk = await waiting
+            assert (chunk.position, chunk.value, chunk.missed) == ("1-3", "c", 0)
+            words.put_nowait("")
+            assert [one async for one in early] == []
+            assert [one.value async for one in client.follow(task, str)] == ["a", "b", "c"]
+            assert [line.text async for line in client.logs(task)] == ["a", "b", "c"]
+            await worker.stop()
+
+
+async def test_the_command(edge, capsys):
+    """Its filters, its formats and its exit code."""
+    terminal = Terminal(edge, capsys)
+    task, writer = await running(edge, key="k")
+    assert await terminal.type("logs", "key:k") == ""
+    assert "LogHandler" in terminal.errors
+    await writer.send(block(task, LOG, 3, ["a", "\x1b[2J\nb"]), block(task, LIVE, 1, "no"))
+    await writer.retry()
+    await writer.send(block(task, LOG, 1, "c", attempt=2, level=4))
+    await writer.send(block(task, LIVE, 1, "yes", attempt=2))
+
+    async def positions(*options):
+        lines = (await terminal.type("logs", str(task), "--json", *options)).splitlines()
+        return [json.loads(line)["position"] for line in lines]
+
+    assert " 1-4 INFO \\x1b[2J\n    b\n" in await terminal.type("logs", "key:k")
+    assert (terminal.code, terminal.errors) == (0, "[2 lines missed]\n")
+    assert await positions("--attempt", "1", "--follow") == ["1-3", "1-4"]
+    assert await positions("--last", "2") == ["1-4", "2-1"]
+    assert await positions("--level", "WARNING") == ["2-1"]
+    following = asyncio.create_task(terminal.type("logs", "key:k", "--live", "-f"))
+    async with cronoq.Client(endpoint=terminal.endpoint) as client:
+        await client.cancel(task)
+    assert (await following, terminal.code) == ("no\n[attempt 2]\nyes\n", 1)
