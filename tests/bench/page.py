@@ -294,6 +294,25 @@ def _idle() -> str:
     return f"{_table(rows)}\n\n{_origin(result)}"
 
 
+def _live() -> str:
+    if not (RESULTS / "live.json").exists():
+        return "Nobody has measured it yet."
+    result = _load("live")
+    head = (
+        "load",
+        "attempts",
+        "readers",
+        "entries/s",
+        "% of a core",
+        "chunk p99, ms",
+        "submit p99, ms",
+    )
+    rows = [
+        tuple("" if one is None else str(one) for one in row.values()) for row in result["rows"]
+    ]
+    return f"{_table([head, *rows])}\n\n{_origin(result)}"
+
+
 def _console() -> str:
     if not (RESULTS / "console.json").exists():
         return "Nobody has measured it yet."
@@ -468,6 +487,7 @@ TABLES = {
     "e2e": _e2e,
     "engine": _engine,
     "idle": _idle,
+    "live": _live,
     "console": _console,
     "placement": _placement,
     "sweep": _sweep,
