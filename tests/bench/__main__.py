@@ -15,6 +15,7 @@
     recovery    a new leader: from asking for the leadership until it serves
     sdks        what the worker of each SDK manages
     shards      what shards give, and what asking them all costs
+    steps       steps, wake-ups and a restart with many sleepers, beside DBOS
     store       a store alone
     page        no benchmark: writes the tables of docs/performance.md from saved results
 
@@ -43,6 +44,7 @@ BENCHES = (
     "recovery",
     "sdks",
     "shards",
+    "steps",
     "store",
 )
 
