@@ -23,7 +23,7 @@ from tools.doc_blocks import (
 
 ALL = list(all_blocks())
 # What is taken from elsewhere comes from where a test of the SDK, or of the deployment, meets it.
-COMPILED = ("sdk-go/", "sdk-python/", "sdk-rust/", "sdk-typescript/", "server/deploy/")
+COMPILED = ("examples/", "sdk-go/", "sdk-python/", "sdk-rust/", "sdk-typescript/", "server/deploy/")
 # The page that is drawn from the server's own document is named by that.
 NAMED = {"http-api": "openapi", "worker-protocol": "new_language"}
 
