@@ -113,3 +113,24 @@ async def test_an_invalid_record_is_aborted_before_its_receipt(edge):
     assert (await worker.stream.read()).HasField("aborts")
     assert await edge.status(task_id) == task_pb2.TASK_STATUS_FAILED
     await worker.close()
+
+
+async def test_other_journals_come_along_whole_or_not_at_all(serve):
+    """One that is too large for a message, or whose lease is not held, is left out."""
+    edge = await serve("[limits]\nmax_message_bytes = 262144\n")
+    worker = await edge.worker(protocol_version=5, slots=3)
+    for _ in range(3):
+        await edge.submit()
+    first, large, small = (lease.lease for lease in await worker.leases(3))
+    steps = ((first, "a"), (large, "a"), (large, "b"), (small, "c"))
+    reports = [
+        {"record": {"lease": lease, "name": name, "output": bytes(150_000)}}
+        for lease, name in steps
+    ]
+    await worker.say(reports={"number": 1, "reports": reports})
+    await worker.receipt(1)
+    request = workers_pb2.GetJournalRequest(lease=first, other_leases=[large, 1, small])
+    own, rest = [part async for part in edge.workers.GetJournal(request)]
+    assert [entry.name for entry in own.entries] == ["a"]
+    assert [(other.lease, other.entries[0].name) for other in rest.others] == [(small, "c")]
+    await worker.close()

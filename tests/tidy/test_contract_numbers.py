@@ -33,11 +33,12 @@ Dep: 1 target TaskRef, 2 cond EdgeCond
 Empty:
 FeedEntries: 1 entries FeedEntry *
 FeedEntry: 1 at_unix_ns int64, 2 level LogLevel, 3 content bytes, 4 content_type string
-Journal: 1 entries JournalEntry *
+Journal: 1 entries JournalEntry *, 2 others LeaseJournal *
 JournalEntry: 1 name string, 2 kind EntryKind, 3 state EntryState, 4 content bytes,
     5 content_type string, 6 at_unix_ns int64, 7 attempt uint32, 8 limit_unix_ns int64 ?,
     9 task_id uint64, 10 status TaskStatus, 11 message string, 12 signal string,
     13 content_omitted bool
+LeaseJournal: 1 lease uint64, 2 entries JournalEntry *
 Parent: 1 task TaskRef, 2 cond EdgeCond, 3 status TaskStatus
 Progress: 1 data bytes, 2 fraction double ?
 QueuePosition: 1 waited_s double, 2 ahead uint64 ?, 3 start_in_s double ?
@@ -129,7 +130,7 @@ Fail: 1 lease uint64, 2 message string, 3 permanent bool, 4 retry_after_s double
 FeedBlock: 1 task_id uint64, 2 attempt uint32, 3 feed Feed, 4 first uint64, 5 count uint32,
     6 entries bytes, 7 continues bool
 Feeds: 1 number uint64, 2 blocks FeedBlock *
-GetJournalRequest: 1 lease uint64
+GetJournalRequest: 1 lease uint64, 2 other_leases uint64 *
 GetOutputRequest: 1 lease uint64, 2 task_id uint64
 Heartbeat: 1 lease uint64
 Heartbeats: 1 leases uint64 *, 2 progress LeaseProgress *, 3 number uint64, 4 last_lease uint64

@@ -2023,7 +2023,9 @@ func (x *JournalEntry) GetContentOmitted() bool {
 type Journal struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The entries, oldest first.
-	Entries       []*JournalEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	Entries []*JournalEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	// Whole journals of `other_leases`.
+	Others        []*LeaseJournal `protobuf:"bytes,2,rep,name=others,proto3" json:"others,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2061,6 +2063,13 @@ func (*Journal) Descriptor() ([]byte, []int) {
 func (x *Journal) GetEntries() []*JournalEntry {
 	if x != nil {
 		return x.Entries
+	}
+	return nil
+}
+
+func (x *Journal) GetOthers() []*LeaseJournal {
+	if x != nil {
+		return x.Others
 	}
 	return nil
 }
@@ -2248,6 +2257,61 @@ func (x *QueuePosition) GetStartInS() float64 {
 	return 0
 }
 
+// The whole journal of a leased task.
+type LeaseJournal struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lease.
+	Lease uint64 `protobuf:"varint,1,opt,name=lease,proto3" json:"lease,omitempty"`
+	// The entries, oldest first.
+	Entries       []*JournalEntry `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseJournal) Reset() {
+	*x = LeaseJournal{}
+	mi := &file_cronoq_v1_task_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseJournal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseJournal) ProtoMessage() {}
+
+func (x *LeaseJournal) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_task_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseJournal.ProtoReflect.Descriptor instead.
+func (*LeaseJournal) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *LeaseJournal) GetLease() uint64 {
+	if x != nil {
+		return x.Lease
+	}
+	return 0
+}
+
+func (x *LeaseJournal) GetEntries() []*JournalEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
 var File_cronoq_v1_task_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_task_proto_rawDesc = "" +
@@ -2423,9 +2487,10 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\amessage\x18\v \x01(\tR\amessage\x12\x16\n" +
 	"\x06signal\x18\f \x01(\tR\x06signal\x12'\n" +
 	"\x0fcontent_omitted\x18\r \x01(\bR\x0econtentOmittedB\x10\n" +
-	"\x0e_limit_unix_ns\"<\n" +
+	"\x0e_limit_unix_ns\"m\n" +
 	"\aJournal\x121\n" +
-	"\aentries\x18\x01 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\"\x91\x01\n" +
+	"\aentries\x18\x01 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\x12/\n" +
+	"\x06others\x18\x02 \x03(\v2\x17.cronoq.v1.LeaseJournalR\x06others\"\x91\x01\n" +
 	"\tFeedEntry\x12\x1c\n" +
 	"\n" +
 	"at_unix_ns\x18\x01 \x01(\x03R\batUnixNs\x12)\n" +
@@ -2440,7 +2505,10 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\n" +
 	"start_in_s\x18\x03 \x01(\x01H\x01R\bstartInS\x88\x01\x01B\b\n" +
 	"\x06_aheadB\r\n" +
-	"\v_start_in_s*u\n" +
+	"\v_start_in_s\"W\n" +
+	"\fLeaseJournal\x12\x14\n" +
+	"\x05lease\x18\x01 \x01(\x04R\x05lease\x121\n" +
+	"\aentries\x18\x02 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries*u\n" +
 	"\bPriority\x12\x18\n" +
 	"\x14PRIORITY_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11PRIORITY_CRITICAL\x10\x01\x12\x11\n" +
@@ -2512,7 +2580,7 @@ func file_cronoq_v1_task_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_task_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_cronoq_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_cronoq_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_cronoq_v1_task_proto_goTypes = []any{
 	(Priority)(0),         // 0: cronoq.v1.Priority
 	(TaskStatus)(0),       // 1: cronoq.v1.TaskStatus
@@ -2539,12 +2607,13 @@ var file_cronoq_v1_task_proto_goTypes = []any{
 	(*FeedEntry)(nil),     // 22: cronoq.v1.FeedEntry
 	(*FeedEntries)(nil),   // 23: cronoq.v1.FeedEntries
 	(*QueuePosition)(nil), // 24: cronoq.v1.QueuePosition
-	nil,                   // 25: cronoq.v1.TaskSpec.ResourcesEntry
-	nil,                   // 26: cronoq.v1.TaskSpec.TagsEntry
-	nil,                   // 27: cronoq.v1.TaskSpec.LabelsEntry
-	nil,                   // 28: cronoq.v1.TaskSpec.TraceContextEntry
-	nil,                   // 29: cronoq.v1.TaskInfo.TagsEntry
-	nil,                   // 30: cronoq.v1.TaskInfo.LabelsEntry
+	(*LeaseJournal)(nil),  // 25: cronoq.v1.LeaseJournal
+	nil,                   // 26: cronoq.v1.TaskSpec.ResourcesEntry
+	nil,                   // 27: cronoq.v1.TaskSpec.TagsEntry
+	nil,                   // 28: cronoq.v1.TaskSpec.LabelsEntry
+	nil,                   // 29: cronoq.v1.TaskSpec.TraceContextEntry
+	nil,                   // 30: cronoq.v1.TaskInfo.TagsEntry
+	nil,                   // 31: cronoq.v1.TaskInfo.LabelsEntry
 }
 var file_cronoq_v1_task_proto_depIdxs = []int32{
 	8,  // 0: cronoq.v1.Dep.target:type_name -> cronoq.v1.TaskRef
@@ -2553,14 +2622,14 @@ var file_cronoq_v1_task_proto_depIdxs = []int32{
 	3,  // 3: cronoq.v1.TaskSpec.on_miss:type_name -> cronoq.v1.MissPolicy
 	10, // 4: cronoq.v1.TaskSpec.retry:type_name -> cronoq.v1.RetryPolicy
 	9,  // 5: cronoq.v1.TaskSpec.deps:type_name -> cronoq.v1.Dep
-	25, // 6: cronoq.v1.TaskSpec.resources:type_name -> cronoq.v1.TaskSpec.ResourcesEntry
-	26, // 7: cronoq.v1.TaskSpec.tags:type_name -> cronoq.v1.TaskSpec.TagsEntry
-	27, // 8: cronoq.v1.TaskSpec.labels:type_name -> cronoq.v1.TaskSpec.LabelsEntry
-	28, // 9: cronoq.v1.TaskSpec.trace_context:type_name -> cronoq.v1.TaskSpec.TraceContextEntry
+	26, // 6: cronoq.v1.TaskSpec.resources:type_name -> cronoq.v1.TaskSpec.ResourcesEntry
+	27, // 7: cronoq.v1.TaskSpec.tags:type_name -> cronoq.v1.TaskSpec.TagsEntry
+	28, // 8: cronoq.v1.TaskSpec.labels:type_name -> cronoq.v1.TaskSpec.LabelsEntry
+	29, // 9: cronoq.v1.TaskSpec.trace_context:type_name -> cronoq.v1.TaskSpec.TraceContextEntry
 	1,  // 10: cronoq.v1.TaskInfo.status:type_name -> cronoq.v1.TaskStatus
 	0,  // 11: cronoq.v1.TaskInfo.priority:type_name -> cronoq.v1.Priority
-	29, // 12: cronoq.v1.TaskInfo.tags:type_name -> cronoq.v1.TaskInfo.TagsEntry
-	30, // 13: cronoq.v1.TaskInfo.labels:type_name -> cronoq.v1.TaskInfo.LabelsEntry
+	30, // 12: cronoq.v1.TaskInfo.tags:type_name -> cronoq.v1.TaskInfo.TagsEntry
+	31, // 13: cronoq.v1.TaskInfo.labels:type_name -> cronoq.v1.TaskInfo.LabelsEntry
 	12, // 14: cronoq.v1.TaskInfo.progress:type_name -> cronoq.v1.Progress
 	1,  // 15: cronoq.v1.TaskResult.status:type_name -> cronoq.v1.TaskStatus
 	1,  // 16: cronoq.v1.StatusEvent.status:type_name -> cronoq.v1.TaskStatus
@@ -2578,13 +2647,15 @@ var file_cronoq_v1_task_proto_depIdxs = []int32{
 	5,  // 28: cronoq.v1.JournalEntry.state:type_name -> cronoq.v1.EntryState
 	1,  // 29: cronoq.v1.JournalEntry.status:type_name -> cronoq.v1.TaskStatus
 	20, // 30: cronoq.v1.Journal.entries:type_name -> cronoq.v1.JournalEntry
-	7,  // 31: cronoq.v1.FeedEntry.level:type_name -> cronoq.v1.LogLevel
-	22, // 32: cronoq.v1.FeedEntries.entries:type_name -> cronoq.v1.FeedEntry
-	33, // [33:33] is the sub-list for method output_type
-	33, // [33:33] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	25, // 31: cronoq.v1.Journal.others:type_name -> cronoq.v1.LeaseJournal
+	7,  // 32: cronoq.v1.FeedEntry.level:type_name -> cronoq.v1.LogLevel
+	22, // 33: cronoq.v1.FeedEntries.entries:type_name -> cronoq.v1.FeedEntry
+	20, // 34: cronoq.v1.LeaseJournal.entries:type_name -> cronoq.v1.JournalEntry
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_task_proto_init() }
@@ -2609,7 +2680,7 @@ func file_cronoq_v1_task_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_task_proto_rawDesc), len(file_cronoq_v1_task_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

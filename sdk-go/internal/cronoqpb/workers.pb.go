@@ -2441,7 +2441,10 @@ func (*JournalWait_Subtask) isJournalWait_What() {}
 type GetJournalRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A lease that the caller holds.
-	Lease         uint64 `protobuf:"varint,1,opt,name=lease,proto3" json:"lease,omitempty"`
+	Lease uint64 `protobuf:"varint,1,opt,name=lease,proto3" json:"lease,omitempty"`
+	// Further leases whose journals may come along; the first 100 count. One that is refused, or does
+	// not fit into a message, is left out: ask for it as `lease`.
+	OtherLeases   []uint64 `protobuf:"varint,2,rep,packed,name=other_leases,json=otherLeases,proto3" json:"other_leases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2481,6 +2484,13 @@ func (x *GetJournalRequest) GetLease() uint64 {
 		return x.Lease
 	}
 	return 0
+}
+
+func (x *GetJournalRequest) GetOtherLeases() []uint64 {
+	if x != nil {
+		return x.OtherLeases
+	}
+	return nil
 }
 
 // What a worker's attempts have written, at most 256 KiB.
@@ -2833,9 +2843,10 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x04whatB\n" +
 	"\n" +
 	"\b_limit_sB\x10\n" +
-	"\x0e_limit_unix_ns\")\n" +
+	"\x0e_limit_unix_ns\"L\n" +
 	"\x11GetJournalRequest\x12\x14\n" +
-	"\x05lease\x18\x01 \x01(\x04R\x05lease\"M\n" +
+	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12!\n" +
+	"\fother_leases\x18\x02 \x03(\x04R\votherLeases\"M\n" +
 	"\x05Feeds\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12,\n" +
 	"\x06blocks\x18\x02 \x03(\v2\x14.cronoq.v1.FeedBlockR\x06blocks\"\xc7\x01\n" +

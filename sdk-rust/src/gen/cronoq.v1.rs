@@ -405,6 +405,9 @@ pub struct Journal {
     /// The entries, oldest first.
     #[prost(message, repeated, tag="1")]
     pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
+    /// Whole journals of `other_leases`.
+    #[prost(message, repeated, tag="2")]
+    pub others: ::prost::alloc::vec::Vec<LeaseJournal>,
 }
 /// One log line or chunk.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -441,6 +444,16 @@ pub struct QueuePosition {
     /// Estimated seconds until it starts. Absent: nothing can run it, or no run time is known yet.
     #[prost(double, optional, tag="3")]
     pub start_in_s: ::core::option::Option<f64>,
+}
+/// The whole journal of a leased task.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LeaseJournal {
+    /// The lease.
+    #[prost(uint64, tag="1")]
+    pub lease: u64,
+    /// The entries, oldest first.
+    #[prost(message, repeated, tag="2")]
+    pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
 }
 /// The class of a task: the coarse part of its rank among tasks that are ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -2981,11 +2994,15 @@ pub mod journal_wait {
     }
 }
 /// The journal of a leased task.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetJournalRequest {
     /// A lease that the caller holds.
     #[prost(uint64, tag="1")]
     pub lease: u64,
+    /// Further leases whose journals may come along; the first 100 count. One that is refused, or does
+    /// not fit into a message, is left out: ask for it as `lease`.
+    #[prost(uint64, repeated, tag="2")]
+    pub other_leases: ::prost::alloc::vec::Vec<u64>,
 }
 /// What a worker's attempts have written, at most 256 KiB.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1235,16 +1235,24 @@ class GetJournalRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LEASE_FIELD_NUMBER: _builtins.int
+    OTHER_LEASES_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """A lease that the caller holds."""
+    @_builtins.property
+    def other_leases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Further leases whose journals may come along; the first 100 count. One that is refused, or does
+        not fit into a message, is left out: ask for it as `lease`.
+        """
+
     def __init__(
         self,
         *,
         lease: _builtins.int = ...,
+        other_leases: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "other_leases", b"other_leases"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

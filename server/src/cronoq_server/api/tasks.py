@@ -40,6 +40,7 @@ from cronoq_server.engine import (
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchStream
 
+OTHER_LEASES_MAX = 100
 SEARCH_FOR_S = 0.03
 """How long a listing goes on past empty pages, which a rare filter gives many of."""
 
@@ -271,14 +272,24 @@ class TaskCalls:
     # Streams
 
     def get_journal(self, request: workers_pb2.GetJournalRequest) -> Messages:
-        """The journal of a leased task."""
+        """The journal of a leased task, then those of other leases that are not refused."""
+        scope = caller().pools
+
+        async def load(lease: int) -> JournalView | Refusal:
+            try:
+                return await self._engine.ask(
+                    JournalView, lambda call: GetJournal(call, lease, scope)
+                )
+            except Refused as refused:
+                return refused.refusal
 
         async def messages() -> AsyncGenerator[task_pb2.Journal, None]:
-            scope = caller().pools
-            view = await self._engine.ask(
-                JournalView, lambda call: GetJournal(call, request.lease, scope)
-            )
-            for message in journal.journal_messages(view.entries, self._bytes_max):
+            leases = dict.fromkeys((request.lease, *request.other_leases[:OTHER_LEASES_MAX]))
+            view, *others = await asyncio.gather(*map(load, leases))
+            if isinstance(view, Refusal):
+                raise Refused(view)
+            loaded = [other for other in others if isinstance(other, JournalView)]
+            for message in journal.journal_messages(view.entries, self._bytes_max, loaded):
                 yield message
 
         return aclosing(messages())

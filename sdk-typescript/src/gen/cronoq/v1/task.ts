@@ -554,6 +554,8 @@ export interface JournalEntry {
 export interface Journal {
   /** The entries, oldest first. */
   entries: JournalEntry[];
+  /** Whole journals of `other_leases`. */
+  others: LeaseJournal[];
 }
 
 /** One log line or chunk. */
@@ -584,6 +586,14 @@ export interface QueuePosition {
     | undefined;
   /** Estimated seconds until it starts. Absent: nothing can run it, or no run time is known yet. */
   startInS?: number | undefined;
+}
+
+/** The whole journal of a leased task. */
+export interface LeaseJournal {
+  /** The lease. */
+  lease: bigint;
+  /** The entries, oldest first. */
+  entries: JournalEntry[];
 }
 
 function createBaseTaskRef(): TaskRef {
@@ -3072,13 +3082,16 @@ export const JournalEntry: MessageFns<JournalEntry> = {
 };
 
 function createBaseJournal(): Journal {
-  return { entries: [] };
+  return { entries: [], others: [] };
 }
 
 export const Journal: MessageFns<Journal> = {
   encode(message: Journal, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     for (const v of message.entries) {
       JournalEntry.encode(v!, writer.uint32(10).fork()).join();
+    }
+    for (const v of message.others) {
+      LeaseJournal.encode(v!, writer.uint32(18).fork()).join();
     }
     return writer;
   },
@@ -3104,6 +3117,14 @@ export const Journal: MessageFns<Journal> = {
             message.entries.push(JournalEntry.decode(reader, reader.uint32()));
             continue;
           }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.others.push(LeaseJournal.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3122,6 +3143,7 @@ export const Journal: MessageFns<Journal> = {
   fromPartial(object: DeepPartial<Journal>): Journal {
     const message = createBaseJournal();
     message.entries = object.entries?.map((e) => JournalEntry.fromPartial(e)) || [];
+    message.others = object.others?.map((e) => LeaseJournal.fromPartial(e)) || [];
     return message;
   },
 };
@@ -3353,6 +3375,76 @@ export const QueuePosition: MessageFns<QueuePosition> = {
     message.waitedS = object.waitedS ?? 0;
     message.ahead = (object.ahead !== undefined && object.ahead !== null) ? BigInt(object.ahead) : undefined;
     message.startInS = object.startInS ?? undefined;
+    return message;
+  },
+};
+
+function createBaseLeaseJournal(): LeaseJournal {
+  return { lease: 0n, entries: [] };
+}
+
+export const LeaseJournal: MessageFns<LeaseJournal> = {
+  encode(message: LeaseJournal, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.lease !== 0n) {
+      if (BigInt.asUintN(64, message.lease) !== message.lease) {
+        throw new globalThis.Error("value provided for field message.lease of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.lease);
+    }
+    for (const v of message.entries) {
+      JournalEntry.encode(v!, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): LeaseJournal {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseLeaseJournal();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.lease = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.entries.push(JournalEntry.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<LeaseJournal>): LeaseJournal {
+    return LeaseJournal.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<LeaseJournal>): LeaseJournal {
+    const message = createBaseLeaseJournal();
+    message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
+    message.entries = object.entries?.map((e) => JournalEntry.fromPartial(e)) || [];
     return message;
   },
 };

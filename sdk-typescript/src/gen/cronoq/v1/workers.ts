@@ -498,6 +498,11 @@ export interface JournalWait {
 export interface GetJournalRequest {
   /** A lease that the caller holds. */
   lease: bigint;
+  /**
+   * Further leases whose journals may come along; the first 100 count. One that is refused, or does
+   * not fit into a message, is left out: ask for it as `lease`.
+   */
+  otherLeases: bigint[];
 }
 
 /** What a worker's attempts have written, at most 256 KiB. */
@@ -3814,7 +3819,7 @@ export const JournalWait: MessageFns<JournalWait> = {
 };
 
 function createBaseGetJournalRequest(): GetJournalRequest {
-  return { lease: 0n };
+  return { lease: 0n, otherLeases: [] };
 }
 
 export const GetJournalRequest: MessageFns<GetJournalRequest> = {
@@ -3824,6 +3829,16 @@ export const GetJournalRequest: MessageFns<GetJournalRequest> = {
         throw new globalThis.Error("value provided for field message.lease of type uint64 too large");
       }
       writer.uint32(8).uint64(message.lease);
+    }
+    if (message.otherLeases.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.otherLeases) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field otherLeases of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
     }
     return writer;
   },
@@ -3849,6 +3864,24 @@ export const GetJournalRequest: MessageFns<GetJournalRequest> = {
             message.lease = reader.uint64() as bigint;
             continue;
           }
+          case 2: {
+            if (tag === 16) {
+              message.otherLeases.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.otherLeases.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3867,6 +3900,7 @@ export const GetJournalRequest: MessageFns<GetJournalRequest> = {
   fromPartial(object: DeepPartial<GetJournalRequest>): GetJournalRequest {
     const message = createBaseGetJournalRequest();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
+    message.otherLeases = object.otherLeases?.map((e) => BigInt(e)) || [];
     return message;
   },
 };

@@ -16,6 +16,7 @@ from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     Failed,
     JournalEntry,
+    JournalView,
     Recorded,
     RecordRefused,
     Report,
@@ -96,8 +97,10 @@ class JournalReader:
         return replace(spec, pool=pool, priority=message.priority)
 
 
-def journal_messages(entries: Sequence[JournalEntry], bytes_max: int) -> Iterator[task_pb2.Journal]:
-    """A whole journal in as few messages as the limit allows."""
+def journal_messages(
+    entries: Sequence[JournalEntry], bytes_max: int, others: Sequence[JournalView] = ()
+) -> Iterator[task_pb2.Journal]:
+    """A journal in as few messages as possible, then each of `others` that fits into one."""
     message, size = task_pb2.Journal(), 0
     for entry in entries:
         written = _without_content(entry)
@@ -107,6 +110,20 @@ def journal_messages(entries: Sequence[JournalEntry], bytes_max: int) -> Iterato
             message, size = task_pb2.Journal(), 0
         written.content = entry.content
         message.entries.append(written)
+        size += length
+    for other in others:
+        whole = task_pb2.LeaseJournal(lease=other.lease)
+        for entry in other.entries:
+            written = _without_content(entry)
+            written.content = entry.content
+            whole.entries.append(written)
+        length = whole.ByteSize() + _FIELD_BYTES
+        if length > bytes_max:
+            continue
+        if size + length > bytes_max:
+            yield message
+            message, size = task_pb2.Journal(), 0
+        message.others.append(whole)
         size += length
     if size:
         yield message
