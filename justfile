@@ -3,7 +3,7 @@
 set positional-arguments
 set shell := ["bash", "-euo", "pipefail", "-c"]
 
-python_sources := "server/src sdk-python conformance demo proto tests tools"
+python_sources := "server/src sdk-python conformance demo examples proto tests tools"
 
 [private]
 default:
@@ -145,7 +145,13 @@ docs:
     python -m pytest tests/tidy/test_docs.py tests/tidy/test_doc_blocks.py tests/docs
 
 # Resolve the lock file anew from the pyproject files (--upgrade: to the newest versions)
-lock *args:
+lock *args: && (lock-frameworks "newest" "3.12" args) (lock-frameworks "oldest" "3.11" args)
     uv pip compile --quiet --system-certs --universal --python-version 3.11 --generate-hashes \
       --no-header --no-emit-index-url --no-emit-find-links --output-file requirements/dev.txt \
       --group pyproject.toml:dev --extra cli --extra otel --extra pydantic "$@" server/pyproject.toml sdk-python/pyproject.toml
+
+[private]
+lock-frameworks age python *args:
+    uv pip compile --quiet --system-certs --universal --python-version {{python}} --generate-hashes \
+      --no-header --no-emit-index-url --no-emit-find-links --constraint requirements/dev.txt --no-annotate \
+      --output-file requirements/frameworks-{{age}}.txt --group pyproject.toml:frameworks-{{age}} {{args}} sdk-python/pyproject.toml

@@ -5,8 +5,6 @@ Run it beside a server, whose package brings FastAPI and uvicorn:
 python examples/live_answer.py [ENDPOINT [PORT]]
 """
 
-# ruff: noqa: ERA001 (the "docs:" comments mark what the guide shows)
-
 from __future__ import annotations
 
 import asyncio

@@ -6,7 +6,7 @@
 #
 # Pin both images by digest where builds have to be repeatable.
 
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 RUN python -m venv /opt/cronoq
 COPY server/ /src/server/
@@ -15,7 +15,7 @@ RUN /opt/cronoq/bin/pip install /src/server \
     && find /opt/cronoq -name __pycache__ -prune -exec rm -r {} + \
     && /opt/cronoq/bin/python -m compileall -q /opt/cronoq/lib
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 LABEL org.opencontainers.image.title="cronoq-server" \
       org.opencontainers.image.licenses="Apache-2.0"
 RUN groupadd --system --gid 10001 cronoq \

@@ -61,7 +61,7 @@ class OutboxTaskCalls:
             calls[method] = partial(self._by_key, method)
         for method in ("ListTasks", "Bulk"):
             calls[method] = partial(self._by_filter, method)
-        for method in (*filter(_names_a_task, streams), "Watch", "WatchBatches", "WaitMany"):
+        for method in ("Watch", "WatchBatches", "WaitMany"):
             streams[method] = partial(self._stream, method)
         return self._inner._replace(calls=calls, streams=streams)
 
@@ -144,14 +144,9 @@ class OutboxTaskCalls:
         return await self._inner.calls[method](request)
 
     def _stream(self, method: str, request: Any) -> Messages:
-        keys: Sequence[str] = ()
-        if self._applies(method):
-            if _names_a_task(method):
-                keys = [request.task.key] if request.task.key else []
-            elif request.keys:
-                _, keys, _ = self._reader.references(request)
-        if not keys:
+        if not (request.keys and self._applies(method)):
             return self._inner.streams[method](request)
+        _, keys, _ = self._reader.references(request)
         if method == "WaitMany":
             return self._wait_many(request, keys)
         return self._once_admitted(method, request, keys)

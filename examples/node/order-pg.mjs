@@ -1,0 +1,18 @@
+// Writes an order and its task in one transaction.
+import { outboxText } from "cronoq";
+import pg from "pg";
+
+const db = new pg.Client(process.env.DATABASE_URL);
+await db.connect();
+try {
+  // docs: outbox
+  await db.query("BEGIN");
+  const [order] = (await db.query("INSERT INTO orders (item) VALUES ('tea') RETURNING id")).rows;
+  const text = outboxText({ kind: "invoice", payload: { order: order.id } });
+  const [{ key }] = (await db.query("SELECT cronoq_outbox.submit($1) AS key", [text])).rows;
+  await db.query("COMMIT");
+  // docs: end
+  console.log(order.id, key);
+} finally {
+  await db.end();
+}

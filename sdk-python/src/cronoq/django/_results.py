@@ -1,0 +1,140 @@
+"""How Django's calls, errors and results map to payloads, messages and tasks."""
+
+from __future__ import annotations
+
+import re
+import traceback
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+from django.conf import settings
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from cronoq import JsonCodec, Priority, TaskDetail, TaskStatus
+
+from ._tasks_api import base
+
+CODEC = JsonCodec()
+UNKNOWN_WORKER = "unknown"
+# The server keeps the first 8192 bytes of a message, but the end of a traceback matters most.
+_TRACEBACK_HALF = 3500
+_SUMMARY_MAX = 200
+_REPORTED = re.compile(r"([\w.<>]+): [^\n]*\n\n(.*)", re.DOTALL)
+_STATUSES = {TaskStatus.RUNNING: "RUNNING", TaskStatus.SUCCEEDED: "SUCCESSFUL"}
+
+
+class Call(msgspec.Struct, omit_defaults=True):
+    """The payload. Every field is optional, so that schedules and other SDKs can submit it."""
+
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    priority: int = 0
+    run_after: datetime | None = None
+    enqueued_at: datetime | None = None
+
+
+class Output(msgspec.Struct):
+    """The output; the server remembers only the workers of attempts that failed."""
+
+    return_value: Any
+    worker_id: str
+
+
+def priority_class(priority: int) -> Priority:
+    """Maps Django's -100 to 100 onto the four classes."""
+    if priority > 0:
+        return Priority.CRITICAL if priority == 100 else Priority.HIGH
+    return Priority.LOW if priority < 0 else Priority.NORMAL
+
+
+def aware(instant: datetime | None) -> datetime | None:
+    """In UTC; without `USE_TZ`, Django's datetimes are naive local times."""
+    if instant is not None and timezone.is_naive(instant):
+        instant = timezone.make_aware(instant, timezone.get_default_timezone())
+    return instant and instant.astimezone(UTC)
+
+
+def _for_django(instant: datetime | None) -> Any:
+    if instant is None or settings.USE_TZ:
+        return instant
+    return timezone.make_naive(instant, timezone.get_default_timezone())
+
+
+def new_result(task: Any, key: str, call: Call) -> Any:
+    """The result of a task that has not started."""
+    return base.TaskResult(
+        task=task,
+        id=key,
+        status=base.TaskResultStatus.READY,
+        enqueued_at=_for_django(call.enqueued_at),
+        started_at=None,
+        finished_at=None,
+        last_attempted_at=None,
+        args=call.args,
+        kwargs=call.kwargs,
+        backend=task.backend,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def load_result(alias: str, key: str, kind: str, pool: str, payload: bytes) -> Any:
+    """Like `new_result`, for a submitted task.
+
+    Raises:
+        ImportError: The kind is not the path of a function decorated with `@task`.
+        PayloadError: The payload is no call.
+    """
+    task = import_string(kind)
+    if not isinstance(task, base.Task):
+        raise ImportError(f"{kind} is not decorated with @task")
+    call = CODEC.decode(payload or b"{}", "application/json", Call)
+    run_after = _for_django(call.run_after)
+    task = task.using(priority=call.priority, queue_name=pool, run_after=run_after, backend=alias)
+    return new_result(task, key, call)
+
+
+def update(result: Any, status: str, **fields: Any) -> None:
+    """Changes a result, which is frozen for everybody but backends."""
+    for name, value in {"status": base.TaskResultStatus(status), **fields}.items():
+        object.__setattr__(result, name, value)
+
+
+def apply_detail(result: Any, detail: TaskDetail) -> None:
+    """Sets status, times, workers and errors from what the server knows."""
+    info, attempts = detail.task, detail.attempts
+    status = _STATUSES.get(info.status, "FAILED" if info.status.is_terminal else "READY")
+    workers = {attempt.number: attempt.worker for attempt in attempts}
+    messages = [attempt.message or attempt.outcome for attempt in attempts if attempt.ended_at]
+    ended_by_attempt = info.status in (TaskStatus.FAILED, TaskStatus.DEAD_LETTERED)
+    if status == "FAILED" and not (ended_by_attempt and messages):
+        messages.append(info.message or info.status.name.lower())
+    update(
+        result,
+        status,
+        enqueued_at=result.enqueued_at or _for_django(info.created_at),
+        started_at=_for_django(attempts[0].started_at if attempts else info.started_at),
+        last_attempted_at=_for_django(info.started_at),
+        finished_at=_for_django(info.finished_at),
+        worker_ids=[workers.get(n + 1, UNKNOWN_WORKER) for n in range(info.attempt)],
+        errors=[read_error(message) for message in messages],
+    )
+
+
+def error_message(error: BaseException) -> str:
+    """One line with class and text for listings, an empty line, and the traceback."""
+    trace = "".join(traceback.format_exception(error)).encode(errors="replace")
+    if len(trace) > 2 * _TRACEBACK_HALF:
+        trace = trace[:_TRACEBACK_HALF] + b"\n[...]\n" + trace[-_TRACEBACK_HALF:]
+    summary = traceback.format_exception_only(error)[0].partition(": ")[2].partition("\n")[0]
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    return f"{path}: {summary[:_SUMMARY_MAX]}\n\n{trace.decode(errors='ignore')}"
+
+
+def read_error(message: str) -> Any:
+    """Reverses `error_message`; the server's own messages become a `TaskFailedError`."""
+    match = _REPORTED.fullmatch(message)
+    path, trace = match.groups() if match else ("cronoq.TaskFailedError", message)
+    return base.TaskError(exception_class_path=path, traceback=trace)

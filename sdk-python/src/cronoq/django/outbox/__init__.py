@@ -1,0 +1,1 @@
+"""A Django app whose migration installs the outbox in PostgreSQL."""

@@ -1,0 +1,227 @@
+"""The backend through Django's interface, against a real server and `cronoq_worker`.
+
+`test_django.py` runs this with unittest, once for each version of Django.
+"""
+
+# ruff: noqa: D102, E402, PT027 - names say it; Django is set up first; there is no pytest here
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import sys
+import unittest
+from datetime import datetime, timedelta
+
+import django
+
+django.setup()
+
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.db import connection, connections, transaction
+from django.test import override_settings
+from django.utils import timezone
+from shop import tasks
+
+from cronoq import Priority, TaskFailedError, TaskStatus
+from cronoq.django import Backend
+from cronoq.django._tasks_api import exceptions, task_backends
+
+client = task_backends["default"].client
+
+
+@contextlib.contextmanager
+def worker(*options):
+    """Runs the command, which must end without error."""
+    command = [sys.executable, "-m", "django", "cronoq_worker", "--slots=1", *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline().startswith("Serving queue")
+            yield process
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+
+
+def setUpModule():
+    """One worker serves the default queue."""
+    unittest.enterModuleContext(worker("--queue=default", "--no-reload"))
+
+
+def finished(result):
+    """The result once its task has ended."""
+    client.wait(result.id, timeout=60)
+    result.refresh()
+    return result
+
+
+class ThroughOutbox(unittest.TestCase):
+    """What every backend must do."""
+
+    alias = "default"
+
+    def using(self, task, **options):
+        return task.using(backend=self.alias, **options)
+
+    def idle(self, task, *args, **options):
+        result = self.using(task, queue_name="idle", **options).enqueue(*args)
+        self.addCleanup(client.cancel, result.id)
+        return result
+
+    def test_a_waiting_result_reads_back_equal(self):
+        result = self.idle(tasks.echo, (1, "%s\0ü"), priority=7)
+        assert (result.status, result.attempts, result.args) == ("READY", 0, [[1, "%s\0ü"]])
+        assert self.using(tasks.echo).get_result(result.id) == result
+        with self.assertRaises(exceptions.TaskResultMismatch):
+            tasks.double.get_result(result.id)
+
+    def test_success(self):
+        result = finished(self.using(tasks.echo).enqueue(1, b=None))
+        assert (result.return_value, result.errors) == ([[1], {"b": None}], [])
+        assert result.enqueued_at <= result.started_at <= result.finished_at
+        assert result.last_attempted_at == result.started_at
+        assert result.worker_ids == [w.name for w in client.workers() if w.pool == "default"]
+        assert tasks.echo.get_result(result.id).args == [1]
+        assert finished(tasks.signals_of.enqueue(result.id)).return_value == [
+            "RUNNING",
+            "SUCCESSFUL",
+        ]
+
+    def test_async_interface_and_task(self):
+        result = asyncio.run(self.using(tasks.double).aenqueue(21))
+        client.wait(result.id, timeout=60)
+        assert asyncio.run(tasks.double.aget_result(result.id)).return_value == 42
+
+    def test_context(self):
+        assert finished(self.using(tasks.own_status).enqueue()).return_value == "RUNNING"
+
+    def test_exceptions_are_final(self):
+        for how, kind in ("return", TypeError), ("exit", SystemExit), ("raise", LookupError):
+            result = finished(self.using(tasks.misbehave).enqueue(how))
+            [error] = result.errors
+            assert (result.status, result.attempts, error.exception_class) == ("FAILED", 1, kind)
+        assert "in misbehave" in error.traceback
+        assert error.traceback.endswith("üthe end\n")
+        assert finished(tasks.signals_of.enqueue(result.id)).return_value == ["RUNNING", "FAILED"]
+
+    def test_a_cancelled_task_has_failed(self):
+        result = self.idle(tasks.echo)
+        client.cancel(result.id)
+        assert [error.exception_class for error in finished(result).errors] == [TaskFailedError]
+
+    def test_priorities(self):
+        results = [self.idle(tasks.echo, priority=priority) for priority in (100, 99, 0, -1)]
+        assert [client.get(result.id).priority for result in results] == list(Priority)
+
+    def test_run_after_with_and_without_time_zones(self):
+        later = timezone.now() + timedelta(hours=1)
+        assert client.detail(self.idle(tasks.echo, run_after=later).id).spec.not_before == later
+        with override_settings(USE_TZ=False):
+            result = self.idle(tasks.echo, run_after=datetime.fromtimestamp(later.timestamp()))
+            assert client.detail(result.id).spec.not_before == later
+            assert self.using(tasks.echo).get_result(result.id) == result
+
+    def test_transactions(self):
+        with transaction.atomic():
+            kept = self.using(tasks.echo).enqueue()
+            with transaction.atomic():
+                dropped = self.using(tasks.echo).enqueue()
+                transaction.set_rollback(True)
+            kept.refresh()
+            assert (kept.status, tasks.signals_of.call(kept.id)) == ("READY", [])
+        assert tasks.signals_of.call(kept.id) == ["READY"]
+        assert finished(kept).status == "SUCCESSFUL"
+        with self.assertRaises(exceptions.TaskResultDoesNotExist):
+            dropped.refresh()
+
+    def test_unknown_ids_and_arguments_that_are_no_json(self):
+        for result_id in "nobody", "", "\0", "\ud800", "x" * 5000, 1:
+            with self.assertRaises(exceptions.TaskResultDoesNotExist):
+                self.using(tasks.echo).get_result(result_id)
+        with self.assertRaises(TypeError):
+            self.using(tasks.echo).enqueue(object())
+
+
+class OnCommit(ThroughOutbox):
+    """The same without an outbox."""
+
+    alias = "direct"
+
+
+class Setup(unittest.TestCase):
+    """Outbox, migration and settings."""
+
+    def test_the_outbox_needs_no_server_to_enqueue(self):
+        backend = Backend("default", {"OPTIONS": {"OUTBOX": "default", "ENDPOINT": "not one"}})
+        assert finished(backend.enqueue(tasks.double, [2], {})).return_value == 4
+
+    def test_a_refused_row_is_a_failed_task(self):
+        result = tasks.echo.using(queue_name="missing").enqueue()
+        while not result.is_finished:
+            result.refresh()
+        assert "pool 'missing'" in result.errors[0].traceback
+
+    def test_migration(self):
+        for database in "default", "lite", "fresh":
+            call_command("migrate", database=database, verbosity=0)
+        with connections["fresh"].cursor() as cursor:
+            cursor.execute("SELECT cronoq_outbox.version()")
+            call_command("migrate", "cronoq_outbox", "zero", database="fresh", verbosity=0)
+            cursor.execute("SELECT to_regnamespace('cronoq_outbox')")
+            assert cursor.fetchone() == (None,)
+
+    def test_mistakes_are_named(self):
+        assert checks.run_checks() == []
+        wrong = Backend("default", {"QUEUES": ["a b"], "OPTIONS": {"OUTBOX": "none"}})
+        assert [message.id for message in wrong.check()] == ["cronoq.E001", "cronoq.E002"]
+        with self.assertRaisesRegex(ImproperlyConfigured, "RETRYS"):
+            Backend("default", {"OPTIONS": {"RETRYS": 1}})
+        for option, text in (
+            ("--queue=x", "QUEUES"),
+            ("--backend=x", "TASKS"),
+            ("--slots=0", "slots"),
+        ):
+            with self.assertRaisesRegex(CommandError, text):
+                call_command("cronoq_worker", option)
+        with self.assertRaisesRegex(CommandError, "missing"):
+            call_command("cronoq_worker", "--no-reload", "--queue", "idle", "missing")
+
+
+class Command(unittest.TestCase):
+    """The worker."""
+
+    def test_a_connection_that_the_database_closed_is_replaced(self):
+        _, session = finished(tasks.pids.enqueue()).return_value
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(%s, 10000)", [session])
+            assert cursor.fetchone() == (True,)
+        assert finished(tasks.pids.enqueue()).return_value[1] != session
+
+    def test_only_tasks_are_called(self):
+        assert client.submit("shop.tasks.double", {"args": [2]}).result()["return_value"] == 4
+        assert "not decorated" in client.submit("os.getpid").wait().message
+
+    def test_retries_and_max_tasks(self):
+        flaky = tasks.flaky.using(backend="retrying", queue_name="idle")
+        with worker("--backend=retrying", "--queue=idle", "--max-tasks=8") as process:
+            healed, failed = finished(flaky.enqueue(2)), finished(flaky.enqueue(9))
+            last, left = flaky.enqueue(0), flaky.enqueue(0)
+            process.wait(60)
+        assert (healed.return_value, healed.attempts, len(healed.errors)) == (healed.id, 3, 2)
+        assert healed.started_at < healed.last_attempted_at
+        assert [error.traceback[-2] for error in failed.errors] == list("1234")
+        assert client.get(last.id).status == TaskStatus.SUCCEEDED
+        assert client.cancel(left.id)
+
+    def test_reloads_when_code_changes(self):
+        pids = tasks.pids.using(queue_name="idle")
+        with worker("--queue=idle"):
+            first, _ = finished(pids.enqueue()).return_value
+            pause = timedelta(seconds=0.1)
+            while (
+                first
+                in finished(pids.using(run_after=timezone.now() + pause).enqueue()).return_value
+            ):
+                os.utime(tasks.__file__)

@@ -1,0 +1,22 @@
+"""A backend with an outbox, one without, and one whose outbox is no PostgreSQL."""
+
+import django
+
+SECRET_KEY = "test"
+DEBUG = USE_TZ = True
+TIME_ZONE = "Asia/Tokyo"
+INSTALLED_APPS = ["cronoq.django", "cronoq.django.outbox"]
+if django.VERSION < (6,):
+    INSTALLED_APPS.append("django_tasks")
+_POSTGRES = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "USER": "cronoq"}
+DATABASES = {
+    "default": {**_POSTGRES, "NAME": "postgres", "CONN_MAX_AGE": None},
+    "fresh": {**_POSTGRES, "NAME": "template1"},
+    "lite": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+}
+_BACKEND = {"BACKEND": "cronoq.django.Backend", "QUEUES": ["default", "idle", "missing"]}
+TASKS = {
+    "default": {**_BACKEND, "OPTIONS": {"OUTBOX": "default"}},
+    "direct": _BACKEND,
+    "retrying": {**_BACKEND, "OPTIONS": {"OUTBOX": "lite", "RETRIES": 3}},
+}

@@ -1,0 +1,99 @@
+"""The recipes in examples/ that docs/outbox.md and docs/web-frameworks.md show."""
+
+import contextlib
+import json
+import shutil
+
+import asyncpg
+import httpx
+import pytest
+
+from cronoq import TaskFilter
+from tests.integrations.environments import CACHE, ROOT, background, page_with, python_with, run
+from tests.stores.pg import _free_port
+
+EXAMPLES = ROOT / "examples"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    """A copy of examples/node with its packages and the SDK."""
+    place = tmp_path_factory.mktemp("node")
+    project = shutil.copytree(EXAMPLES / "node", place / "project")
+    run("npm", "ci", "--no-audit", "--no-fund", cwd=project)
+    run(ROOT / "conformance/participants/build_typescript.sh", place)
+    (project / "node_modules/cronoq").symlink_to(place / "sdk-typescript")
+    return project
+
+
+@pytest.fixture
+def places_order(env, client):
+    """Runs a program, and checks that its key names the task of its order."""
+
+    def check(*command, cwd):
+        order, key = run(*command, cwd=cwd, env=env).split()
+        spec = client.detail(key).spec
+        assert (spec.kind, json.loads(spec.payload)) == ("invoice", {"order": int(order)})
+
+    return check
+
+
+def test_sqlalchemy(places_order):
+    """With psycopg."""
+    places_order(python_with("newest"), "order_sqlalchemy.py", cwd=EXAMPLES / "python")
+
+
+def test_pgx(places_order):
+    """In Go."""
+    places_order("go", "run", ".", cwd=EXAMPLES / "pgx")
+
+
+def test_sqlx(places_order):
+    """In Rust."""
+    target = CACHE / "rust-target"
+    places_order("cargo", "run", "-q", "--locked", "--target-dir", target, cwd=EXAMPLES / "sqlx")
+
+
+async def test_sql_and_trigger(cluster, client):
+    """An insert submits its task."""
+    database = await asyncpg.connect(cluster.url)
+    await database.execute((EXAMPLES / "outbox.sql").read_text())
+    order = await database.fetchval("INSERT INTO orders (item) VALUES ('tea') RETURNING id")
+    await database.close()
+    assert json.loads(client.detail(f"invoice-{order}").spec.payload) == {"order": order}
+    assert [task.status for task in client.list(TaskFilter(kinds=["reindex"]))] == ["scheduled"]
+
+
+async def counts_words(*commands, cwd, env):
+    """Starts the processes of a recipe, uses its two routes, and stops it by SIGTERM."""
+    port = str(_free_port())
+    env = env | dict.fromkeys(("PORT", "UVICORN_PORT", "FLASK_RUN_PORT"), port)
+    web = httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False)
+    with contextlib.ExitStack() as stack:
+        processes = [stack.enter_context(background(*one, cwd=cwd, env=env)) for one in commands]
+        async with web:
+            assert (await page_with(web, "/counts/nobody")).status_code == 404
+            posted = await web.post("/counts", params={"text": "one two three"})
+            assert posted.status_code == 202
+            assert (await page_with(web, posted.json()["url"], "succeeded")).json()["words"] == 3
+        for process in processes:
+            process.terminate()
+            process.wait(60)
+
+
+async def test_fastapi(env):
+    """The worker runs in the web process."""
+    uvicorn = python_with("newest"), "-m", "uvicorn", "web_fastapi:web"
+    await counts_words(uvicorn, cwd=EXAMPLES / "python", env=env)
+
+
+async def test_flask(env):
+    """The worker is a process of its own."""
+    python = python_with("newest")
+    flask = python, "-m", "flask", "--app", "web_flask", "run"
+    await counts_words(flask, (python, "tasks.py"), cwd=EXAMPLES / "python", env=env)
+
+
+async def test_express(env, node):
+    """The worker runs in the web process."""
+    await counts_words(("node", "web-express.mjs"), cwd=node, env=env)

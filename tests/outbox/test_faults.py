@@ -1,0 +1,155 @@
+"""Leaders that die, and databases that are pooled, sick or promoted."""
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from cronoq import TaskUnknownError
+from tests.api.conftest import ANY_PORT
+from tests.api.web import browsing
+from tests.outbox.rig import eventually, relaying, task_keys
+from tests.stores.pg import Cluster, _free_port
+
+
+@contextlib.contextmanager
+def running(*command, **options):
+    """A process that is killed at the end."""
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def interrupted(shop, folder, point, name, **options):
+    """A leader whose store shares the outbox's database."""
+    (folder / "c.toml").write_text(ANY_PORT + shop.store() + shop.outbox())
+    module = "tests.outbox.interrupted"
+    return running(sys.executable, "-m", module, point, name, folder / "c.toml", **options)
+
+
+@pytest.mark.parametrize("point", ["read", "committed", "deleting"])
+async def test_killed_leader(shop, tmp_path, point):
+    """300 rows are 300 tasks, once each."""
+    keys = await shop.submit_many(300)
+    locker = await shop.connect("cronoq")
+    await locker.execute("BEGIN; SELECT FROM cronoq_outbox.tasks FOR SHARE")
+    with interrupted(shop, tmp_path, point, "SIGKILL") as leader:
+        if point == "deleting":
+            blocked = "SELECT 1 FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'"
+            await eventually(lambda: shop.admin.fetchval(blocked))
+            leader.kill()
+        assert await eventually(leader.poll) == -signal.SIGKILL
+    await locker.execute("COMMIT")
+    async with relaying(shop.store() + shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == keys
+        assert (await client.snapshot()).totals.submitted == (300 if point == "read" else 0)
+
+
+async def test_paused_leader(shop, tmp_path):
+    """It wakes up holding rows that its successor has relayed."""
+    keys = await shop.submit_many(300)
+    sessions = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'relay'"
+    with interrupted(shop, tmp_path, "read", "SIGSTOP") as leader:
+        await eventually(lambda: os.waitid(os.P_PID, leader.pid, os.WSTOPPED | os.WNOHANG))
+        unlock = "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'"
+        await shop.admin.execute(unlock)
+        async with relaying(shop.store() + shop.outbox()) as (_, client):
+            await shop.drained()
+            leader.send_signal(signal.SIGCONT)
+            keys += await shop.submit_many(300)
+            await eventually(lambda: shop.admin.fetchval(f"SELECT ({sessions}) = 1"))
+            await shop.drained()
+            assert await task_keys(client) == keys
+
+
+async def test_sick_outbox_says_so_once_and_heals(shop, caplog):
+    """Rows that could not be deleted are not admitted, and other callers notice nothing."""
+    key = await shop.submit()
+    await shop.admin.execute("REVOKE DELETE ON cronoq_outbox.tasks FROM relay")
+    async with relaying(shop.outbox()) as (edge, client), browsing(edge) as web:
+        await eventually(lambda: "lacks grants" in caplog.text)
+        assert 'cronoq_outbox_up{outbox="shop"} 0.0' in (await web.get("/metrics")).text
+        assert "lacks grants" in (await client.outboxes())[0].error
+        await client.submit("job", key="direct")
+        with pytest.raises(TaskUnknownError):
+            await client.get("nobody")
+        assert "is down" in (await web.get("/v1/task-by-key/wait", params={"key": key})).text
+        await shop.admin.execute("GRANT DELETE ON cronoq_outbox.tasks TO relay")
+        await shop.drained()
+        assert await task_keys(client) == ["direct", key]
+    assert caplog.text.count("is down, its rows wait") == 1
+
+
+@pytest.fixture
+def folder(cluster):
+    """A directory of the user who runs the database."""
+    with tempfile.TemporaryDirectory(prefix="cronoq-pg-") as name:
+        if cluster.user:
+            shutil.chown(name, cluster.user)
+        yield Path(name)
+
+
+async def test_replica_is_relayed_once_promoted(shop, cluster, folder, caplog):
+    """Until then it is down."""
+    keys = await shop.submit_many(10)
+    replica = Cluster(folder)
+    backup = [cluster._programs / "pg_basebackup", "-d", cluster.url, "-D", "data", "-RNc", "fast"]
+    with running(*cluster._as_user(), *backup, cwd=folder) as copying:
+        assert copying.wait() == 0
+    replica.start()
+    try:
+        async with relaying(shop.outbox(replica.port)) as (_, client):
+            await eventually(lambda: "replica" in caplog.text)
+            assert await task_keys(client) == []
+            shop.admin = await shop.connect("cronoq", replica.port)
+            await shop.admin.execute("SELECT pg_promote()")
+            keys.append(await shop.submit(on=shop.admin))
+            await shop.drained()
+            assert await task_keys(client) == keys
+    finally:
+        replica.stop()
+
+
+@pytest.fixture
+def pooler(cluster, folder):
+    """The port of a PgBouncer in transaction mode that keeps no session state."""
+    path = f"{os.environ['PATH']}:/usr/sbin"
+    if not shutil.which("pgbouncer", path=path) and os.geteuid() == 0 and shutil.which("apt-get"):
+        install = ["-o", "DPkg::Lock::Timeout=300", "install", "-y", "pgbouncer"]
+        subprocess.run(["apt-get", "update"], check=False, capture_output=True)
+        subprocess.run(["apt-get", *install], check=True, capture_output=True)
+    program = shutil.which("pgbouncer", path=path)
+    assert program, "pgbouncer is missing: install it, as with `apt-get install pgbouncer`"
+    port = _free_port()
+    (folder / "users").write_text('"relay" ""\n')
+    (folder / "ini").write_text(
+        f"[databases]\npostgres = host=127.0.0.1 port={cluster.port}\n[pgbouncer]\n"
+        f"listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = trust\n"
+        "auth_file = users\npool_mode = transaction\ndefault_pool_size = 1\n"
+        "server_reset_query_always = 1\n"
+    )
+    with running(
+        *cluster._as_user(), program, "ini", cwd=folder, stderr=subprocess.PIPE
+    ) as process:
+        assert any(b"process up" in line for line in process.stderr)
+        yield port
+
+
+async def test_behind_a_pooler(shop, pooler, caplog):
+    """Relay, look-ups and operators share one session."""
+    async with relaying(shop.outbox(pooler)) as (_, client):
+        await shop.submit_many(1, knid="x")
+        keys = [(await client.get(await shop.submit())).key for _ in range(10)]
+        await shop.drained()
+        assert await task_keys(client) == keys
+        assert await client.drop_outbox("shop", None) == 1
+    assert "is down" not in caplog.text

@@ -1,0 +1,62 @@
+"""Configuration, reload, metrics and `cronoq outbox`."""
+
+import asyncio
+
+import pytest
+
+from cronoq.cli.app import run
+from cronoq_server import config
+from tests.api.conftest import ANY_PORT
+from tests.api.web import browsing
+from tests.outbox.rig import POOLS, eventually, relaying, task_keys
+
+OUTBOX = "[[outboxes]]\nname = 'a'\nurl = 'postgres://u:secret@127.0.0.1/a'\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("[[outboxes]]\nname = 'a'", "either url or url_env"),
+        ("[[outboxes]]\nname = 'a'\nurl_env = 'PATH'", "PATH must be a postgres"),
+        (OUTBOX + "pools = ['x']", "no pool 'x'"),
+        (OUTBOX + OUTBOX.replace("'a'", "'b'"), "a database has one outbox"),
+        (OUTBOX * 17, "the limit is 16"),
+        (OUTBOX + "[limits]\nkey_retention_s = 0", "at least 60"),
+    ],
+    ids=range(6),
+)
+def test_configuration_mistakes(text, message):
+    """They are named without the password."""
+    with pytest.raises(config.ConfigError, match=message) as raised:
+        config.parse(text)
+    assert "secret" not in str(raised.value)
+
+
+async def test_refused_rows_are_shown_retried_and_dropped(shop, capsys):
+    """Reloads add the outbox, allow a further pool, and remove it again."""
+    kept, dropped = await shop.submit_many(2, pool="small")
+    async with relaying(POOLS) as (edge, client), browsing(edge) as web:
+
+        def reload(text):
+            assert edge.server.reload(config.parse(ANY_PORT + POOLS + text)) == ()
+
+        async def command(*words, code=0):
+            arguments = ["--endpoint", str(edge.server.address), "outbox", *words]
+            assert await asyncio.to_thread(run, arguments) == code
+            return "".join(capsys.readouterr())
+
+        async def is_counted():
+            return 'outbox_refused_rows{outbox="shop"} 2.0' in (await web.get("/metrics")).text
+
+        reload(shop.outbox() + "pools = ['default']")
+        await eventually(is_counted)
+        assert f"{kept} small pool_not_allowed" in " ".join((await command()).split())
+        assert "either keys or --all" in await command("drop", "shop", code=2)
+        assert "no outbox 'shoq'" in await command("drop", "shoq", "--all", code=2)
+        assert "deleted: 1" in await command("drop", "shop", dropped)
+        reload(shop.outbox())
+        assert "put back: 1" in await command("again", "shop", "--all")
+        await shop.drained()
+        assert await task_keys(client) == [kept]
+        reload("")
+        assert await client.outboxes() == []
