@@ -23,10 +23,10 @@ from cronoq import (
     SubtaskFailedError,
     TaskStatus,
     Worker,
-    _worker_run,
+    _journal_fetcher,
     blocking,
 )
-from cronoq._proto import workers_pb2
+from cronoq._proto import task_pb2, workers_pb2
 from cronoq.testing import OpenWait, run_handler, run_handler_blocking
 
 pytest_plugins = ["pytest_cronoq"]
@@ -126,7 +126,7 @@ async def test_a_wait_in_a_task_group_suspends():
 
 async def test_an_abort_frees_a_thread_and_a_missing_journal_frees_its_lease(server, monkeypatch):
     """Neither handler gets past its step."""
-    monkeypatch.setattr(_worker_run, "JOURNAL_PATIENCE_S", 0.1)
+    monkeypatch.setattr(_journal_fetcher, "PATIENCE_S", 0.1)
     worker, reached = Worker(endpoint=server.endpoint), []
 
     @worker.handler("echo")
@@ -144,6 +144,31 @@ async def test_an_abort_frees_a_thread_and_a_missing_journal_frees_its_lease(ser
         assert "journal not available" in (await stream.reports(1))[0].nack.reason
         stream.end()
     assert not reached
+
+
+async def test_journals_are_fetched_together_and_those_left_out_alone(server):
+    """Each handler replays its own."""
+
+    def entries(lease):
+        return [task_pb2.JournalEntry(name="a", kind=1, state=2, content=b"%d" % lease)]
+
+    async def journals(request):
+        yield task_pb2.Journal(entries=entries(request.lease))
+        yield task_pb2.Journal(
+            others=[{"lease": n, "entries": entries(n)} for n in request.other_leases[:2]]
+        )
+
+    server.on_workers("GetJournal", journals)
+    worker = Worker(endpoint=server.endpoint, slots=5)
+    worker.handler("echo")(lambda attempt: attempt.step_blocking("a", int))
+    async with worker:
+        stream = await server.stream()
+        await stream.accept(protocol_version=5)
+        await stream.lease(*(make_lease(n, journal=1) for n in range(1, 6)))
+        outputs = {one.complete.lease: one.complete.output for one in await stream.reports(5)}
+        stream.end()
+    assert outputs == {n: b"%d" % n for n in range(1, 6)}
+    assert [request.lease for request in server.requests("GetJournal")] == [1, 4, 5]
 
 
 async def test_task_functions_fan_out_sleep_and_receive_on_one_slot(cronoq_server):

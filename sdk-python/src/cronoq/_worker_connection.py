@@ -17,10 +17,10 @@ from typing import Any, Protocol
 
 import grpc
 
-from ._calls import GET_JOURNAL, GET_OUTPUT
+from ._calls import GET_OUTPUT
 from ._endpoint import Endpoint
 from ._outcome import StepRecord
-from ._proto import task_pb2, workers_pb2
+from ._proto import workers_pb2
 from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
 from ._reconnect import (
     FATAL_CODES,
@@ -40,7 +40,7 @@ from ._reconnect import (
 from ._running import RunningAttempt, Stop
 from ._session import Session
 from ._transport import SHARD_ENDPOINT_KEY, Channel, Dialer, Method, call_error
-from .errors import CronoqError, ErrorReason, UnavailableError
+from .errors import ErrorReason, UnavailableError
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -125,6 +125,11 @@ class WorkerConnection:
     def is_over(self) -> bool:
         """True when the connection will not connect again."""
         return self._is_over
+
+    @property
+    def channel(self) -> Channel | None:
+        """The present stream's channel, for calls beside it."""
+        return self._channel
 
     # --- connecting -----------------------------------------------------------------------------
 
@@ -337,28 +342,7 @@ class WorkerConnection:
         if call is not None:
             call.cancel()
 
-    # --- journals and parents' outputs ----------------------------------------------------------
-
-    def fetch_journal(self, run: RunningAttempt, ends_at: float) -> list[task_pb2.JournalEntry]:
-        """Fetches a lease's journal on the calling thread.
-
-        Raises:
-            CronoqError: The last error, at `ends_at` or when the attempt is told to stop.
-        """
-        request = workers_pb2.GetJournalRequest(lease=run.lease)
-        failure: CronoqError = UnavailableError("no connection")
-        pause = OUTPUT_PAUSES_S[0]
-        while (left := ends_at - self._clock()) > 0 and run.stop is None:
-            if (channel := self._channel) is not None:
-                try:
-                    parts = channel.read_stream(GET_JOURNAL, request, left)
-                    return [entry for part in parts for entry in part.entries]
-                # Refusals too: a new leader knows the lease only after the resume.
-                except CronoqError as error:
-                    failure = error
-            run.wait_stop(min(pause, left))
-            pause = min(2 * pause, TICK_MAX_S)
-        raise failure
+    # --- parents' outputs -----------------------------------------------------------------------
 
     async def fetch_output(self, lease: int, task_id: int) -> workers_pb2.Output:
         """Fetches the output of a parent of a lease; waits out a broken connection."""

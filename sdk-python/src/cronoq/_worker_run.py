@@ -25,6 +25,7 @@ from ._endpoint import Endpoint
 from ._feed_writer import AttemptFeeds, BufferedFeeds
 from ._handlers import Handler, Handlers
 from ._journal import Journal
+from ._journal_fetcher import Fetched, JournalFetcher
 from ._outcome import Failed, Nacked, Outcome, StepRecord
 from ._proto import workers_pb2
 from ._reconnect import ReconnectPolicy, ReconnectSettings
@@ -48,9 +49,6 @@ UNKNOWN_MAX = 1024
 STOP_GRACE_S = 1.0
 # Tasks that one line of the log names, so that it stays readable and no sink cuts it.
 NAMED_MAX = 50
-# How long a journal is asked for before its lease is handed back, and by how many threads.
-JOURNAL_PATIENCE_S = 20.0
-JOURNAL_THREADS = 16
 # How long a stop waits for the server to store the last log lines, seconds.
 FEEDS_GRACE_S = 2.0
 _INTERRUPTED = Failed("the handler was interrupted")
@@ -80,7 +78,10 @@ class WorkerRun:
         self.codec = options.codec
         self.session = Session(self._register(), self._options.max_message_bytes)
         self._threads = HandlerThreads(self._options.slots)
-        self._fetchers = HandlerThreads(JOURNAL_THREADS)
+        self._fetcher = JournalFetcher(
+            lambda: self.connection.channel,
+            functools.partial(post, self._loop, self._start_fetched),
+        )
         self._start_task = _task_starter(self._loop)
         self._backlog: collections.deque[RunningAttempt] = collections.deque()
         self._tasks: dict[RunningAttempt, asyncio.Task[None] | None] = {}
@@ -228,22 +229,23 @@ class WorkerRun:
 
     def _start_waiting(self) -> None:
         backlog, tasks, slots = self._backlog, self._tasks, self._options.slots
+        with_journal = []
         while backlog and len(tasks) < slots:
             run = backlog.popleft()
-            if run.stop is None:
-                self._start(run)
-            else:
+            if run.stop is not None:
                 self._report(run, Nacked("stopped before it began"))
+            elif run.journal_rows:
+                tasks[run] = None
+                with_journal.append(run)
+            else:
+                self._start(run)
+        if with_journal:
+            self._fetcher.fetch(with_journal)
 
     def _start(self, run: RunningAttempt) -> None:
         handler = self._handlers.find(run.kind)
         if handler is None:
             self._report(run, self._unknown_kind(run))
-            return
-        if run.journal_rows and run.journal is None:
-            self._tasks[run] = None
-            ends_at = time.monotonic() + JOURNAL_PATIENCE_S
-            self._fetchers.submit(functools.partial(self._fetch_journal, run, ends_at))
             return
         attempt = Attempt(run, self)
         if handler.is_async:
@@ -252,21 +254,16 @@ class WorkerRun:
             self._tasks[run] = None
             self._threads.submit(functools.partial(self._run_blocking, handler, attempt, run))
 
-    def _fetch_journal(self, run: RunningAttempt, ends_at: float) -> None:
-        try:
-            run.journal = Journal(run, self, self.connection.fetch_journal(run, ends_at))
-        except CronoqError as error:
-            if run.stop is None:
-                logger.warning("task %d: journal not available: %s", run.task_id, error)
-            self._report(run, Nacked(f"journal not available: {error}"))
-        else:
-            post(self._loop, self._start_fetched, run)
-
-    def _start_fetched(self, run: RunningAttempt) -> None:
-        if run.stop is None:
-            self._start(run)
-        else:
-            self._report(run, Nacked("stopped before it began"))
+    def _start_fetched(self, fetched: list[Fetched]) -> None:
+        for run, entries in fetched:
+            if run.stop is not None:
+                self._report(run, Nacked("stopped before it began"))
+            elif isinstance(entries, CronoqError):
+                logger.warning("task %d: journal not available: %s", run.task_id, entries)
+                self._report(run, Nacked(f"journal not available: {entries}"))
+            else:
+                run.journal = Journal(run, self, entries)
+                self._start(run)
 
     def _release_steps(self, records: list[StepRecord]) -> None:
         for record in records:
@@ -396,7 +393,7 @@ class WorkerRun:
         await self._until(lambda: self.session.feeds.is_settled, feeds_end_at)
         await self._close_connection()
         self._threads.close()
-        self._fetchers.close()
+        self._fetcher.close()
         self.is_stopped = True
         self._change_event.set()
 
