@@ -192,18 +192,6 @@ class Client:
             )
         ]
 
-    def get(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskInfo:
-        """Returns where a task stands, by id or key."""
-        return self._thread.run(self._client.get(target, call_deadline=call_deadline))
-
-    def detail(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskDetail:
-        """Returns all that is known about a task: spec, payload, attempts, parents, children.
-
-        Raises:
-            UnsupportedError: The server is too old for it.
-        """
-        return self._thread.run(self._client.detail(target, call_deadline=call_deadline))
-
     def wait(self, target: Target, *, timeout: Seconds | None = None) -> TaskResult:
         """Waits until a task has ended, however it did; concurrent waits share streams.
 
@@ -251,6 +239,18 @@ class Client:
     def decode(self, result: TaskResult, as_type: Any = Any) -> Any:
         """Returns the output in a result, as `result` does."""
         return self._client.decode(result, as_type)
+
+    def get(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskInfo:
+        """Returns where a task stands, by id or key."""
+        return self._thread.run(self._client.get(target, call_deadline=call_deadline))
+
+    def detail(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskDetail:
+        """Returns all that is known about a task: spec, payload, attempts, parents, children.
+
+        Raises:
+            UnsupportedError: The server is too old for it.
+        """
+        return self._thread.run(self._client.detail(target, call_deadline=call_deadline))
 
     def cancel(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Cancels a task; True if it is cancelled, by whichever call."""
