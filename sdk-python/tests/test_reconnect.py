@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cronoq import _reconnect, _session
+from cronoq import _reconnect, _reports, _session
 from cronoq._coalesce import IN_FLIGHT_MAX
 from cronoq._endpoint import EndpointError, parse_configured
 from cronoq._reconnect import (
@@ -166,7 +166,7 @@ def test_constants_are_those_of_all_languages() -> None:
             "progress_interval": _session.PROGRESS_EVERY_S,
             "protocol_version": _session.PROTOCOL_VERSION,
             "receipts_since": _session.RECEIPTS_SINCE,
-            "reports_per_message_max": _session.REPORTS_PER_MESSAGE,
+            "reports_per_message_max": _reports.REPORTS_PER_MESSAGE,
         },
         "client": {
             **_connection(client),
