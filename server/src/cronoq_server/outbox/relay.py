@@ -28,7 +28,7 @@ BATCH_MIN: Final = 16
 QUERY_TIMEOUT_S: Final = 30.0
 RECONNECT_S: Final = 1.0
 SCAN_SPACING: Final = 10
-"""The next scan waits this many times as long as the last one took."""
+"""The next scan waits this many times as long as the faster of the last two took."""
 DEFERRED_ROW_S: Final = 0.002
 """Each deferred row delays its pool's next rewind by this, which bounds the cost of retries."""
 GRACE_S: Final = 60.0
@@ -109,6 +109,7 @@ class Relay:
         self._queues: dict[tuple[str, ...], _Queue] = {}
         self._admitted: list[Row] = []
         self._scan_at = self._count_at = 0.0
+        self._scan_took = 0
         self._woken = asyncio.Event()
 
     def wake(self) -> None:
@@ -154,7 +155,9 @@ class Relay:
     async def _scan(self) -> None:
         heads, took = await self._database.heads()
         now = time.monotonic()
-        self._scan_at = now + SCAN_SPACING * took / SECOND
+        # One slow scan may only have waited for a lock.
+        self._scan_at = now + SCAN_SPACING * min(took, self._scan_took) / SECOND
+        self._scan_took = took
         found: dict[tuple[str, ...], list[Head]] = {}
         for head in heads:
             if (names := self._admission.queue_of(head.pool)) is not None:
