@@ -13,7 +13,7 @@ from typing import Final
 
 from cronoq_server.engine.effects import Admitted
 from cronoq_server.engine.ending import edge_holds, finish, impossible
-from cronoq_server.engine.events import Submit, SubmitMode
+from cronoq_server.engine.events import Found, Submit, SubmitMode
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -22,6 +22,7 @@ from cronoq_server.engine.model import (
     Status,
     TaskSpec,
 )
+from cronoq_server.engine.mutations import TaskInserted
 from cronoq_server.engine.overflow import queue_full, shed_for
 from cronoq_server.engine.policies import effective_retry
 from cronoq_server.engine.readiness import settle
@@ -36,10 +37,12 @@ from cronoq_server.engine.starts import (
 )
 from cronoq_server.engine.state import State
 from cronoq_server.engine.unit_of_work import UnitOfWork
-from cronoq_server.engine.validation import PlannedTask, validate_batch
+from cronoq_server.engine.validation import PlannedTask, resources_refusal, validate_batch
 
 PARKED_GONE_MIN: Final = 64
 """So many callers may give up without a pool's line of callers being swept."""
+
+_SUBMITTED = int(Total.SUBMITTED)
 
 
 def submit(unit: UnitOfWork, event: Submit) -> None:
@@ -59,8 +62,10 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     ids: list[int] = []
     duplicates: list[int] = []
     refusals: list[tuple[int, Refusal]] = []
+    valid_resources: tuple[tuple[str, int], ...] = ()
     for index, spec in enumerate(event.specs):
-        if _is_simple(unit.state, spec):
+        if _is_simple(unit.state, spec, event.found, valid_resources):
+            valid_resources = spec.resources
             ids.append(_admit_simple(unit, spec))
             continue
         outcome = _enter(unit, [spec], event)
@@ -76,15 +81,18 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     unit.reply(event.call, Admitted(ids, tuple(duplicates), tuple(refusals)))
 
 
-def _is_simple(state: State, spec: TaskSpec) -> bool:
-    """The common case, decided quickly: a new task that wants nothing but a slot."""
+def _is_simple(
+    state: State, spec: TaskSpec, found: Found, valid_resources: tuple[tuple[str, int], ...] = ()
+) -> bool:
+    """The common case, decided quickly: a valid new task that concerns no other, and has room."""
+    key = spec.key
     pool = state.pools.get(spec.pool)
     return (
         pool is not None
         and pool.configured
-        and not spec.key
+        and not (key and (key in state.keys or key in state.awaited or (found and key in found)))
         and not spec.dependencies
-        and not spec.resources
+        and (spec.resources == valid_resources or resources_refusal(state, spec) is None)
         and spec.start_at is None
         and spec.start_in is None
         and not pool.parked
@@ -105,7 +113,7 @@ def _admit_together(
 ) -> Admitted | Refusal | Pool:
     """All or none; a `Pool` means that it is full and that the call may wait for room."""
     specs = event.specs
-    if len(specs) == 1 and _is_simple(unit.state, specs[0]):
+    if len(specs) == 1 and _is_simple(unit.state, specs[0], event.found):
         return Admitted([_admit_simple(unit, specs[0])])
     outcome = _enter(unit, specs, event, was_parked)
     if isinstance(outcome, Pool) and outcome.settings.overflow != Overflow.WAIT:
@@ -192,19 +200,20 @@ def new_task(unit: UnitOfWork, task_id: int, spec: TaskSpec) -> Task:
     if spec.retry is not None:
         retry = effective_retry(spec.retry, retry)
     task = Task(
-        id=task_id,
-        priority=spec.priority,
-        since=unit.now.mono,
-        demand=state.demand(spec),
+        task_id,
+        spec.priority,
+        unit.now.mono,
+        state.demand(spec),
         spec=spec,
         created_at=wall,
         attempts_max=retry.max_attempts,
     )
     derive_instants(task)
-    arm_instants(state, task)
+    if task.expires_at is not None or task.miss_at is not None:
+        arm_instants(state, task)
     state.adopt(task)
-    unit.insert(task)
-    state.totals[Total.SUBMITTED] += 1
+    unit.inserted.append(TaskInserted(task_id, wall, spec))
+    state.totals[_SUBMITTED] += 1
     return task
 
 
@@ -215,7 +224,7 @@ def derive_instants(task: Task) -> None:
         task.deadline_at = spec.deadline_at
     elif spec.deadline_in is not None:
         task.deadline_at = base + spec.deadline_in
-    start = start_of(spec, base)
+    start = spec.start_at if spec.start_in is None else start_of(spec, base)
     if start is not None:
         task.due_at = start
         task.miss_at = start + tolerance_of(spec)

@@ -11,6 +11,8 @@ Rules a change must keep:
 
 from __future__ import annotations
 
+from collections import defaultdict
+from itertools import pairwise
 from typing import cast
 
 from cronoq_server.engine.aborted import handler_ended, hold_permits, permits_expired, renew_permits
@@ -65,7 +67,7 @@ def dispatch(unit: UnitOfWork) -> None:
     started = cast("list[tuple[Task, int]]", state.placement.run(unit.now.mono))
     if not started:
         return
-    _judge_order(unit, started)
+    _count_starts(unit, started)
     sessions, lease, wall, mono = state.sessions, state.lease, unit.now.wall, unit.now.mono
     pools, transition, changed = state.pools, unit.transition, unit.changed
     dispatches, attempts, journals = unit.dispatches, unit.attempts, state.journals
@@ -94,9 +96,7 @@ def dispatch(unit: UnitOfWork) -> None:
         changed[task.id] = task
         spec = task.spec
         pool = pools[spec.pool]
-        pool.dispatched += 1
         waited = mono - task.since
-        pool.quality.count_wait(waited)
         journal_rows = 0
         if journals and (journal := journals.get(task.id)) and journal.used:
             journal_rows = journal.rows
@@ -124,26 +124,21 @@ def dispatch(unit: UnitOfWork) -> None:
     state.totals[Total.DISPATCHED] += len(started)
 
 
-def _judge_order(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
-    """Counts, per pool, dispatches before which a task of higher score was passed over."""
-    counts: dict[str, list[int]] = {}
-    last: dict[str, Task] = {}
-    mono = unit.now.mono
+def _count_starts(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
+    """Counts per pool the dispatches, their waits, and how many came in the order of scores."""
+    by_pool: defaultdict[str, list[Task]] = defaultdict(list)
     for task, _ in started:
-        name = task.spec.pool
-        before = last.get(name)
-        last[name] = task
-        if before is None:
-            counts[name] = [1, 1]
-            continue
-        count = counts[name]
-        count[1] += 1
-        if (before.priority == task.priority and before.since <= task.since) or score(
-            before, mono
-        ) >= score(task, mono):
-            count[0] += 1
-    for name, (hits, of) in counts.items():
-        unit.state.pools[name].quality.adherence.count(hits, of)
+        by_pool[task.spec.pool].append(task)
+    mono = unit.now.mono
+    for name, tasks in by_pool.items():
+        in_order = len(tasks)
+        for before, task in pairwise(tasks):
+            if before.priority != task.priority or before.since > task.since:
+                in_order -= score(before, mono) < score(task, mono)
+        pool = unit.state.pools[name]
+        pool.dispatched += len(tasks)
+        pool.quality.adherence.count(in_order, len(tasks))
+        pool.quality.count_waits([mono - task.since for task in tasks])
 
 
 def released(unit: UnitOfWork, event: Released) -> None:
@@ -246,7 +241,7 @@ def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     task = attempt.task
     del session.leases[attempt.lease]
     pool, used = state.pools[task.spec.pool], unit.now.mono - attempt.began
-    pool.quality.count_run(used)
+    pool.quality.ran.count(used)
     if task.spec.tenant:
         pool.tenants.usage[task.spec.tenant].charge(used, unit.now.mono)
     if pool.settings.fair_share:
@@ -254,7 +249,7 @@ def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     task.lease = 0
     task.session = 0
     if attempt.released:
-        state.pools[task.spec.pool].leases.remove(attempt)
+        pool.leases.remove(attempt)
         timeout = attempt.timeout
         if timeout is not None:
             attempt.timeout = None

@@ -9,7 +9,7 @@ brings an id back that is lower than the last: it is put in its place within its
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
 from typing import TypeAlias
 
 from cronoq_server.engine.model import TaskFilter, TaskSpec
@@ -39,12 +39,12 @@ class IdIndex:
         """Notes a task that lives from now on."""
         self._live += 1
         blocks = self._blocks
-        if not blocks or (task_id > blocks[-1][-1] and len(blocks[-1]) >= self._block_max):
-            self._begin(len(blocks), [task_id])
-        elif task_id > blocks[-1][-1]:
+        if blocks and task_id <= blocks[-1][-1]:
+            self._put_back(task_id)
+        elif blocks and len(blocks[-1]) < self._block_max:
             blocks[-1].append(task_id)
         else:
-            self._put_back(task_id)
+            self._begin(len(blocks), [task_id])
 
     def _begin(self, at: int, ids: list[int]) -> None:
         self._blocks.insert(at, ids)
@@ -67,13 +67,14 @@ class IdIndex:
             self._rebuild(at + 1)
             self._rebuild(at)
 
-    def left(self, task_id: int) -> None:
-        """Notes that one of them has ended; rebuilds its block when half of it is dead."""
+    def left(self, task_id: int) -> int:
+        """Notes that one of them has ended, and returns how many live."""
         self._live -= 1
         at = bisect_right(self._firsts, task_id) - 1
         self._dead[at] += 1
         if self._dead[at] * 2 > len(self._blocks[at]):
             self._rebuild(at)
+        return self._live
 
     def _rebuild(self, at: int) -> None:
         living = self._living
@@ -104,8 +105,8 @@ class IdIndex:
         self._live = 0
 
 
-Fact: TypeAlias = tuple[str, str, str]
-"""One thing that a listing may ask for: which field, a name within it, the value."""
+Fact: TypeAlias = str | tuple[str, str, str]
+"""One thing that a listing may ask for: a kind; or a field, a name within it and the value."""
 
 _COMMON_KIND = "default"
 
@@ -136,9 +137,7 @@ class Postings:
         """Notes that one of them has ended; what nobody has any more is dropped."""
         lists = self._lists
         for fact in _facts(spec):
-            found = lists[fact]
-            found.left(task_id)
-            if not len(found):
+            if not lists[fact].left(task_id):
                 del lists[fact]
 
     def narrowest(self, wanted: TaskFilter) -> IdIndex | None:
@@ -148,7 +147,7 @@ class Postings:
         """
         asked: list[Fact] = [("tag", name, value) for name, value in wanted.tags]
         if len(wanted.kinds) == 1 and wanted.kinds[0] != _COMMON_KIND:
-            asked.append(("kind", "", wanted.kinds[0]))
+            asked.append(wanted.kinds[0])
         if len(wanted.tenants) == 1 and wanted.tenants[0]:
             asked.append(("tenant", "", wanted.tenants[0]))
         if not asked:
@@ -163,10 +162,12 @@ class Postings:
         self._lists.clear()
 
 
-def _facts(spec: TaskSpec) -> list[Fact]:
+def _facts(spec: TaskSpec) -> Sequence[Fact]:
+    if not spec.tags and not spec.tenant:
+        return () if spec.kind == _COMMON_KIND else (spec.kind,)
     facts: list[Fact] = [("tag", name, value) for name, value in spec.tags] if spec.tags else []
     if spec.kind != _COMMON_KIND:
-        facts.append(("kind", "", spec.kind))
+        facts.append(spec.kind)
     if spec.tenant:
         facts.append(("tenant", "", spec.tenant))
     return facts

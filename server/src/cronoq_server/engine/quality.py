@@ -18,6 +18,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
+from itertools import groupby
 
 import msgspec
 
@@ -57,10 +58,10 @@ class Histogram:
         self._counts = [0] * (len(self._bounds) + 1)
         self._total = 0
 
-    def count(self, value: int) -> None:
-        """Adds one value; one that equals a bound is within it."""
-        self._counts[bisect_left(self._bounds, value)] += 1
-        self._total += value
+    def count(self, value: int, times: int = 1) -> None:
+        """Adds a value; one that equals a bound is within it."""
+        self._counts[bisect_left(self._bounds, value)] += times
+        self._total += value * times
 
     def spread(self) -> Spread:
         """All that has been counted."""
@@ -96,7 +97,6 @@ class Quality:
     Attributes:
         adherence: Dispatches in order of score.
         starts: Fixed starts that were met.
-        used: Slot time used by attempts, nanoseconds.
         waits: Times from ready to dispatched of the last dispatches, nanoseconds.
         waited: The same of all dispatches, by size.
         ran: How long leases were out, by size, nanoseconds.
@@ -104,27 +104,22 @@ class Quality:
         woke: Times from the end of a suspension to the next start, by size, nanoseconds.
     """
 
-    __slots__ = ("adherence", "lagged", "ran", "starts", "used", "waited", "waits", "woke")
+    __slots__ = ("adherence", "lagged", "ran", "starts", "waited", "waits", "woke")
 
     def __init__(self) -> None:
         self.adherence = Share()
         self.starts = Share()
-        self.used: Duration = 0
         self.waits: deque[Duration] = deque(maxlen=WINDOW)
         self.waited = Histogram()
         self.ran = Histogram()
         self.lagged = Histogram()
         self.woke = Histogram()
 
-    def count_wait(self, wait: Duration) -> None:
-        """Adds a dispatch that came so long after its task was ready."""
-        self.waits.append(wait)
-        self.waited.count(wait)
-
-    def count_run(self, ran: Duration) -> None:
-        """Adds an attempt whose lease was out for so long."""
-        self.used += ran
-        self.ran.count(ran)
+    def count_waits(self, waits: list[Duration]) -> None:
+        """Adds dispatches that came so long after their tasks were ready."""
+        self.waits.extend(waits)
+        for wait, equal in groupby(waits):
+            self.waited.count(wait, len(list(equal)))
 
     def wait_quantiles(self) -> tuple[float, float, float]:
         """Median, 90th and 99th percentile of the waits, in seconds; 0 without any."""

@@ -128,24 +128,19 @@ def cancel_task(unit: UnitOfWork, task: Task, message: str = "cancelled by a cli
 def wait(unit: UnitOfWork, event: Wait) -> None:
     """Tells the ends of tasks: at once where they are past, later where not."""
     state, call = unit.state, event.call
-    pending: list[int] = []
-    told: list[Result] = []
+    live: dict[int, None] = {}
+    ended: dict[int, Finished] = {}
     unknown: list[TaskRef] = []
-    seen: set[int] = set()
     named: tuple[TaskRef, ...] = (*event.ids, *event.keys)
     for target in dict.fromkeys(named):
         found = state.resolve(target, event.scope)
-        if found is None:
-            unknown.append(target)
-            continue
-        task_id = found.id if isinstance(found, Task) else found.task_id
-        if task_id in seen:
-            continue
-        seen.add(task_id)
         if isinstance(found, Task):
-            pending.append(task_id)
+            live[found.id] = None
+        elif found is None:
+            unknown.append(target)
         else:
-            told.append(_result_of(found))
+            ended[found.task_id] = found
+    pending, told = list(live), [_result_of(each) for each in ended.values()]
     if told or unknown or not pending:
         last = not pending
         scope = event.scope

@@ -24,6 +24,7 @@ from cronoq_server.engine.waits import expire_waits
 STEP_TIMERS_MAX = 2000
 """Timers of each clock that one step handles; the rest wait for the next."""
 
+_READY = Status.READY
 _BECAME_READY = Cause.BECAME_READY
 
 
@@ -69,7 +70,7 @@ def line_up(unit: UnitOfWork) -> None:
     pools, placement = unit.state.pools, unit.state.placement
     push = placement.push
     for task in ready:
-        if task.status != Status.READY:
+        if task.status != _READY:
             continue
         spec = task.spec
         expected = spec.duration_hint

@@ -92,14 +92,15 @@ class Restoration:
                 if unsatisfiable_reason is not None:
                     unsatisfiable[task.id] = unsatisfiable_reason
         # Whoever waits for a parent stands there before the first parent ends.
-        for task in live:
-            change = last(task.id)
-            if not _has_started(change):
-                _place(unit, task, change, task.id in unsatisfiable, self._put_back)
+        started: list[tuple[Task, StatusChanged]] = []
         for task in live:
             change = last(task.id)
             if change is not None and _has_started(change):
-                _go_on(unit, task, change)
+                started.append((task, change))
+            else:
+                _place(unit, task, change, task.id in unsatisfiable, self._put_back)
+        for task, change in started:
+            _go_on(unit, task, change)
         for task_id, unsatisfiable_reason in unsatisfiable.items():
             skipped = unit.state.tasks.get(task_id)
             if skipped is not None and skipped.status == Status.BLOCKED:
@@ -161,10 +162,10 @@ def _live_task(state: State, stored: StoredTask) -> Task:
         pool = state.pools[spec.pool]
     retry = pool.retry if spec.retry is None else effective_retry(spec.retry, pool.retry)
     task = Task(
-        id=stored.task_id,
-        priority=spec.priority,
-        since=0,
-        demand=state.demand(spec),
+        stored.task_id,
+        spec.priority,
+        0,
+        state.demand(spec),
         spec=spec,
         created_at=stored.created_at,
         attempts_max=retry.max_attempts,

@@ -39,7 +39,6 @@ from cronoq_server.engine.mutations import (
     OutputStored,
     ScheduleSaved,
     StatusChanged,
-    TaskInserted,
 )
 from cronoq_server.engine.records import Attempt, Pool, Schedule, Session, Task
 from cronoq_server.engine.state import State
@@ -106,7 +105,7 @@ class UnitOfWork:
         self.lease_now = now.mono - state.ttl_shift
         self.inserted: list[Mutation] = []
         self.changed: dict[int, Task] = {}
-        self.outputs: list[Mutation] = []
+        self.outputs: list[OutputStored] = []
         self.effects: list[Effect] = []
         self.replies: list[Effect] = []
         self.results: dict[int, list[Result]] = {}
@@ -131,24 +130,24 @@ class UnitOfWork:
 
     def transition(self, task: Task, cause: Cause) -> None:
         """Moves a task along the lifecycle table and keeps the counts."""
-        before = task.status
+        before, state, spec = task.status, self.state, task.spec
         task.status = after = next_status(before, cause)
-        pool = self.state.pools[task.spec.pool]
+        pool = state.pools[spec.pool]
         counts = pool.counts
         counts[before] -= 1
         counts[after] += 1
-        if task.spec.tenant:
-            pool.tenants.moved(task.spec.tenant, before, after)
+        if spec.tenant:
+            pool.tenants.moved(spec.tenant, before, after)
         change = _PENDING[after] - _PENDING[before]
         if change:
             if change < 0:
                 self.room_made = True
             pool.pending += change
             pool.pending_by_class[task.priority] += change
-            self.state.pending += change
-            if pool.by_class and task.id not in self.state.sheddable:
+            state.pending += change
+            if pool.by_class and task.id not in state.sheddable:
                 pool.protected_by_class[task.priority] += change
-        if self.state.watches:
+        if state.watches:
             self.publish(task)
 
     def publish(self, task: Task) -> None:
@@ -166,10 +165,6 @@ class UnitOfWork:
                 task.progress,
             )
         )
-
-    def insert(self, task: Task) -> None:
-        """Writes a new task."""
-        self.inserted.append(TaskInserted(task.id, task.created_at, task.spec))
 
     def append(self, task: Task, journal: Journal, entry: JournalEntry) -> None:
         """Writes a journal row, and the journal's state with its task."""
@@ -209,7 +204,7 @@ class UnitOfWork:
         rows += self.others
         if not self.changed:
             return tuple(rows)
-        outputs = {row.task_id for row in self.outputs if isinstance(row, OutputStored)}
+        outputs = {row.task_id for row in self.outputs}
         sessions, child_ids = self.state.sessions, self.state.child_ids
         journals, closed = self.state.journals, self.closed_journals
         for task in self.changed.values():

@@ -231,7 +231,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         min(1.0, busy / capacity) if capacity else 0.0,
         efficiency(capacity, busy, counts[Status.READY]),
         quality.wait_quantiles(),
-        quality.used / SECOND,
+        quality.ran.spread().total / SECOND,
         quality.waited.spread(),
         quality.ran.spread(),
         quality.lagged.spread(),

@@ -142,7 +142,7 @@ class Dispatcher:
         if not resources.touched:
             return
         touched, resources.touched = resources.touched, []
-        for account in touched:
+        for account in dict.fromkeys(touched):
             if account.is_bucket:
                 account.refill(now)
             self._look_at(account)
@@ -185,16 +185,17 @@ class Dispatcher:
             gates = pool.gates
             demand = task.p_via or task.demand
             flips = self._flips
-            if not demand.needs and head.queue.is_plain and not len(pool.holds):
-                self._start_many(heap, now, started)
-            elif (
+            if (
                 demand.gate.bit & gates.open_bits
                 and not demand.shut_accounts
                 and not (
                     demand.needs and self._claim(demand.needs, (negative_score, since, number), now)
                 )
             ):
-                self._start(task, demand, pool, started)
+                if not pool.fair_queues and self._begins_run(task, head):
+                    self._start_run(heap, now, started)
+                else:
+                    self._start(task, demand, pool, started)
             open_bits = gates.open_bits
             following = head.queue.first(open_bits, now) if open_bits else None
             head.task = following
@@ -209,36 +210,54 @@ class Dispatcher:
                     for other in heads:
                         self._check_turn(other, heap, now)
 
-    def _start_many(self, heap: list[_Candidate], now: int, started: Started) -> None:
-        """Starts tasks from the head of the best line while they are the best.
-
-        They want nothing but a slot and stand behind one gate.
-        """
-        task, head = heap[0][3:]
-        line = head.queue
+    def _begins_run(self, task: WaitingTask, head: _QueueHead) -> bool:
+        """Returns True if a task heads its queue, and the next one asks for the same."""
+        line, demand = head.queue, task.demand
         assert isinstance(line, TaskQueue)
-        pool = head.pool
-        workers = pool.workers
-        fits = task.demand.gate.fits
-        rival = min(heap[1:3])[:3] if len(heap) > 1 else None
-        tasks = line.tasks
-        index = line.head
-        count = len(started)
-        while fits & workers.free and index < len(tasks):
-            following = tasks[index]
-            if following is not None:
-                if rival is not None and _rank(following, now) > rival:
+        if line.live <= 1 or line.tasks[line.head] is not task or not line.is_plain:
+            return False
+        following = line.tasks[line.head + 1]
+        return (
+            following is not None
+            and _is_alike(following, demand)
+            and not (task.p_via or demand.private or head.pool.holds.by_task)
+            and not (demand.needs and self._aside)
+        )
+
+    def _start_run(self, heap: list[_Candidate], now: int, started: Started) -> None:
+        """Starts like tasks from the head of the best queue, as `_start` would one by one.
+
+        The run ends when a rival ranks higher, or slots or resources run out.
+        """
+        negative_score, since, _, first, head = heap[0]
+        line, pool, demand = head.queue, head.pool, first.demand
+        assert isinstance(line, TaskQueue)
+        workers, fits, tasks = pool.workers, demand.gate.fits, line.tasks
+        rival = min(each[:3] for each in heap[1:3]) if len(heap) > 1 else None
+        most = min((each.available // amount for each, amount in demand.needs), default=line.live)
+        run: list[WaitingTask] = []
+        for index in range(line.head, min(len(tasks), line.head + most)):
+            task = tasks[index]
+            if task is None or task.p_via is not None or not fits & workers.free:
+                break
+            if task.demand is not demand and not _is_alike(task, demand):
+                break
+            if rival is not None:
+                if task.since != since:  # no deadline presses in the list: only age differs
+                    negative_score, since = -score(task, now), task.since
+                if (negative_score, since, task.id) > rival:
                     break
-                session = workers.take(fits)
-                tasks[index] = None
-                following.p_at = STARTED
-                if following.p_window is not None:
-                    following.p_window = None
-                    self._window_timers.drop()
-                started.append((following, session.number))
-            index += 1
-        if len(started) > count:
-            line.advance(index, len(started) - count)
+            tasks[index] = None
+            task.p_at = STARTED
+            if task.p_window is not None:
+                task.p_window = None
+                self._window_timers.drop()
+            run.append(task)
+            started.append((task, workers.take(fits).number))
+        pool.leave_run(line, run)
+        self._resources.take(tuple((each, amount * len(run)) for each, amount in demand.needs))
+        for account, _ in demand.needs:
+            self._look_at(account)
         pool.gates.refresh()
 
     def _candidates(self, now: int) -> tuple[list[_Candidate], dict[int, list[_QueueHead]]]:
@@ -352,7 +371,7 @@ class Dispatcher:
             session = pool.holds.consume(task)
         else:
             # Holds are served before others get a slot, so a task that waits for one has none.
-            assert task not in pool.holds, task.id
+            assert task.id not in pool.holds.by_task, task.id
             session = workers.take(demand.gate.fits, excluding)
             if not session.free:
                 pool.gates.refresh()
@@ -364,6 +383,10 @@ class Dispatcher:
             for account, _ in needs:
                 self._look_at(account)
         started.append((task, session.number))
+
+
+def _is_alike(task: WaitingTask, demand: Demand) -> bool:
+    return task.demand.gate is demand.gate and task.demand.needs == demand.needs
 
 
 def _rank(task: WaitingTask, now: int) -> Rank:

@@ -102,11 +102,6 @@ class FairQueue:
     def __len__(self) -> int:
         return self.live
 
-    @property
-    def is_plain(self) -> bool:
-        """Never True: tenants take turns."""
-        return False
-
     def task_queues(self) -> tuple[TaskQueue, ...]:
         """Returns the queue of every tenant that is known."""
         return tuple(entry.queue for entry in self._entries.values())

@@ -315,6 +315,18 @@ class ResourceWaiters(FifoQueue):
         task.p_wait = OUT
         self._take_out(task, at)
 
+    def remove_all(self, tasks: list[WaitingTask]) -> None:
+        """Takes tasks out; at once if they are the first."""
+        end = self.head + len(tasks)
+        if self.tasks[self.head : end] != tasks:
+            for task in tasks:
+                self.remove(task)
+            return
+        for task in tasks:
+            task.p_wait = OUT
+        self.tasks[self.head : end] = [None] * len(tasks)
+        self.advance(end, len(tasks))
+
     def first(self, bits: int) -> WaitingTask | None:
         """Returns the task that waits longest among those whose gate is in `bits`."""
         if not bits or (self.masked and not self.root & bits):

@@ -27,41 +27,41 @@ class Hold:
 class Holds:
     """The holds of one pool."""
 
-    __slots__ = ("_by_task", "_numbers", "_waiting", "_workers")
+    __slots__ = ("_numbers", "_waiting", "_workers", "by_task")
 
     def __init__(self, workers: WorkerIndex) -> None:
         self._workers = workers
-        self._by_task: dict[int, Hold] = {}
+        self.by_task: dict[int, Hold] = {}
         self._waiting: list[Hold] = []
         self._numbers = 0
 
     def __len__(self) -> int:
-        return len(self._by_task)
+        return len(self.by_task)
 
     def __contains__(self, task: WaitingTask) -> bool:
-        return task.id in self._by_task
+        return task.id in self.by_task
 
     @property
     def held(self) -> int:
         """How many slots are kept now."""
-        return len(self._by_task) - len(self._waiting)
+        return len(self.by_task) - len(self._waiting)
 
     def session_for(self, task: WaitingTask) -> Session | None:
         """Returns the session that keeps a slot for a task."""
-        hold = self._by_task.get(task.id)
+        hold = self.by_task.get(task.id)
         return None if hold is None else hold.session
 
     def add(self, task: WaitingTask) -> None:
         """Asks for a slot; `serve` gives it."""
-        assert task.id not in self._by_task, task.id
+        assert task.id not in self.by_task, task.id
         self._numbers += 1
         hold = Hold(self._numbers, task)
-        self._by_task[task.id] = hold
+        self.by_task[task.id] = hold
         self._waiting.append(hold)
 
     def drop(self, task: WaitingTask) -> bool:
         """Ends the hold of a task; returns True if a slot became free for others."""
-        hold = self._by_task.pop(task.id, None)
+        hold = self.by_task.pop(task.id, None)
         if hold is None:
             return False
         session = hold.session
@@ -73,7 +73,7 @@ class Holds:
 
     def consume(self, task: WaitingTask) -> Session:
         """Ends a hold whose slot its task takes now."""
-        hold = self._by_task.pop(task.id)
+        hold = self.by_task.pop(task.id)
         session = hold.session
         assert session is not None
         session.held -= 1
@@ -106,7 +106,7 @@ class Holds:
         """
         lost = []
         if session.held > slots:
-            mine = [hold for hold in self._by_task.values() if hold.session is session]
+            mine = [hold for hold in self.by_task.values() if hold.session is session]
             for hold in mine[slots:]:
                 hold.session = None
                 session.held -= 1

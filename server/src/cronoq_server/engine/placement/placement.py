@@ -151,7 +151,7 @@ class Placement:
         found.told = free
         if pool.workers.set_free(found, free - found.held):
             pool.gates.refresh()
-        if len(pool.holds):
+        if pool.holds.by_task:
             self._serve_holds(pool, lost)
 
     # Tasks
@@ -175,7 +175,7 @@ class Placement:
         pool = self._pools[task.demand.pool]
         if pool.fair_queues:
             task.p_cost = expected_ns
-        if len(pool.holds) and task.p_via is None and pool.holds.session_for(task) is not None:
+        if pool.holds.by_task and task.p_via is None and pool.holds.session_for(task) is not None:
             task.p_via = pool.gates.variant(task.demand, HOLDER)
             if pool.gates.must_remask:
                 pool.remask()
@@ -222,7 +222,7 @@ class Placement:
         pool = self._pools[task.demand.pool]
         if is_waiting(task):
             self._dispatcher.leave(task, pool)
-        if len(pool.holds):
+        if pool.holds.by_task:
             self.unhold(task)
 
     def set_latest(

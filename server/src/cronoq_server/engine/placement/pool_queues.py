@@ -3,8 +3,8 @@
 `PoolQueues` is one pool as placement sees it: its sessions, its gates, a queue per class, the
 waiters per class (waiting tasks that want resources) and the slots held for fixed starts.
 
-A change must keep: `enter` is the one way into the queues and `leave` the one way out, so that
-counts and second thoughts (`p_via`, `p_real`) can't leak.
+A change must keep: `enter` is the one way into the queues and `leave` or `leave_run` the way out,
+so that counts and second thoughts (`p_via`, `p_real`) can't leak.
 """
 
 from __future__ import annotations
@@ -125,6 +125,17 @@ class PoolQueues:
             task.p_via = task.p_real = None
             if via is not task.demand:
                 self.gates.release(via)
+
+    def leave_run(self, queue: TaskQueue, run: list[WaitingTask]) -> None:
+        """Is told that tasks with equal needs and no `p_via` were taken off a queue's head."""
+        queue.advance(queue.head + len(run), len(run))
+        needs = run[0].demand.needs
+        if needs:
+            self.waiters[run[0].priority].remove_all(run)
+            for task in run:
+                task.demand.waiting -= 1
+            for account, _ in needs:
+                account.waiting -= len(run)
 
     def replan(self, task: WaitingTask, window: DeadlineWindow | None, is_urgent: bool) -> None:
         """Gives a task in line another deadline; `is_urgent` says whether it presses now."""

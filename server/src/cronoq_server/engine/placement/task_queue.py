@@ -83,8 +83,8 @@ class TaskQueue(FifoQueue):
 
     @property
     def is_plain(self) -> bool:
-        """True if the tasks stand in one list in their order, all behind one gate."""
-        return not (self.masked or self.urgent or self.back)
+        """True if the tasks stand in one list in their order."""
+        return not (self.urgent or self.back)
 
     def queue_of(self, _task: WaitingTask) -> TaskQueue:
         """Returns the queue a task stands in: this one."""
@@ -101,7 +101,7 @@ class TaskQueue(FifoQueue):
         """Adds a task whose deadline does not press, or that has none."""
         if task.p_real is not None:
             self._join_group(task, task.p_real)
-        super().push(task)
+        FifoQueue.push(self, task)  # super() costs as much as the push
 
     def push_urgent(self, task: WaitingTask) -> None:
         """Adds a task whose deadline presses."""
@@ -126,7 +126,7 @@ class TaskQueue(FifoQueue):
         at = task.p_at
         real = task.p_real
         if at != URGENT:
-            super().remove(task)
+            FifoQueue.remove(self, task)
             if real is not None:
                 self._leave_group(task, real)
             return
