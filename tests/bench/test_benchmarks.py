@@ -44,6 +44,14 @@ def test_the_engine_is_measured_with_a_short_and_a_long_backlog() -> None:
     assert "bytes_per_pending_task_beyond_payload" in result
 
 
+def test_steps_and_wake_ups_are_measured() -> None:
+    """The sleepers are counted again after a restart."""
+    result = result_of(bench("steps", "--systems", "sqlite", "--tasks", "20", "--sleepers", "50"))
+
+    (row,) = result["rows"]
+    assert all(row[f"{name}_per_s"] > 0 for name in ("steps", "timer_wakeups", "signal_wakeups"))
+
+
 def test_the_gateway_is_measured_one_by_one_and_in_batches() -> None:
     """Every figure that a floor is set for is there."""
     sizes = ("--tasks", "100", "--rounds", "1", "--connections", "4", "--batch", "10")
