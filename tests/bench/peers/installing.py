@@ -69,7 +69,7 @@ def python() -> None:
 
     def install() -> None:
         _run([sys.executable, "-m", "venv", "--clear", PYTHON.parents[1]], HERE)
-        _run([PYTHON, "-m", "pip", "install", "--quiet", "-r", requirements], HERE)
+        _run([PYTHON, "-m", "pip", "install", "--quiet", "--no-deps", "-r", requirements], HERE)
 
     _once(PYTHON.parents[1], [requirements], install)
 
