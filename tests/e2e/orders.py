@@ -41,7 +41,7 @@ async def play(directory: Path, store: str, plan: Plan) -> Counter[str]:
             await server.start()
         balancer = await stack.enter_async_context(Balancer([s.port for s in servers]).open())
         client = await stack.enter_async_context(
-            cronoq.Client(balancer.address, call_deadline=CALL_DEADLINE_S)
+            cronoq.Client(balancer.address, deadline=CALL_DEADLINE_S)
         )
         sleeps = [chance.uniform(0, plan.sleep_s) for _ in range(plan.orders)]
         orders = await client.submit_many(

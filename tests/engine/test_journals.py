@@ -383,6 +383,28 @@ def test_redrive_keeps_only_what_is_done():
     assert world.entries()["late"] == (DONE, b"again")
 
 
+def test_redrive_with_an_outdated_journal_is_refused():
+    """EN-114."""
+    world = Journals().start(delay=DAY)
+    world.signal()
+    world.cancel(world.task)
+    late = events.Redrive(world.call(), world.task, found=world.ledger.find([world.task], []))
+    world.leap(SECOND)
+    world.redrive()
+    world.cancel(world.task)
+
+    assert world.ask(late).reason == ErrorReason.NOT_TERMINAL
+
+
+def test_old_and_new_workers_share_plain_tasks():
+    """EN-170."""
+    world = World()
+    workers = world.join(10), world.join(10, protocol=5)
+    world.add(*[spec()] * 6)
+
+    assert [len(world.out.get(each, ())) for each in workers] == [3, 3]
+
+
 def test_old_workers_get_signalled_tasks_but_none_with_steps():
     """EN-170."""
     world = Journals().start()

@@ -19,9 +19,6 @@ from cronoq_server.engine.mutations import JournalEntry, JournalState, OpenWait
 JOURNAL_PROTOCOL = 5
 """First protocol version whose workers read journals."""
 
-JOURNAL_LABEL = f"protocol {JOURNAL_PROTOCOL}"
-"""Placement label of those workers. It has no "=", so no user's label can equal it."""
-
 REDRIVE_MARKER = 0
 """Kind of the row that discards all earlier entries that are not done."""
 

@@ -28,11 +28,17 @@ from cronoq_server.engine.model import (
     Status,
     TaskRef,
 )
-from cronoq_server.engine.mutations import JournalEntry, JournalState, StoredTask, TaskDeleted
+from cronoq_server.engine.mutations import (
+    JournalEntry,
+    JournalState,
+    StatusChanged,
+    StoredTask,
+    TaskDeleted,
+)
 from cronoq_server.engine.policies import effective_retry
 from cronoq_server.engine.queries import cancel_task, is_hidden, within
 from cronoq_server.engine.readiness import settle
-from cronoq_server.engine.records import Task
+from cronoq_server.engine.records import Finished, Task
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
 from cronoq_server.engine.unit_of_work import UnitOfWork
@@ -81,7 +87,7 @@ def put_back(unit: UnitOfWork, stored: StoredTask, found: Found) -> Refusal | No
     if pool is None or not pool.configured:
         return Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {spec.pool!r} any more")
     ended = state.finished.get(stored.task_id)
-    if ended is not None and (ended.status, ended.attempt) != (change.status, change.attempt):
+    if ended is not None and _is_outdated(change, ended):
         return Refusal(
             ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was put back and ended meanwhile"
         )
@@ -135,6 +141,13 @@ def put_back(unit: UnitOfWork, stored: StoredTask, found: Found) -> Refusal | No
     if spec.key:
         arrived(unit, task)
     return None
+
+
+def _is_outdated(change: StatusChanged, ended: Finished) -> bool:
+    """Whether a task was redriven and has ended again since this change was looked up."""
+    if change.journal is not None and change.at != ended.finished_at:
+        return True  # its journal has grown, even without an attempt
+    return (ended.status, ended.attempt) != (change.status, change.attempt)
 
 
 def _reopen_journal(unit: UnitOfWork, task: Task, stored: JournalState) -> None:
@@ -253,7 +266,7 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> Bulked:
         if change is None or task_id in state.tasks or task_id in state.deleted:
             continue
         ended = state.finished.get(task_id)
-        if ended is not None and (ended.status, ended.attempt) != (change.status, change.attempt):
+        if ended is not None and _is_outdated(change, ended):
             continue  # redriven and ended again since the look-up
         if not passes(stored.spec, change.status, wanted, change.message, change.at):
             continue

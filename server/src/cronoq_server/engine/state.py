@@ -19,7 +19,7 @@ from cronoq_server.engine import ids
 from cronoq_server.engine.events import Scope, Submit
 from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.index import IdIndex, Postings
-from cronoq_server.engine.journal import JOURNAL_LABEL, Journal
+from cronoq_server.engine.journal import Journal
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     EngineSettings,
@@ -42,6 +42,7 @@ from cronoq_server.engine.placement import (
     ResourceRules,
     Resources,
 )
+from cronoq_server.engine.placement.worker_index import JOURNAL_LABEL
 from cronoq_server.engine.policies import Chance
 from cronoq_server.engine.records import (
     CHILDREN_SHOWN,

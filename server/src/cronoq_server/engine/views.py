@@ -28,7 +28,6 @@ from cronoq_server.engine.effects import (
 from cronoq_server.engine.events import Scope
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.insight_queue import crowded_out, ready_ids
-from cronoq_server.engine.journal import JOURNAL_LABEL
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     SECOND,
@@ -40,6 +39,7 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.mutations import OpenWait, StoredTask
+from cronoq_server.engine.placement.worker_index import JOURNAL_LABEL
 from cronoq_server.engine.quality import efficiency
 from cronoq_server.engine.records import CHILDREN_SHOWN, Pool, Session, Task, Total
 from cronoq_server.engine.state import State

@@ -25,6 +25,12 @@ HELD = 0
 HELD_BIT = 1
 FITTING_MAX = 4096  # answers that are remembered
 
+JOURNAL_LABEL = "protocol 5"
+"""Label of the workers that read journals. It has no "=", so no user's label can equal it.
+
+It does not count as versatility, or upgraded workers would get work only when the others are full.
+"""
+
 
 class Session:
     """One worker's connection: how many slots are free, and how many of them are held back.
@@ -121,7 +127,8 @@ class WorkerIndex:
         profile = self._by_traits.get(traits)
         if profile is not None:
             return profile, False
-        profile = Profile(*traits, self._tier((len(traits[0]), 0 if traits[1] else 1)))
+        rank = len(traits[0] - {JOURNAL_LABEL}), 0 if traits[1] else 1
+        profile = Profile(*traits, self._tier(rank))
         self._by_traits[traits] = profile
         self._place(profile, len(self.profiles))
         return profile, True
