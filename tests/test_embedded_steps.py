@@ -91,6 +91,7 @@ async def test_missing_row_fails_the_task():
             return (await super().load_journal(task_id))[:-1]
 
     async def handler(task: cronoq.Attempt):
+        await task.step("too large for a lease", bytes, 20_000)
         await task.sleep("nap", 0)
 
     async with Scheduler(

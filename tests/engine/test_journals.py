@@ -405,6 +405,22 @@ def test_old_and_new_workers_share_plain_tasks():
     assert [len(world.out.get(each, ())) for each in workers] == [3, 3]
 
 
+@pytest.mark.parametrize("miss", [None, "large", "evicted", "failover"])
+def test_lease_carries_a_whole_journal_or_none(miss, monkeypatch):
+    """EN-171."""
+    if miss == "evicted":
+        monkeypatch.setattr("cronoq_server.engine.journal_cache.TOTAL_BYTES_MAX", 700)
+    world = Journals().start()
+    world.record("charge", bytes(20_000 if miss == "large" else 1))
+    world.suspend(receive())
+    if miss == "failover":
+        world.fail_over()
+    world.signal(b"yes")
+
+    carried = {e.name: (e.state, e.content) for e in world.lease(world.worker).entries}
+    assert carried == ({} if miss else world.entries())
+
+
 def test_old_workers_get_signalled_tasks_but_none_with_steps():
     """EN-170."""
     world = Journals().start()

@@ -149,8 +149,8 @@ class Worker:
         self._report(report)
 
     async def _handle(self, lease):
-        world, known = self._world, set()
-        if lease.journal_rows:
+        world, known = self._world, {entry.name for entry in lease.entries}
+        if lease.journal_rows and not known:
             view = await world.ask(lambda call: events.GetJournal(call, lease.lease))
             if view is None:
                 return events.Nacked(lease.lease, "no journal")

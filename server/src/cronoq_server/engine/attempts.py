@@ -114,6 +114,7 @@ def dispatch(unit: UnitOfWork) -> None:
             state.parents[task.id] if spec.dependencies else (),
             waited,
             journal_rows,
+            state.journal_cache.entries(task.id) if journal_rows else (),
         )
         offers = dispatches.get(number)
         if offers is None:

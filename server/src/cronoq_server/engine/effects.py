@@ -402,7 +402,8 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     """One attempt handed to a worker; `spec` carries payload, kind, key, tags and so on.
 
     `waited` says for how long the task had been ready, nanoseconds. `journal_rows` is 0 unless a
-    handler has written to the journal.
+    handler has written to the journal. `entries` are all its steps and waits, or none: then the
+    worker fetches them.
     """
 
     lease: int
@@ -415,6 +416,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     parents: tuple[int, ...] = ()
     waited: int = 0
     journal_rows: int = 0
+    entries: tuple[JournalEntry, ...] = ()
 
 
 class Dispatch(msgspec.Struct, frozen=True, gc=False):

@@ -20,6 +20,7 @@ from cronoq_server.engine.events import Scope, Submit
 from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.index import IdIndex, Postings
 from cronoq_server.engine.journal import Journal
+from cronoq_server.engine.journal_cache import JournalCache
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     EngineSettings,
@@ -99,6 +100,7 @@ class State:
         self.tasks: dict[int, Task] = {}
         # Beside the tasks, so that those without a journal take no memory for it.
         self.journals: dict[int, Journal] = {}
+        self.journal_cache = JournalCache()
         self.subtasks: dict[int, tuple[Task, OpenWait]] = {}  # with the starter that waits
         self.sheddable = _Sheddable(self.tasks, self.journals)
         self.index = IdIndex(self.tasks)

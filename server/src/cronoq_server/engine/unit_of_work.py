@@ -171,6 +171,7 @@ class UnitOfWork:
         journal.rows += 1
         journal.size += size_of(entry)
         self.others.append(JournalAppended(task.id, journal.rows, entry))
+        self.state.journal_cache.append(task.id, journal.rows, entry)
         self.changed[task.id] = task
         if not journal.warned and journal.is_nearly_full(self.state.settings):
             journal.warned = True

@@ -90,4 +90,5 @@ def close_journal(unit: UnitOfWork, task: Task) -> None:
         if task.due_at is not None:
             state.wall_timers.disarmed()
     unit.waits_changed.pop(task.id, None)
+    state.journal_cache.discard(task.id)
     unit.closed_journals[task.id] = state.journals.pop(task.id)
