@@ -73,6 +73,8 @@ export function readSchedule(message: wire.RecurringInfo): ScheduleInfo {
     gap: wordOf(wire.Gap, Gap, message.gap) ?? "run_after",
     fold: wordOf(wire.Fold, Fold, message.fold) ?? "first",
     catchUp: wordOf(wire.CatchUp, CatchUp, message.catchUp) ?? "latest",
+    skippedAt: maybeInstant(message.skippedUnixNs),
+    skipReason: message.skipReason,
   };
 }
 
@@ -144,6 +146,9 @@ export function readPool(message: wire.PoolSnapshot): PoolSnapshot {
     })),
     paused: message.paused,
     oldestReadyMs: msOf(message.oldestReadyS) ?? 0,
+    ready: Number(message.ready),
+    retrying: Number(message.retrying),
+    waitingFor: message.waitingFor,
   };
 }
 

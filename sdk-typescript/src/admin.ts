@@ -217,7 +217,7 @@ export class AdminCalls {
     return gathered(answer.resources.map(readResource), answer.unavailableShards);
   }
 
-  /** Changes the size of a resource until its configured size changes. */
+  /** Changes the size of a resource, or of one `name:value`, until its configured size changes. */
   async setResource(
     name: string,
     size: ResourceSize,
@@ -225,7 +225,7 @@ export class AdminCalls {
   ): Promise<ResourceInfo> {
     checkFields(size, RESOURCE_SIZE);
     const { burst, permits, rate } = size;
-    const request = { name, permits, rate, burst };
+    const request = { name, permits, rate, burst, restore: size.restore ?? false };
     return readResource(await this.call(AdminService.setResource, request, options));
   }
 }

@@ -11,6 +11,14 @@ export interface CallOptions {
   readonly signal?: AbortSignal | undefined;
 }
 
+/** Options of `Client.signal`. */
+export interface SendSignalOptions extends CallOptions {
+  /** Makes a repetition harmless: an id among the task's last 100 is a duplicate. */
+  readonly id?: string | undefined;
+  /** Overrides the codec's content type, for payloads that are bytes already. */
+  readonly contentType?: string | undefined;
+}
+
 /** Tells apart schedules of one name in several shards. */
 export interface ScheduleCallOptions extends CallOptions {
   readonly pool?: string | undefined;
@@ -36,6 +44,8 @@ export interface ResourceSize {
   readonly rate?: number | undefined;
   /** Of a token bucket. */
   readonly burst?: number | undefined;
+  /** Goes back to the configured size; excludes the other fields. */
+  readonly restore?: boolean | undefined;
 }
 
 /** What bounds a wait. */
@@ -90,6 +100,11 @@ export interface WatchOptions {
 }
 
 export const CALL_OPTIONS: Shape<CallOptions> = { callDeadlineMs: "number", signal: "signal" };
+export const SIGNAL_OPTIONS: Shape<SendSignalOptions> = {
+  ...CALL_OPTIONS,
+  id: "string",
+  contentType: "string",
+};
 export const SCHEDULE_OPTIONS: Shape<ScheduleCallOptions> = { ...CALL_OPTIONS, pool: "string" };
 export const BACKFILL_OPTIONS: Shape<BackfillOptions> = { ...SCHEDULE_OPTIONS, dryRun: "boolean" };
 export const PREVIEW_OPTIONS: Shape<PreviewOptions> = { ...SCHEDULE_OPTIONS, count: "count" };
@@ -97,6 +112,7 @@ export const RESOURCE_SIZE: Shape<ResourceSize> = {
   permits: "count",
   rate: "number",
   burst: "number",
+  restore: "boolean",
 };
 export const WAIT_OPTIONS: Shape<ResultOptions<unknown>> = {
   timeoutMs: "number",

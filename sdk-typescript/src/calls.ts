@@ -7,6 +7,7 @@
 
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
 import { clamped, monotonicMs } from "./clock.js";
+import { COLUMNS_MIN } from "./columns.js";
 import {
   CronoqError,
   DeadlineError,
@@ -14,6 +15,7 @@ import {
   NotLeaderError,
   StoppingError,
   UnavailableError,
+  UnsupportedError,
 } from "./errors.js";
 import type { ClientSettings } from "./options.js";
 import { textOf } from "./thrown.js";
@@ -80,6 +82,7 @@ export class Caller {
   readonly #settings: ClientSettings;
   readonly #pauses = new Set<(reason: Error) => void>();
   #closedBy: CronoqError | undefined;
+  #hasColumns = true;
 
   constructor(
     settings: ClientSettings,
@@ -119,6 +122,25 @@ export class Caller {
       this.#pauses.add(fail);
       addAbortCallback(signal, onAbort);
     });
+  }
+
+  /** Submits `count` tasks in columns if that pays and the server reads them, else in rows. */
+  async submitEitherWay<T>(
+    count: number,
+    inColumns: () => Promise<T>,
+    inRows: () => Promise<T>,
+  ): Promise<T> {
+    if (this.#hasColumns && count >= COLUMNS_MIN) {
+      try {
+        return await inColumns();
+      } catch (error) {
+        if (!(error instanceof UnsupportedError)) {
+          throw error;
+        }
+        this.#hasColumns = false; // An older server, which executed nothing.
+      }
+    }
+    return await inRows();
   }
 
   /** Ends every pause and every call, and the connection. */

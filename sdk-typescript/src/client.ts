@@ -15,6 +15,8 @@ import {
   LIST_OPTIONS,
   type ListOptions,
   type ResultOptions,
+  type SendSignalOptions,
+  SIGNAL_OPTIONS,
   WAIT_OPTIONS,
   type WaitOptions,
   WATCH_OPTIONS,
@@ -23,8 +25,10 @@ import {
 import { Caller } from "./calls.js";
 import { clamped } from "./clock.js";
 import { type Admitted, type Member, SubmitCoalescer } from "./coalesce.js";
+import { columnsOf, rowOf, TaskSplitter } from "./columns.js";
 import {
   checkedId,
+  isSearch,
   numberOf,
   readDetail,
   readInfo,
@@ -41,14 +45,23 @@ import {
   TaskFailedError,
   WaitTimeoutError,
 } from "./errors.js";
+import {
+  type Chunk,
+  type FollowOptions,
+  type LogLine,
+  type LogsOptions,
+  readChunks,
+  readLogs,
+} from "./feed-reader.js";
 import { checkFields } from "./fields.js";
 import { BulkAction as WireAction, TasksService } from "./gen/cronoq/v1/tasks.js";
 import { type ClientOptions, clientSettings, type Submission } from "./options.js";
 import { TaskPages } from "./pages.js";
-import { decodeWith, type Parser } from "./payload.js";
+import { decodeWith, encodeWith, type Parser } from "./payload.js";
 import {
   type BulkAction,
   type HasId,
+  newKey,
   type Target,
   type TaskFilter,
   type TaskOptions,
@@ -64,6 +77,7 @@ import { watchEvents } from "./watch.js";
 const FOREVER_MS = 365 * 86_400_000;
 // How many requests submitMany fills ahead of the two that are in flight.
 const FILL_AHEAD = 2;
+const OUTBOX_POLL_MS = 100;
 const NOTHING = new Uint8Array(0);
 
 /** A submitted task. */
@@ -325,15 +339,28 @@ export class Client extends AdminCalls implements AsyncDisposable {
     options: CallOptions,
   ): Promise<TaskHandle[]> {
     const { codec } = this.caller.settings;
-    const request = {
-      tasks: tasks.map((task) => writeSpec(this.#traced(task, submission), codec)),
+    const splitter = new TaskSplitter();
+    const split = tasks.map((task) =>
+      splitter.split(writeSpec(this.#traced(task, submission), codec)),
+    );
+    checkFields(options, CALL_OPTIONS);
+    const plan = {
+      // With a key on each, a repetition finds the tasks of the first try.
+      idempotent: split.every((task) => task.key !== ""),
+      endsAt: this.endsAt(options.callDeadlineMs),
+      signal: options.signal,
     };
-    // With a key on each, a repetition finds the tasks of the first try.
-    const isKeyed = request.tasks.every((task) => task.key !== "");
-    const response = await this.call(TasksService.submitBatch, request, options, {
-      idempotent: isKeyed,
-    });
-    return response.tasks.map(
+    const { submitBatch, submitColumns } = TasksService;
+    const admitted = await this.caller.submitEitherWay<Admitted[]>(
+      split.length,
+      async () => {
+        const response = await this.caller.call(submitColumns, columnsOf(split, true), plan);
+        const duplicates = new Set(response.duplicates);
+        return response.ids.map((id, index) => ({ id, duplicate: duplicates.has(index) }));
+      },
+      async () => (await this.caller.call(submitBatch, { tasks: split.map(rowOf) }, plan)).tasks,
+    );
+    return admitted.map(
       ({ duplicate, id }, index) => new TaskHandle(this, id, tasks[index]?.key ?? "", duplicate),
     );
   }
@@ -391,6 +418,24 @@ export class Client extends AdminCalls implements AsyncDisposable {
     return watchEvents(this.caller, request, options.signal);
   }
 
+  /**
+   * Reads the chunks that a task's handler emits, through retries and reconnects, until the task
+   * has ended. Iterate over it with `for await`.
+   *
+   * @throws {UnsupportedError} The server is too old, or has feeds disabled.
+   */
+  follow<T = unknown>(
+    target: Target,
+    options: FollowOptions<T> = {},
+  ): AsyncGenerator<Chunk<T>, void, undefined> {
+    return readChunks(this.caller, target, options);
+  }
+
+  /** Reads the log lines of a task's attempts. Iterates and throws as `follow` does. */
+  logs(target: Target, options: LogsOptions = {}): AsyncGenerator<LogLine, void, undefined> {
+    return readLogs(this.caller, target, options);
+  }
+
   // --- waiting ----------------------------------------------------------------------------------
 
   /**
@@ -404,12 +449,20 @@ export class Client extends AdminCalls implements AsyncDisposable {
     const task = typeof target === "string" ? target : taskIdOf(target, "task");
     return await bounded(`task ${task} has not ended`, options, async (signal) => {
       // Shared streams answer by id.
-      const id =
-        typeof task === "string"
-          ? (await this.get(task, { callDeadlineMs: FOREVER_MS, signal })).id
-          : task;
+      const id = typeof task === "string" ? await this.#idOfKey(task, signal) : task;
       return await this.#waitForId(id, signal);
     });
+  }
+
+  /** A task has no id while its row waits in an outbox. */
+  async #idOfKey(key: string, signal: AbortSignal | undefined): Promise<bigint> {
+    for (;;) {
+      const { id } = await this.get(key, { callDeadlineMs: FOREVER_MS, signal });
+      if (id !== 0n) {
+        return id;
+      }
+      await this.caller.pause(OUTBOX_POLL_MS, signal);
+    }
   }
 
   async #waitForId(id: bigint, signal: AbortSignal | undefined): Promise<TaskResult> {
@@ -483,6 +536,36 @@ export class Client extends AdminCalls implements AsyncDisposable {
 
   // --- changing ---------------------------------------------------------------------------------
 
+  /**
+   * Sends a signal for a task's `attempt.receive`, and resolves once it is durable.
+   *
+   * @returns False if the task had a signal with this `id` already.
+   * @throws {TaskEndedError} The task has ended.
+   * @throws {MailboxFullError} It has too many unread signals.
+   */
+  async signal(
+    target: Target,
+    name: string,
+    payload?: unknown,
+    options: SendSignalOptions = {},
+  ): Promise<boolean> {
+    checkFields({ name }, { name: "string" });
+    const encoded =
+      payload === undefined ? undefined : encodeWith(this.caller.settings.codec, payload);
+    const id = options.id ?? "";
+    const request = {
+      task: writeRef(target),
+      name,
+      payload: encoded?.payload ?? NOTHING,
+      contentType: options.contentType ?? encoded?.contentType ?? "",
+      id: id === "" ? newKey() : id, // With an id the call is safe to retry.
+    };
+    const response = await this.call(TasksService.signal, request, options, {
+      shape: SIGNAL_OPTIONS,
+    });
+    return id === "" || !response.duplicate;
+  }
+
   /** Cancels a task; true if it is cancelled, by whichever call. */
   async cancel(target: Target, options: CallOptions = {}): Promise<boolean> {
     const request = { task: writeRef(target) };
@@ -511,16 +594,20 @@ export class Client extends AdminCalls implements AsyncDisposable {
     return (await this.call(TasksService.delete, request, options)).deleted;
   }
 
-  /** Cancels or retries all tasks that a filter finds; the deadline applies to each request. */
+  /** Cancels, retries or deletes all tasks that match; the deadline applies to each request. */
   async bulk(
     action: BulkAction,
     wanted: TaskFilter,
     options: BulkOptions = {},
   ): Promise<BulkOutcome> {
     const dryRun = options.dryRun ?? false;
+    const filter = writeFilter(wanted);
+    const number = numberOf(WireAction, action, "action");
     const request = {
-      filter: writeFilter(wanted),
-      action: numberOf(WireAction, action, "action"),
+      filter,
+      // An older server would ignore the search and change too much. Without `action` it refuses.
+      action: isSearch(filter) ? WireAction.UNSPECIFIED : number,
+      searchAction: isSearch(filter) ? number : WireAction.UNSPECIFIED,
       limit: options.limit ?? 0,
       after: checkedId(options.after ?? 0n, "after"),
       dryRun,

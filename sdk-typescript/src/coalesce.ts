@@ -14,6 +14,7 @@
 
 import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
 import { clamped, monotonicMs } from "./clock.js";
+import { columnsOf, outcomesOf, rowOf, type SplitTask, TaskSplitter } from "./columns.js";
 import { writeSpec } from "./convert.js";
 import {
   BatchTooLargeError,
@@ -24,16 +25,10 @@ import {
   UnavailableError,
   UnsupportedError,
 } from "./errors.js";
-import { TaskSpec as WireSpec } from "./gen/cronoq/v1/task.js";
-import {
-  type SubmitManyResponse,
-  type SubmitResponse,
-  TasksService,
-} from "./gen/cronoq/v1/tasks.js";
+import { type SubmitOutcome, TasksService } from "./gen/cronoq/v1/tasks.js";
 import { MESSAGE_ROOM } from "./options.js";
 import type { TaskSpec } from "./spec.js";
 import { statusError } from "./status.js";
-import type { Method } from "./transport.js";
 
 export const IN_FLIGHT_MAX = 2;
 // Calls that park for a full pool occupy the server each; the rest wait here in order.
@@ -44,7 +39,6 @@ const PARK_MIN_MS = 150;
 const BATCHERS_KEPT = 64;
 // What a field of a message takes beside its bytes.
 const FIELD_ROOM = 6;
-const TASKS_TAG = 10; // Field 1, with a length.
 
 /** Id of a task, and whether it was there already. */
 export interface Admitted {
@@ -65,8 +59,7 @@ export class Member {
 
   constructor(
     readonly batcher: PoolBatcher,
-    /** The encoded task. */
-    readonly bytes: Uint8Array,
+    readonly task: SplitTask,
     readonly isKeyed: boolean,
     readonly endsAt: number,
   ) {
@@ -106,44 +99,13 @@ class Batch {
   size = 0;
 }
 
-// Both take the tasks as they were encoded already, when their size was wanted.
-const SUBMIT_MANY: Method<readonly Member[], SubmitManyResponse> = {
-  path: TasksService.submitMany.path,
-  requestSerialize: joinTasks,
-  responseDeserialize: TasksService.submitMany.responseDeserialize,
-};
-
-const SUBMIT: Method<Member, SubmitResponse> = {
-  path: TasksService.submit.path,
-  requestSerialize: (member) => joinTasks([member]),
-  responseDeserialize: TasksService.submit.responseDeserialize,
-};
-
-/** SubmitManyRequest and SubmitRequest both have their tasks in field 1. */
-function joinTasks(members: readonly Member[]): Buffer {
-  const size = members.reduce((sum, { bytes }) => sum + bytes.length + FIELD_ROOM, 0);
-  const joined = Buffer.allocUnsafe(size);
-  let end = 0;
-  for (const { bytes } of members) {
-    joined[end++] = TASKS_TAG;
-    let length = bytes.length;
-    while (length > 127) {
-      joined[end++] = (length & 127) | 128;
-      length >>>= 7;
-    }
-    joined[end++] = length;
-    joined.set(bytes, end);
-    end += bytes.length;
-  }
-  return joined.subarray(0, end);
-}
-
 /** Joins the submits of one client to one pool into requests. */
 class PoolBatcher {
   readonly #caller: Caller;
   readonly #countMax: number;
   readonly #sizeMax: number;
   readonly #taskSizeMax: number;
+  readonly #splitter = new TaskSplitter();
   readonly #queue: Batch[] = [];
   #open: Batch | undefined;
   #isScheduled = false;
@@ -178,17 +140,17 @@ class PoolBatcher {
 
   /** Puts a task into the next request. */
   enqueue(spec: TaskSpec, endsAt: number): Member {
-    const bytes = WireSpec.encode(writeSpec(spec, this.#caller.settings.codec)).finish();
-    if (bytes.length > this.#taskSizeMax) {
-      throw new TooLargeError(`task too large (${bytes.length} > ${this.#taskSizeMax} bytes)`);
+    const task = this.#splitter.split(writeSpec(spec, this.#caller.settings.codec));
+    if (task.size > this.#taskSizeMax) {
+      throw new TooLargeError(`task too large (${task.size} > ${this.#taskSizeMax} bytes)`);
     }
-    const member = new Member(this, bytes, (spec.key ?? "") !== "", endsAt);
+    const member = new Member(this, task, (spec.key ?? "") !== "", endsAt);
     if (this.#waiting.size === 0) {
       this.#lastError = undefined; // It belongs to submits that have ended.
     }
-    const batch = this.#batchFor(bytes.length);
+    const batch = this.#batchFor(task.size);
     batch.members.push(member);
-    batch.size += bytes.length + FIELD_ROOM;
+    batch.size += task.size + FIELD_ROOM;
     this.#expect(member);
     this.#schedule();
     return member;
@@ -333,10 +295,9 @@ class PoolBatcher {
       return false;
     }
     const last = batch.members.reduce((end, { endsAt }) => Math.max(end, endsAt), now);
-    const bounds = { timeoutMs: last - now };
-    let response: SubmitManyResponse;
+    let outcomes: SubmitOutcome[];
     try {
-      response = await this.#caller.connection.unary(SUBMIT_MANY, batch.members, bounds);
+      outcomes = await this.#submitMany(batch, last);
     } catch (thrown) {
       const error = cronoqErrorOf(thrown);
       if (error instanceof UnsupportedError) {
@@ -363,8 +324,22 @@ class PoolBatcher {
       return true;
     }
     this.#lastError = undefined;
-    this.#settle(batch, response);
+    this.#settle(batch, outcomes);
     return true;
+  }
+
+  #submitMany(batch: Batch, endsAt: number): Promise<SubmitOutcome[]> {
+    const { connection } = this.#caller;
+    const tasks = batch.members.map((member) => member.task);
+    const bounds = { timeoutMs: endsAt - monotonicMs() };
+    const { submitColumns, submitMany } = TasksService;
+    return this.#caller.submitEitherWay(
+      tasks.length,
+      async () =>
+        outcomesOf(await connection.unary(submitColumns, columnsOf(tasks, false), bounds)),
+      async () =>
+        (await connection.unary(submitMany, { tasks: tasks.map(rowOf) }, bounds)).outcomes,
+    );
   }
 
   /** Whether a member's task is sent again; it fails otherwise. */
@@ -376,10 +351,10 @@ class PoolBatcher {
     return isRepeated;
   }
 
-  #settle(batch: Batch, response: SubmitManyResponse): void {
+  #settle(batch: Batch, outcomes: readonly SubmitOutcome[]): void {
     const again: Member[] = [];
     batch.members.forEach((member, index) => {
-      const outcome = response.outcomes[index]?.outcome;
+      const outcome = outcomes[index]?.outcome;
       if (outcome?.$case === "response") {
         this.#waiting.delete(member);
         member.settle({ id: outcome.value.id, duplicate: outcome.value.duplicate });
@@ -425,7 +400,8 @@ class PoolBatcher {
     }
     member.refusal = undefined;
     try {
-      const response = await this.#caller.call(SUBMIT, member, {
+      const request = { task: rowOf(member.task), wait: false };
+      const response = await this.#caller.call(TasksService.submit, request, {
         idempotent: member.isKeyed,
         endsAt: member.endsAt,
         // A caller that gives up takes its parked call with it.

@@ -14,6 +14,8 @@ import { type Codec, encodeWith } from "./payload.js";
 import {
   type Dep,
   EdgeCond,
+  EntryKind,
+  EntryState,
   type HasId,
   type Instant,
   MissPolicy,
@@ -27,6 +29,7 @@ import {
 import { textOf } from "./thrown.js";
 import type {
   AttemptRecord,
+  JournalEntry,
   ParentRecord,
   Progress,
   StatusEvent,
@@ -83,6 +86,11 @@ const FILTER: Shape<TaskFilter> = {
   tags: "pairs",
   tenants: "strings",
   schedule: "string",
+  text: "string",
+  endedSince: "any",
+  endedBefore: "any",
+  signature: "string",
+  resource: "string",
 };
 
 /** A generated enum: names to numbers and back. */
@@ -317,7 +325,20 @@ export function writeFilter(wanted: TaskFilter): WireFilter {
     tags: writeMap(wanted.tags, "tags"),
     tenants: [...(wanted.tenants ?? [])],
     schedule: wanted.schedule ?? "",
+    text: wanted.text ?? "",
+    endedSinceUnixNs: maybeNs(wanted.endedSince, "endedSince"),
+    endedBeforeUnixNs: maybeNs(wanted.endedBefore, "endedBefore"),
+    signature: wanted.signature ?? "",
+    resource: wanted.resource ?? "",
   };
+}
+
+/** True if a filter has conditions that an older server would silently ignore. */
+export function isSearch(filter: WireFilter): boolean {
+  const { endedBeforeUnixNs, endedSinceUnixNs, resource, signature, text } = filter;
+  return (
+    text + signature + resource !== "" || (endedSinceUnixNs ?? endedBeforeUnixNs) !== undefined
+  );
 }
 
 /** Returns a result. */
@@ -360,6 +381,9 @@ export function readInfo(message: wire.TaskInfo): TaskInfo {
     progress: readProgress(message.progress),
     waitingFor: message.waitingFor,
     schedule: message.schedule,
+    starter: message.starter === 0n ? undefined : message.starter,
+    journal: message.journal,
+    worker: message.worker,
   };
 }
 
@@ -436,6 +460,31 @@ export function readDetail(message: wire.TaskDetail): TaskDetail {
     attempts: message.attempts.map(readAttempt),
     parents: message.parents.map(readParent),
     children: message.children,
+    entries: message.entries.map(readEntry),
+    entriesOmitted: message.entriesOmitted,
+    queue: message.queue && {
+      waitedMs: msOf(message.queue.waitedS) ?? 0,
+      ahead: message.queue.ahead === undefined ? undefined : Number(message.queue.ahead),
+      startInMs: msOf(message.queue.startInS),
+    },
+    signature: message.signature,
+  };
+}
+
+function readEntry(message: wire.JournalEntry): JournalEntry {
+  return {
+    name: message.name,
+    kind: wordOf(wire.EntryKind, EntryKind, message.kind) ?? "step",
+    state: wordOf(wire.EntryState, EntryState, message.state) ?? "open",
+    content: message.contentOmitted ? undefined : message.content,
+    contentType: message.contentType,
+    at: instantOf(message.atUnixNs),
+    attempt: message.attempt,
+    limitAt: maybeInstant(message.limitUnixNs),
+    signal: message.signal,
+    taskId: message.taskId === 0n ? undefined : message.taskId,
+    status: STATUSES[message.status],
+    message: message.message,
   };
 }
 

@@ -17,10 +17,10 @@
  *     │       · ScheduleUnknownError · ResourceNotFoundError
  *     ├── ConflictError                  the present state forbids it (FAILED_PRECONDITION)
  *     │   └── ReservationConflictError · WrongShardError · KeyAmbiguousError · KeyInUseError
- *     │       · DependencyImpossibleError · NotTerminalError
+ *     │       · DependencyImpossibleError · NotTerminalError · TaskEndedError
  *     ├── ExhaustedError                 a limit is reached, try later (RESOURCE_EXHAUSTED)
  *     │   └── QueueFullError · ShedNoneError · TooManyRequestsError · TooManyStreamsError
- *     │       · RateLimitedError
+ *     │       · RateLimitedError · MailboxFullError
  *     ├── UnavailableError               nobody can serve it now (UNAVAILABLE)
  *     │   └── NotLeaderError · StoppingError · StoreUnavailableError · ShardUnavailableError
  *     ├── DeadlineError                  the caller's time is up (DEADLINE_EXCEEDED)
@@ -86,6 +86,8 @@ export const ErrorReason = {
   UNSUPPORTED: "unsupported",
   IDS_EXHAUSTED: "ids_exhausted",
   INTERNAL: "internal",
+  TASK_ENDED: "task_ended",
+  MAILBOX_FULL: "mailbox_full",
 } as const;
 
 /** One of the reasons. */
@@ -346,6 +348,12 @@ export class NotTerminalError extends ConflictError {
   static override readonly defaultMessage: string = "The task has not finished.";
 }
 
+/** The task has ended and takes no signal. */
+export class TaskEndedError extends ConflictError {
+  static override readonly defaultReason: ErrorReason = ErrorReason.TASK_ENDED;
+  static override readonly defaultMessage: string = "The task has ended and takes no signal.";
+}
+
 /** A limit is reached; the same call may pass later. */
 export class ExhaustedError extends CronoqError {
   static override readonly defaultMessage: string =
@@ -381,6 +389,12 @@ export class TooManyStreamsError extends ExhaustedError {
 export class RateLimitedError extends ExhaustedError {
   static override readonly defaultReason: ErrorReason = ErrorReason.RATE_LIMITED;
   static override readonly defaultMessage: string = "The credential's rate is used up.";
+}
+
+/** The task has no room for another signal. */
+export class MailboxFullError extends ExhaustedError {
+  static override readonly defaultReason: ErrorReason = ErrorReason.MAILBOX_FULL;
+  static override readonly defaultMessage: string = "The task has no room for another signal.";
 }
 
 /** No server could answer; whether the call took effect may be unknown. */
@@ -572,6 +586,8 @@ const BY_REASON = new Map<ErrorReason | undefined, ErrorClass>(
     UnsupportedError,
     InternalError,
     IdsExhaustedError,
+    TaskEndedError,
+    MailboxFullError,
   ].map((kind) => [kind.defaultReason, kind]),
 );
 

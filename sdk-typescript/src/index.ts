@@ -31,12 +31,14 @@ export type {
   ResourceSize,
   ResultOptions,
   ScheduleCallOptions,
+  SendSignalOptions,
   WaitOptions,
   WatchOptions,
 } from "./call-options.js";
 export { Client, TaskHandle } from "./client.js";
 export { EndpointError } from "./endpoint.js";
 export * from "./errors.js";
+export type { Chunk, FeedPosition, FollowOptions, LogLine, LogsOptions } from "./feed-reader.js";
 export type { HandlerFunction } from "./handlers.js";
 export type { Logger } from "./logger.js";
 export type {
@@ -61,6 +63,7 @@ export type {
   TlsOptions,
   WorkerOptions,
 } from "./options.js";
+export { type OutboxOptions, outboxText } from "./outbox.js";
 export { TaskPages } from "./pages.js";
 export {
   BYTES,
@@ -79,11 +82,14 @@ export {
   CatchUp,
   type Dep,
   EdgeCond,
+  EntryKind,
+  EntryState,
   Fold,
   Gap,
   type HasId,
   type Instant,
   isTerminal,
+  LogLevel,
   MissPolicy,
   newKey,
   Overlap,
@@ -100,8 +106,10 @@ export { VERSION } from "./version.js";
 export type {
   AttemptRecord,
   BulkOutcome,
+  JournalEntry,
   ParentRecord,
   Progress,
+  QueuePosition,
   StatusEvent,
   TaskDetail,
   TaskInfo,

@@ -54,6 +54,11 @@ export interface PoolSnapshot {
   readonly paused: boolean;
   /** How long the longest waiting ready task has waited. */
   readonly oldestReadyMs: number;
+  readonly ready: number;
+  /** Tasks that wait for their next attempt after a failure. */
+  readonly retrying: number;
+  /** What the oldest ready task waits for, for people. */
+  readonly waitingFor: readonly string[];
 }
 
 /** What has happened since the leader began. */
@@ -130,6 +135,9 @@ export interface ScheduleInfo {
   readonly gap: Gap;
   readonly fold: Fold;
   readonly catchUp: CatchUp;
+  /** When an occurrence was last skipped. */
+  readonly skippedAt: Date | undefined;
+  readonly skipReason: string;
 }
 
 /** All that is known about a schedule. The payload in its template is bytes. */

@@ -2,7 +2,8 @@
 
 import type { Caller } from "./calls.js";
 import { monotonicMs } from "./clock.js";
-import { readInfo } from "./convert.js";
+import { isSearch, readInfo } from "./convert.js";
+import { UnsupportedError } from "./errors.js";
 import { type ListTasksRequest, TasksService } from "./gen/cronoq/v1/tasks.js";
 import type { TaskInfo } from "./views.js";
 
@@ -36,6 +37,11 @@ export class TaskPages implements AsyncIterable<TaskInfo> {
         { ...this.#request, after },
         { idempotent: true, endsAt: monotonicMs() + this.#deadlineMs, signal: this.#signal },
       );
+      if (!page.searched && isSearch(this.#request)) {
+        throw new UnsupportedError(
+          "this server cannot filter by text, end time, signature or resource",
+        );
+      }
       page.unavailableShards.forEach((shard) => this.unavailableShards.add(shard));
       for (const message of page.tasks) {
         yield readInfo(message);

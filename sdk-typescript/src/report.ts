@@ -43,6 +43,8 @@ export function roomOf(outcome: Outcome): number {
 }
 
 /** Returns a report as the message that servers before version 4 know. */
-export function singleOf(report: Report): WorkerMessage {
-  return { message: report.report };
+export function singleOf({ report }: Report): WorkerMessage {
+  const isNewer =
+    report?.$case === "record" || report?.$case === "suspend" || report?.$case === "completes";
+  return { message: isNewer ? undefined : report };
 }

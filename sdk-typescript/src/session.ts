@@ -7,6 +7,7 @@
  * Instants and durations are milliseconds of one monotonic clock, which the caller reads.
  */
 
+import { joinCompletes, leasesOf } from "./columns.js";
 import type {
   Abort,
   Heartbeats,
@@ -49,7 +50,7 @@ export interface Received {
 
 /** A Reports message without receipt. */
 interface Sent {
-  readonly message: WorkerMessage;
+  readonly reports: Report[];
   /** Lease → task id. */
   readonly tasks: ReadonlyMap<bigint, bigint>;
 }
@@ -78,6 +79,7 @@ export class Session {
   #openedAt = 0;
   #isDraining = false;
   #hasProgress = false;
+  #hasColumns = false;
 
   /** Slots that the server granted. */
   granted = 0;
@@ -118,6 +120,7 @@ export class Session {
       this.#maxMessageBytes = answer.maxMessageBytes;
     }
     this.granted = answer.slots;
+    this.#hasColumns = answer.columns;
     this.#write = write;
     this.#confirmedAt = this.#openedAt;
     this.#beatAt = now;
@@ -164,9 +167,9 @@ export class Session {
       this.#sent.clear();
       return;
     }
-    for (const [number, { message }] of this.#sent) {
+    for (const [number, { reports }] of this.#sent) {
       if (number > seen) {
-        this.#write?.(message);
+        this.#writeReports(number, reports);
       }
     }
   }
@@ -185,6 +188,9 @@ export class Session {
     switch (content?.$case) {
       case "leases":
         this.#begin(content.value.leases, received, now);
+        break;
+      case "leaseColumns":
+        this.#begin(leasesOf(content.value), received, now);
         break;
       case "receipt":
         this.#confirm(content.value);
@@ -342,9 +348,14 @@ export class Session {
     }
     this.#reportNumber += 1n;
     const number = this.#reportNumber;
-    const message: WorkerMessage = { message: { $case: "reports", value: { reports, number } } };
-    this.#sent.set(number, { message, tasks });
-    this.#write?.(message);
+    this.#sent.set(number, { reports, tasks });
+    this.#writeReports(number, reports);
+  }
+
+  /** WP-71: reports are kept as rows, since the next server may not read columns. */
+  #writeReports(number: bigint, rows: Report[]): void {
+    const reports = this.#hasColumns && rows.length > 1 ? joinCompletes(rows) : rows;
+    this.#write?.({ message: { $case: "reports", value: { reports, number } } });
   }
 
   // --- time -------------------------------------------------------------------------------------

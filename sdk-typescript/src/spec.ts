@@ -64,7 +64,7 @@ export const MissPolicy = { RUN_LATE: "run_late", SKIP: "skip", FAIL: "fail" } a
 export type MissPolicy = (typeof MissPolicy)[keyof typeof MissPolicy];
 
 /** What `Client.bulk` does to the tasks it finds. */
-export const BulkAction = { CANCEL: "cancel", RETRY: "retry" } as const;
+export const BulkAction = { CANCEL: "cancel", RETRY: "retry", DELETE: "delete" } as const;
 /** One of the actions. */
 export type BulkAction = (typeof BulkAction)[keyof typeof BulkAction];
 
@@ -92,6 +92,37 @@ export type Fold = (typeof Fold)[keyof typeof Fold];
 export const CatchUp = { LATEST: "latest", NONE: "none", ALL: "all" } as const;
 /** One of the rules. */
 export type CatchUp = (typeof CatchUp)[keyof typeof CatchUp];
+
+/** The severity of a log line, lowest first. */
+export const LogLevel = {
+  DEBUG: "debug",
+  INFO: "info",
+  WARNING: "warning",
+  ERROR: "error",
+} as const;
+/** One of the levels. */
+export type LogLevel = (typeof LogLevel)[keyof typeof LogLevel];
+
+/** What a journal entry records; `signal` is one that was not received yet. */
+export const EntryKind = {
+  STEP: "step",
+  SLEEP: "sleep",
+  RECEIVE: "receive",
+  SUBTASK: "subtask",
+  SIGNAL: "signal",
+} as const;
+/** One of the kinds. */
+export type EntryKind = (typeof EntryKind)[keyof typeof EntryKind];
+
+/** The state of a journal entry. */
+export const EntryState = {
+  OPEN: "open",
+  DONE: "done",
+  TIMED_OUT: "timed_out",
+  FAILED: "failed",
+} as const;
+/** One of the states. */
+export type EntryState = (typeof EntryState)[keyof typeof EntryState];
 
 /** An instant: a date, or Unix nanoseconds. */
 export type Instant = Date | bigint;
@@ -200,6 +231,16 @@ export interface TaskFilter {
   readonly tenants?: readonly string[] | undefined;
   /** Made by this schedule. */
   readonly schedule?: string | undefined;
+  /** Part of a key, kind, tag or message; ASCII letters match in any case. */
+  readonly text?: string | undefined;
+  /** Ended at or after this instant. */
+  readonly endedSince?: Instant | undefined;
+  /** Ended before this instant. */
+  readonly endedBefore?: Instant | undefined;
+  /** Failed with this `TaskDetail.signature`. */
+  readonly signature?: string | undefined;
+  /** Needs this resource, or any value of it. */
+  readonly resource?: string | undefined;
 }
 
 /** A schedule as the caller wants it; putting it again under the same name replaces it. */

@@ -4,7 +4,7 @@
  * Instants are dates, `undefined` means not there (yet). Ids are `bigint`: they have 64 bits.
  */
 
-import type { EdgeCond, Priority, TaskSpec, TaskStatus } from "./spec.js";
+import type { EdgeCond, EntryKind, EntryState, Priority, TaskSpec, TaskStatus } from "./spec.js";
 
 /** What a running handler said last. */
 export interface Progress {
@@ -16,6 +16,7 @@ export interface Progress {
 
 /** A task as the server sees it. */
 export interface TaskInfo {
+  /** 0 while the task's row waits in an outbox. */
   readonly id: bigint;
   readonly status: TaskStatus;
   readonly pool: string;
@@ -37,6 +38,12 @@ export interface TaskInfo {
   /** What it waits for, for people. */
   readonly waitingFor: readonly string[];
   readonly schedule: string;
+  /** The task that started this one as a subtask. */
+  readonly starter: bigint | undefined;
+  /** Rows in its journal. */
+  readonly journal: number;
+  /** Name of the worker that runs it; empty if none does. */
+  readonly worker: string;
 }
 
 /** How a task ended. */
@@ -79,6 +86,46 @@ export interface TaskDetail {
   readonly attempts: readonly AttemptRecord[];
   readonly parents: readonly ParentRecord[];
   readonly children: readonly bigint[];
+  /** Its journal, oldest first, with unread signals. */
+  readonly entries: readonly JournalEntry[];
+  /** How many of the oldest entries did not fit into the response. */
+  readonly entriesOmitted: number;
+  /** Undefined unless the task is ready. */
+  readonly queue: QueuePosition | undefined;
+  /** Its error without numbers and ids, to find similar failures; empty if it has not failed. */
+  readonly signature: string;
+}
+
+/** A step, a wait or an unread signal, in its latest state. */
+export interface JournalEntry {
+  readonly name: string;
+  readonly kind: EntryKind;
+  readonly state: EntryState;
+  /** The encoded result or payload; undefined if it did not fit into the response. */
+  readonly content: Uint8Array | undefined;
+  readonly contentType: string;
+  /** When it reached this state. */
+  readonly at: Date;
+  readonly attempt: number;
+  /** When a wait ends at the latest. */
+  readonly limitAt: Date | undefined;
+  /** The signal that a receive waits for. */
+  readonly signal: string;
+  /** The id of a subtask. */
+  readonly taskId: bigint | undefined;
+  /** How a subtask ended. */
+  readonly status: TaskStatus | undefined;
+  /** Why it failed. */
+  readonly message: string;
+}
+
+/** Where a ready task stands in its pool's queue. */
+export interface QueuePosition {
+  readonly waitedMs: number;
+  /** Estimated number of tasks that start first; hidden from a tenant's credential. */
+  readonly ahead: number | undefined;
+  /** Estimated time until it starts. */
+  readonly startInMs: number | undefined;
 }
 
 /** One change of a task's status. */

@@ -227,6 +227,7 @@ export class SharedWaits {
       keys: [],
       timeoutS: this.#sliceMs / 1000,
       withoutOutput: false,
+      columns: true,
     };
     const bounds = { timeoutMs: this.#sliceMs + SLICE_ROOM_MS };
     const call = this.#caller.connection.channel().stream(TasksService.waitMany, request, bounds);
@@ -235,7 +236,7 @@ export class SharedWaits {
     const beganAt = monotonicMs();
     try {
       for await (const message of call) {
-        if (message.results.length > 0) {
+        if (message.results.length > 0 || message.succeeded.length > 0) {
           backoff.reset();
         }
         this.#settle(message, stream);
@@ -254,6 +255,19 @@ export class SharedWaits {
       const result = readResult(item);
       stream.targets.delete(result.id);
       this.#deliver(result);
+    }
+    for (const { contentType, ids, outputs } of message.succeeded) {
+      ids.forEach((id, index) => {
+        stream.targets.delete(id);
+        this.#deliver({
+          id,
+          status: "succeeded",
+          output: outputs[index],
+          contentType,
+          message: "",
+          outputAvailable: true,
+        });
+      });
     }
   }
 

@@ -65,6 +65,7 @@ export class WorkerRun implements Listener, Host {
       resume: undefined,
       sdk: `typescript/${VERSION}`,
       kinds: handlers.declaredKinds(),
+      columns: true,
     };
     this.session = new Session(register, settings.maxMessageBytes);
     this.#connection = new WorkerConnection(
