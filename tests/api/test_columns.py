@@ -6,7 +6,16 @@ from msgspec.structs import replace
 
 from cronoq_server._proto import tasks_pb2, workers_pb2
 from cronoq_server.api.messages import columns, worker_frames
-from cronoq_server.engine import Completed, Failed, Lease, Progress, Result, Status, TaskSpec
+from cronoq_server.engine import (
+    Completed,
+    Failed,
+    JournalEntry,
+    Lease,
+    Progress,
+    Result,
+    Status,
+    TaskSpec,
+)
 from tests.api.conftest import reason_of
 
 Request = tasks_pb2.SubmitColumnsRequest
@@ -107,6 +116,7 @@ def test_leases_that_differ_in_any_field_share_nothing():
     }
     leases = [base, *(replace(base, **{name: value}) for name, value in own.items())]
     leases += [replace(base, spec=replace(base.spec, **{name: spec[name]})) for name in spec]
+    leases.append(replace(base, journal_rows=9, entries=(JournalEntry(1, "step", 2, 1, 1, b"x"),)))
     rows = [message.lease for message in worker_frames.single_leases(leases, 5)]
     assert {field for row in rows for field, _ in row.ListFields()} == set(
         workers_pb2.Lease.DESCRIPTOR.fields
@@ -129,6 +139,11 @@ def test_columns_keep_to_the_size_limits():
     limit, large = 1 << 18, bytes(200_000)
     leases = [Lease(1, 1, 1, TaskSpec("p", "k", large), 5)] * 5
     assert len(list(worker_frames.lease_columns(leases, 5, limit))) == 5
+    entries = (JournalEntry(1, "step", 2, 1, 1, bytes(16_000)),)
+    leases = [
+        Lease(1, 1, n, TaskSpec("p", "k"), 5, journal_rows=1, entries=entries) for n in range(50)
+    ]
+    assert max(one.ByteSize() for one in worker_frames.lease_columns(leases, 5, limit)) <= limit
     results = [Result(1, Status.SUCCEEDED, output=large)] * 5
     assert len(list(columns.result_columns(results, limit, with_output=True))) == 5
     reports = workers_pb2.Reports(

@@ -140,7 +140,7 @@ Lease: 1 lease uint64, 2 task_id uint64, 3 attempt uint32, 4 payload bytes, 5 co
     6 kind string, 7 key string, 8 tags map<string,string>, 9 timeout_s double ?,
     10 deadline_unix_ns int64 ?, 11 pool string, 12 priority Priority, 13 lease_ttl_s double ?,
     14 trace_context map<string,string>, 15 last_progress Progress, 16 parents uint64 *,
-    17 journal uint32
+    17 journal uint32, 18 entries JournalEntry *
 LeaseBatch: 1 leases Lease *
 LeaseColumns: 1 shared Lease *, 2 shared_indexes uint32 *, 3 leases uint64 *, 4 task_ids uint64 *,
     5 payloads bytes *, 6 keys string *

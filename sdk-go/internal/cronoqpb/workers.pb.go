@@ -1479,7 +1479,9 @@ type Lease struct {
 	// Ids of the tasks it depends on, whose outputs GetOutput yields. Empty: none.
 	Parents []uint64 `protobuf:"varint,16,rep,packed,name=parents,proto3" json:"parents,omitempty"`
 	// Rows in the task's journal (version 5). Above 0: fetch it before the handler starts.
-	Journal       uint32 `protobuf:"varint,17,opt,name=journal,proto3" json:"journal,omitempty"`
+	Journal uint32 `protobuf:"varint,17,opt,name=journal,proto3" json:"journal,omitempty"`
+	// The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal.
+	Entries       []*JournalEntry `protobuf:"bytes,18,rep,name=entries,proto3" json:"entries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1631,6 +1633,13 @@ func (x *Lease) GetJournal() uint32 {
 		return x.Journal
 	}
 	return 0
+}
+
+func (x *Lease) GetEntries() []*JournalEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
 }
 
 // Attempts to run.
@@ -2752,7 +2761,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x05feeds\x18\t \x01(\bR\x05feeds\x12\x18\n" +
 	"\acolumns\x18\n" +
 	" \x01(\bR\acolumnsB\x0e\n" +
-	"\f_lease_ttl_s\"\x82\x06\n" +
+	"\f_lease_ttl_s\"\xb5\x06\n" +
 	"\x05Lease\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x17\n" +
 	"\atask_id\x18\x02 \x01(\x04R\x06taskId\x12\x18\n" +
@@ -2771,7 +2780,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\rtrace_context\x18\x0e \x03(\v2\".cronoq.v1.Lease.TraceContextEntryR\ftraceContext\x128\n" +
 	"\rlast_progress\x18\x0f \x01(\v2\x13.cronoq.v1.ProgressR\flastProgress\x12\x18\n" +
 	"\aparents\x18\x10 \x03(\x04R\aparents\x12\x18\n" +
-	"\ajournal\x18\x11 \x01(\rR\ajournal\x1a7\n" +
+	"\ajournal\x18\x11 \x01(\rR\ajournal\x121\n" +
+	"\aentries\x18\x12 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +
@@ -2914,10 +2924,11 @@ var file_cronoq_v1_workers_proto_goTypes = []any{
 	nil,                       // 33: cronoq.v1.Lease.TraceContextEntry
 	(*Progress)(nil),          // 34: cronoq.v1.Progress
 	(Priority)(0),             // 35: cronoq.v1.Priority
-	(TaskStatus)(0),           // 36: cronoq.v1.TaskStatus
-	(*TaskSpec)(nil),          // 37: cronoq.v1.TaskSpec
-	(Feed)(0),                 // 38: cronoq.v1.Feed
-	(*Journal)(nil),           // 39: cronoq.v1.Journal
+	(*JournalEntry)(nil),      // 36: cronoq.v1.JournalEntry
+	(TaskStatus)(0),           // 37: cronoq.v1.TaskStatus
+	(*TaskSpec)(nil),          // 38: cronoq.v1.TaskSpec
+	(Feed)(0),                 // 39: cronoq.v1.Feed
+	(*Journal)(nil),           // 40: cronoq.v1.Journal
 }
 var file_cronoq_v1_workers_proto_depIdxs = []int32{
 	1,  // 0: cronoq.v1.WorkerMessage.register:type_name -> cronoq.v1.Register
@@ -2954,25 +2965,26 @@ var file_cronoq_v1_workers_proto_depIdxs = []int32{
 	35, // 31: cronoq.v1.Lease.priority:type_name -> cronoq.v1.Priority
 	33, // 32: cronoq.v1.Lease.trace_context:type_name -> cronoq.v1.Lease.TraceContextEntry
 	34, // 33: cronoq.v1.Lease.last_progress:type_name -> cronoq.v1.Progress
-	15, // 34: cronoq.v1.LeaseBatch.leases:type_name -> cronoq.v1.Lease
-	17, // 35: cronoq.v1.AbortBatch.aborts:type_name -> cronoq.v1.Abort
-	36, // 36: cronoq.v1.Output.status:type_name -> cronoq.v1.TaskStatus
-	15, // 37: cronoq.v1.LeaseColumns.shared:type_name -> cronoq.v1.Lease
-	27, // 38: cronoq.v1.Suspend.waits:type_name -> cronoq.v1.JournalWait
-	37, // 39: cronoq.v1.JournalWait.subtask:type_name -> cronoq.v1.TaskSpec
-	30, // 40: cronoq.v1.Feeds.blocks:type_name -> cronoq.v1.FeedBlock
-	38, // 41: cronoq.v1.FeedBlock.feed:type_name -> cronoq.v1.Feed
-	0,  // 42: cronoq.v1.Workers.Work:input_type -> cronoq.v1.WorkerMessage
-	21, // 43: cronoq.v1.Workers.GetOutput:input_type -> cronoq.v1.GetOutputRequest
-	28, // 44: cronoq.v1.Workers.GetJournal:input_type -> cronoq.v1.GetJournalRequest
-	13, // 45: cronoq.v1.Workers.Work:output_type -> cronoq.v1.ServerMessage
-	22, // 46: cronoq.v1.Workers.GetOutput:output_type -> cronoq.v1.Output
-	39, // 47: cronoq.v1.Workers.GetJournal:output_type -> cronoq.v1.Journal
-	45, // [45:48] is the sub-list for method output_type
-	42, // [42:45] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	36, // 34: cronoq.v1.Lease.entries:type_name -> cronoq.v1.JournalEntry
+	15, // 35: cronoq.v1.LeaseBatch.leases:type_name -> cronoq.v1.Lease
+	17, // 36: cronoq.v1.AbortBatch.aborts:type_name -> cronoq.v1.Abort
+	37, // 37: cronoq.v1.Output.status:type_name -> cronoq.v1.TaskStatus
+	15, // 38: cronoq.v1.LeaseColumns.shared:type_name -> cronoq.v1.Lease
+	27, // 39: cronoq.v1.Suspend.waits:type_name -> cronoq.v1.JournalWait
+	38, // 40: cronoq.v1.JournalWait.subtask:type_name -> cronoq.v1.TaskSpec
+	30, // 41: cronoq.v1.Feeds.blocks:type_name -> cronoq.v1.FeedBlock
+	39, // 42: cronoq.v1.FeedBlock.feed:type_name -> cronoq.v1.Feed
+	0,  // 43: cronoq.v1.Workers.Work:input_type -> cronoq.v1.WorkerMessage
+	21, // 44: cronoq.v1.Workers.GetOutput:input_type -> cronoq.v1.GetOutputRequest
+	28, // 45: cronoq.v1.Workers.GetJournal:input_type -> cronoq.v1.GetJournalRequest
+	13, // 46: cronoq.v1.Workers.Work:output_type -> cronoq.v1.ServerMessage
+	22, // 47: cronoq.v1.Workers.GetOutput:output_type -> cronoq.v1.Output
+	40, // 48: cronoq.v1.Workers.GetJournal:output_type -> cronoq.v1.Journal
+	46, // [46:49] is the sub-list for method output_type
+	43, // [43:46] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_workers_proto_init() }

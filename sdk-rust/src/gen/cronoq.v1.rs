@@ -2822,6 +2822,9 @@ pub struct Lease {
     /// Rows in the task's journal (version 5). Above 0: fetch it before the handler starts.
     #[prost(uint32, tag="17")]
     pub journal: u32,
+    /// The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal.
+    #[prost(message, repeated, tag="18")]
+    pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
 }
 /// Attempts to run.
 #[derive(Clone, PartialEq, ::prost::Message)]

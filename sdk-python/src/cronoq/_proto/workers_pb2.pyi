@@ -737,6 +737,7 @@ class Lease(_message.Message):
     LAST_PROGRESS_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
     JOURNAL_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """Id of this lease; rises in the order of sending."""
     task_id: _builtins.int
@@ -781,6 +782,10 @@ class Lease(_message.Message):
     def parents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ids of the tasks it depends on, whose outputs GetOutput yields. Empty: none."""
 
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.JournalEntry]:
+        """The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal."""
+
     def __init__(
         self,
         *,
@@ -801,10 +806,11 @@ class Lease(_message.Message):
         last_progress: _task_pb2.Progress | None = ...,
         parents: _abc.Iterable[_builtins.int] | None = ...,
         journal: _builtins.int = ...,
+        entries: _abc.Iterable[_task_pb2.JournalEntry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "deadline_unix_ns", b"deadline_unix_ns", "last_progress", b"last_progress", "lease_ttl_s", b"lease_ttl_s", "timeout_s", b"timeout_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "attempt", b"attempt", "content_type", b"content_type", "deadline_unix_ns", b"deadline_unix_ns", "journal", b"journal", "key", b"key", "kind", b"kind", "last_progress", b"last_progress", "lease", b"lease", "lease_ttl_s", b"lease_ttl_s", "parents", b"parents", "payload", b"payload", "pool", b"pool", "priority", b"priority", "tags", b"tags", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "attempt", b"attempt", "content_type", b"content_type", "deadline_unix_ns", b"deadline_unix_ns", "entries", b"entries", "journal", b"journal", "key", b"key", "kind", b"kind", "last_progress", b"last_progress", "lease", b"lease", "lease_ttl_s", b"lease_ttl_s", "parents", b"parents", "payload", b"payload", "pool", b"pool", "priority", b"priority", "tags", b"tags", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__deadline_unix_ns: _TypeAlias = _typing.Literal["deadline_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__deadline_unix_ns: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns"]  # noqa: Y015

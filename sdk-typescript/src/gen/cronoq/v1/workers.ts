@@ -22,7 +22,7 @@ import {
   type ServiceError,
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
-import { Feed, Journal, Priority, Progress, TaskSpec, TaskStatus } from "./task.js";
+import { Feed, Journal, JournalEntry, Priority, Progress, TaskSpec, TaskStatus } from "./task.js";
 
 export const protobufPackage = "cronoq.v1";
 
@@ -341,6 +341,8 @@ export interface Lease {
   parents: bigint[];
   /** Rows in the task's journal (version 5). Above 0: fetch it before the handler starts. */
   journal: number;
+  /** The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal. */
+  entries: JournalEntry[];
 }
 
 export interface Lease_TagsEntry {
@@ -2325,6 +2327,7 @@ function createBaseLease(): Lease {
     lastProgress: undefined,
     parents: [],
     journal: 0,
+    entries: [],
   };
 }
 
@@ -2396,6 +2399,9 @@ export const Lease: MessageFns<Lease> = {
     }
     if (message.journal !== 0) {
       writer.uint32(136).uint32(message.journal);
+    }
+    for (const v of message.entries) {
+      JournalEntry.encode(v!, writer.uint32(146).fork()).join();
     }
     return writer;
   },
@@ -2565,6 +2571,14 @@ export const Lease: MessageFns<Lease> = {
             message.journal = reader.uint32();
             continue;
           }
+          case 18: {
+            if (tag !== 146) {
+              break;
+            }
+
+            message.entries.push(JournalEntry.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2619,6 +2633,7 @@ export const Lease: MessageFns<Lease> = {
       : undefined;
     message.parents = object.parents?.map((e) => BigInt(e)) || [];
     message.journal = object.journal ?? 0;
+    message.entries = object.entries?.map((e) => JournalEntry.fromPartial(e)) || [];
     return message;
   },
 };

@@ -112,11 +112,7 @@ def journal_messages(
         message.entries.append(written)
         size += length
     for other in others:
-        whole = task_pb2.LeaseJournal(lease=other.lease)
-        for entry in other.entries:
-            written = _without_content(entry)
-            written.content = entry.content
-            whole.entries.append(written)
+        whole = task_pb2.LeaseJournal(lease=other.lease, entries=map(entry_message, other.entries))
         length = whole.ByteSize() + _FIELD_BYTES
         if length > bytes_max:
             continue
@@ -149,6 +145,13 @@ def add_entries(
             written.content_omitted = True
     detail.entries.extend(written for written, _ in reversed(kept))
     detail.entries_omitted = len(entries) - len(kept)
+
+
+def entry_message(entry: JournalEntry) -> task_pb2.JournalEntry:
+    """An entry with its content."""
+    written = _without_content(entry)
+    written.content = entry.content
+    return written
 
 
 def _without_content(entry: JournalEntry) -> task_pb2.JournalEntry:

@@ -17,7 +17,7 @@ import msgspec
 from cronoq_server._proto import workers_pb2
 from cronoq_server.api.errors import PROTOCOL
 from cronoq_server.api.messages import validators
-from cronoq_server.api.messages.journal import JournalReader
+from cronoq_server.api.messages.journal import JournalReader, entry_message
 from cronoq_server.api.messages.read import RESERVED_BYTES, SpecReader
 from cronoq_server.api.messages.write import fill_pairs, fill_progress
 from cronoq_server.engine import (
@@ -47,6 +47,7 @@ TYPES_KEPT = 1000
 _LEASE_BYTES = 3584
 _ABORT_BYTES = 64
 _ROW_BYTES = 48
+_ENTRY_BYTES = 80
 _WORST_CHARACTER = 4
 
 
@@ -226,7 +227,7 @@ def lease_batches(
     for lease in leases:
         spec = lease.spec
         length = _LEASE_BYTES + len(spec.payload) + _WORST_CHARACTER * len(spec.key)
-        if spec.tags or lease.parents or spec.trace_context:
+        if spec.tags or lease.parents or spec.trace_context or lease.entries:
             length += _marks_bytes(lease)
         if size and size + length > bytes_max:
             yield message
@@ -275,6 +276,7 @@ def _share(target: workers_pb2.LeaseColumns, leases: Sequence[Lease], session_tt
             lease.progress,
             lease.parents,
             lease.journal_rows,
+            lease.entries,
             spec.kind,
             spec.pool,
             spec.priority,
@@ -363,6 +365,8 @@ def _fill_shared(target: workers_pb2.Lease, lease: Lease, session_ttl: int) -> N
         target.content_type = spec.content_type
     if lease.journal_rows:
         target.journal = lease.journal_rows
+        # The engine attaches only small journals: they fit into `RESERVED_BYTES`.
+        target.entries.extend(map(entry_message, lease.entries))
     if lease.ttl != session_ttl:
         target.lease_ttl_s = lease.ttl / SECOND
     if spec.timeout is not None:
@@ -380,9 +384,13 @@ def _fill_shared(target: workers_pb2.Lease, lease: Lease, session_ttl: int) -> N
 
 
 def _marks_bytes(lease: Lease) -> int:
-    """An upper bound of what a lease's maps and parents take."""
+    """An upper bound of what a lease's maps, parents and journal take."""
     spec = lease.spec
     characters = sum(len(name) + len(value) for name, value in spec.tags)
     characters += sum(len(name) + len(value) for name, value in spec.trace_context)
     entries = len(spec.tags) + len(spec.trace_context)
-    return _WORST_CHARACTER * characters + 16 * entries + 11 * len(lease.parents)
+    journal = 0
+    for entry in lease.entries:
+        characters += sum(map(len, (entry.name, entry.content_type, entry.message, entry.signal)))
+        journal += _ENTRY_BYTES + len(entry.content)
+    return journal + _WORST_CHARACTER * characters + 16 * entries + 11 * len(lease.parents)
