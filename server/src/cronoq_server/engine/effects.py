@@ -93,7 +93,7 @@ class TaskDetail(msgspec.Struct, frozen=True, gc=False):
 
 
 class JournalView(msgspec.Struct, frozen=True, gc=False):
-    """The steps and waits of a leased task; the loader fills in `entries` from the store."""
+    """The steps and waits of a leased task; if there are none, the loader asks the store."""
 
     lease: int
     task_id: int

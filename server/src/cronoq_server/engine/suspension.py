@@ -216,13 +216,14 @@ def _settle(unit: UnitOfWork, task: Task, journal: Journal) -> None:
 
 
 def get_journal(unit: UnitOfWork, event: GetJournal) -> None:
-    """Tells the loader which rows to fetch for the holder of a lease."""
+    """Answers the holder of a lease from the cache, or tells the loader which rows to fetch."""
     attempt = unit.state.attempt_of(event.lease)
     if attempt is None or (event.scope is not None and attempt.task.spec.pool not in event.scope):
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, f"lease {event.lease} is not held")
         return
-    task_id = attempt.task.id
-    unit.reply(event.call, JournalView(event.lease, task_id, unit.state.journal_rows(task_id)))
+    state, task_id = unit.state, attempt.task.id
+    cached = state.journal_cache.entries(task_id)
+    unit.reply(event.call, JournalView(event.lease, task_id, state.journal_rows(task_id), cached))
 
 
 def journal_unreadable(unit: UnitOfWork, event: JournalUnreadable) -> None:

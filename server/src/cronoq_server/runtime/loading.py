@@ -79,7 +79,7 @@ class Loader:
             return await self._page(answer)
         if type(answer) is TaskDetail:
             return await self._with_journal(await self._with_parents(answer))
-        if type(answer) is JournalView:
+        if type(answer) is JournalView and not answer.entries:
             return await self._journal(answer)
         return answer
 
