@@ -238,7 +238,9 @@ class Executor:
 
     async def _call(self, job: _Job) -> sdk.Outcome:
         run = job.run
-        if run.journal_rows:
+        if run.journal_rows and run.message.entries:
+            run.journal = sdk.Journal(run, self, run.message.entries)
+        elif run.journal_rows:
             try:
                 await self._load_journal(run)
             except Refused as refused:
