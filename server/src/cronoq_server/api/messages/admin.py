@@ -124,6 +124,11 @@ def fill_schedule(target: admin_pb2.RecurringInfo, stored: StoredSchedule) -> No
     if stored.skipped_at:
         target.skipped_unix_ns = stored.skipped_at
         target.skip_reason = stored.skip_reason
+    if stored.chain_broken:
+        target.skipped_unix_ns = stored.processed_at
+        target.skip_reason = (
+            "an occurrence did not succeed, and overlap is queue_on_success; put the schedule again"
+        )
     if stored.last_task:
         target.last_task_id = stored.last_task
 
