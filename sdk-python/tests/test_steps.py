@@ -147,7 +147,7 @@ async def test_an_abort_frees_a_thread_and_a_missing_journal_frees_its_lease(ser
 
 
 async def test_journals_are_fetched_together_and_those_left_out_alone(server):
-    """Each handler replays its own."""
+    """Each handler replays its own; one that came with its lease is not fetched."""
 
     def entries(lease):
         return [task_pb2.JournalEntry(name="a", kind=1, state=2, content=b"%d" % lease)]
@@ -159,15 +159,16 @@ async def test_journals_are_fetched_together_and_those_left_out_alone(server):
         )
 
     server.on_workers("GetJournal", journals)
-    worker = Worker(endpoint=server.endpoint, slots=5)
+    worker = Worker(endpoint=server.endpoint, slots=6)
     worker.handler("echo")(lambda attempt: attempt.step_blocking("a", int))
     async with worker:
         stream = await server.stream()
         await stream.accept(protocol_version=5)
         await stream.lease(*(make_lease(n, journal=1) for n in range(1, 6)))
-        outputs = {one.complete.lease: one.complete.output for one in await stream.reports(5)}
+        await stream.lease(make_lease(6, journal=1, entries=entries(6)))
+        outputs = {one.complete.lease: one.complete.output for one in await stream.reports(6)}
         stream.end()
-    assert outputs == {n: b"%d" % n for n in range(1, 6)}
+    assert outputs == {n: b"%d" % n for n in range(1, 7)}
     assert [request.lease for request in server.requests("GetJournal")] == [1, 4, 5]
 
 

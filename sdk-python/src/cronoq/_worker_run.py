@@ -229,18 +229,21 @@ class WorkerRun:
 
     def _start_waiting(self) -> None:
         backlog, tasks, slots = self._backlog, self._tasks, self._options.slots
-        with_journal = []
+        to_fetch = []
         while backlog and len(tasks) < slots:
             run = backlog.popleft()
             if run.stop is not None:
                 self._report(run, Nacked("stopped before it began"))
-            elif run.journal_rows:
-                tasks[run] = None
-                with_journal.append(run)
-            else:
+            elif not run.journal_rows:
                 self._start(run)
-        if with_journal:
-            self._fetcher.fetch(with_journal)
+            elif entries := run.message.entries:
+                run.journal = Journal(run, self, entries)
+                self._start(run)
+            else:
+                tasks[run] = None
+                to_fetch.append(run)
+        if to_fetch:
+            self._fetcher.fetch(to_fetch)
 
     def _start(self, run: RunningAttempt) -> None:
         handler = self._handlers.find(run.kind)
