@@ -67,6 +67,7 @@ class Servers:
         self._store_error = store_error
         self._others: list[tuple[str, float, _Report]] = []  # with the monotonic time of the report
         self._changed = asyncio.Event()
+        self._fresh_until = 0.0
         self.reloaded(config, ())
 
     def reloaded(self, config: Config, restart_required: tuple[str, ...]) -> None:
@@ -80,7 +81,7 @@ class Servers:
             while True:
                 self._changed.clear()
                 is_well = self._blocker() is None
-                await self.refresh()
+                await self._report()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(EVERY_S if is_well else 1.0):
                         await self._changed.wait()
@@ -88,6 +89,12 @@ class Servers:
             await self._send(None)
 
     async def refresh(self) -> None:
+        """Reads the reports again, at most once a second however many callers ask."""
+        if time.monotonic() >= self._fresh_until:
+            self._fresh_until = time.monotonic() + 1.0
+            await self._report()
+
+    async def _report(self) -> None:
         """Exchanges reports; if the store fails, the ones read before grow older."""
         report = msgspec.structs.replace(self._own, blocker=self._blocker() or "")
         rows = await self._send(msgspec.json.encode(report))

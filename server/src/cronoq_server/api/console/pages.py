@@ -82,6 +82,7 @@ class _Who(msgspec.Struct, frozen=True):
     role: str
     pools: list[str] | None
     asked: bool
+    tenant: str | None
 
 
 class _Server(msgspec.Struct, frozen=True):
@@ -175,6 +176,7 @@ def routes(history: History, about: About, authenticator: Authenticator) -> Sequ
                     str(who.role),
                     None if who.pools is None else sorted(who.pools),
                     authenticator.is_on,
+                    who.tenant,
                 ),
                 about.shards(who.pools),
             ),

@@ -1,6 +1,8 @@
 // Calls of the console: the visitor's token with each, and refusals as errors with their reason.
 
-const TOKEN = "cronoq.token";
+// Paths are relative to the page, so that a proxy may serve several consoles below prefixes.
+const ROOT = new URL("..", import.meta.url);
+const TOKEN = `cronoq.token${ROOT.pathname}`;
 
 export const session = {
   get token() { return sessionStorage.getItem(TOKEN) ?? ""; },
@@ -18,13 +20,13 @@ export class Refused extends Error {
   }
 }
 
-export async function call(path, { method = "GET", body, signal, raw = false } = {}) {
+export async function call(path, { method = "GET", body, json = JSON.stringify(body), signal, raw = false } = {}) {
   const headers = {};
   if (session.token) headers.authorization = `Bearer ${session.token}`;
-  if (body !== undefined) headers["content-type"] = "application/json";
+  if (json !== undefined) headers["content-type"] = "application/json";
   let answer;
   try {
-    answer = await fetch(path, { method, headers, signal, body: body === undefined ? undefined : JSON.stringify(body) });
+    answer = await fetch(new URL(`.${path}`, ROOT), { method, headers, signal, body: json });
   } catch (error) {
     if (error.name === "AbortError") throw error;
     throw new Refused(0, "unreachable", "The server can't be reached.");
@@ -36,7 +38,12 @@ export async function call(path, { method = "GET", body, signal, raw = false } =
     throw new Refused(answer.status, why.reason, why.message);
   }
   if (raw) return answer;
-  return answer.status === 204 ? null : answer.json();
+  return answer.status === 204 ? null : JSON.parse(await answer.text(), keepDigits);
+}
+
+// Payloads may hold integers that a JavaScript number would round.
+function keepDigits(_, value, context) {
+  return Number.isInteger(value) && !Number.isSafeInteger(value) && context?.source ? JSON.rawJSON(context.source) : value;
 }
 
 export function query(values) {

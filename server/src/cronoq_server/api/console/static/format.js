@@ -2,15 +2,27 @@
 
 const MILLION = 1_000_000n;
 const whole = new Intl.NumberFormat("en");
-const day = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+const day = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
+const clock = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
+const zoned = new Intl.DateTimeFormat(undefined, { dateStyle: "full", timeStyle: "long" });
 
 export const count = (value) => whole.format(value ?? 0);
 
 export const millis = (ns) => Number(BigInt(ns) / MILLION);
 
+export const nanos = (date) => String(BigInt(new Date(date).getTime()) * MILLION);
+
+export const counted = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
+
+export const words = (name) => name.replaceAll("_", " ");
+
+// In the reader's zone; today's instants without their date.
 export function instant(ns) {
-  return ns === undefined || ns === null ? "–" : day.format(new Date(millis(ns)));
+  const date = new Date(millis(ns));
+  return (date.toDateString() === new Date().toDateString() ? clock : day).format(date);
 }
+
+export const exact = (ns) => `${zoned.format(millis(ns))} (${new Date(millis(ns)).toISOString()})`;
 
 // Read as a number again, which drops zeros behind the point alone, and exponents.
 const rounded = (value, digits) => Number(value.toPrecision(digits));
@@ -33,7 +45,7 @@ export function ago(ns) {
 }
 
 export function between(from, to) {
-  return from === undefined || to === undefined ? "–" : seconds((millis(to) - millis(from)) / 1000);
+  return from === undefined || to === undefined ? "–" : seconds(Math.max(0, millis(to) - millis(from)) / 1000);
 }
 
 export function rate(value) {

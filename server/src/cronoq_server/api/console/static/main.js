@@ -1,28 +1,37 @@
 // Who looks, which page they see, and how they get to others.
 
-import { html, render, useEffect, useState } from "/console/lib/preact.js";
-import { call, session } from "/console/api.js";
-import { Overview } from "/console/pages/overview.js";
-import { Tasks } from "/console/pages/tasks.js";
-import { Task } from "/console/pages/task.js";
-import { Schedules } from "/console/pages/schedules.js";
-import { Workers } from "/console/pages/workers.js";
-import { Resources } from "/console/pages/resources.js";
-import { Servers } from "/console/pages/servers.js";
+import { html, render, useEffect, useState } from "./lib/preact.js";
+import { call, session } from "./api.js";
+import { Allowed } from "./links.js";
+import { Pool } from "./pages/pool.js";
+import { Tenants } from "./pages/tenants.js";
+import { Overview } from "./pages/overview.js";
+import { Tasks } from "./pages/tasks.js";
+import { Task } from "./pages/task.js";
+import { Schedules } from "./pages/schedules.js";
+import { Workers } from "./pages/workers.js";
+import { Resources } from "./pages/resources.js";
+import { Servers } from "./pages/servers.js";
 
-// Letter for "g" + letter, title, page, and who may see it: [path, ...].
+const OPERATORS = ["admin", "metrics"];
+const CLIENTS = ["admin", "client"];
+
+// Pages with a title are in the navigation, and "g" and their letter leads to them.
 const PAGES = [
-  { path: "", letter: "o", title: "Overview", page: Overview, roles: ["admin", "metrics"] },
-  { path: "tasks", letter: "t", title: "Tasks", page: Tasks, roles: ["admin", "client"] },
-  { path: "schedules", letter: "s", title: "Schedules", page: Schedules, roles: ["admin", "metrics"] },
-  { path: "workers", letter: "w", title: "Workers", page: Workers, roles: ["admin", "metrics"] },
-  { path: "resources", letter: "r", title: "Resources", page: Resources, roles: ["admin", "metrics"] },
-  { path: "servers", letter: "h", title: "Servers", page: Servers, roles: ["admin", "metrics", "client", "worker"] },
+  { path: "", letter: "o", title: "Overview", page: Overview, roles: OPERATORS },
+  { path: "tasks", letter: "t", title: "Tasks", page: Tasks, roles: CLIENTS },
+  { path: "tenants", letter: "n", title: "Tenants", page: Tenants, roles: OPERATORS },
+  { path: "schedules", letter: "s", title: "Schedules", page: Schedules, roles: OPERATORS },
+  { path: "workers", letter: "w", title: "Workers", page: Workers, roles: OPERATORS },
+  { path: "resources", letter: "r", title: "Resources", page: Resources, roles: OPERATORS },
+  { path: "servers", letter: "h", title: "Servers", page: Servers, roles: [...OPERATORS, "client", "worker"] },
+  { path: "task", under: "tasks", page: Task, roles: CLIENTS },
+  { path: "pool", under: "", page: Pool, roles: OPERATORS },
 ];
 
 function place() {
-  const [path, search = ""] = location.hash.replace(/^#\/?/, "").split("?");
-  return { parts: path.split("/").map(decodeURIComponent), values: new URLSearchParams(search) };
+  const [path, ...search] = location.hash.replace(/^#\/?/, "").split("?");
+  return { parts: path.split("/"), values: new URLSearchParams(search.join("?")) };
 }
 
 function Login({ onDone, message }) {
@@ -58,35 +67,41 @@ function Theme() {
     document.documentElement.dataset.theme = theme;
     localStorage.setItem("cronoq.theme", theme);
     setOn(!on);
-    window.dispatchEvent(new Event("resize"));
+    window.dispatchEvent(new Event("cronoq-theme"));
   }
   return html`<button onClick=${turn} aria-label=${on ? "Use the light theme" : "Use the dark theme"}>${on ? "☀" : "☾"}</button>`;
 }
 
 function Console({ server, onLeave }) {
   const [at, setAt] = useState(place());
+  const [menu, setMenu] = useState(false);
   useEffect(() => {
-    const moved = () => { setAt(place()); };
+    function moved() {
+      setAt(place());
+      if (document.activeElement?.tagName === "SELECT") return;
+      // As after loading a page: keyboards and screen readers continue at the new content.
+      document.getElementById("content").focus({ preventScroll: true });
+      window.scrollTo(0, 0);
+    }
     window.addEventListener("hashchange", moved);
     return () => window.removeEventListener("hashchange", moved);
   }, []);
   const pages = PAGES.filter((one) => one.roles.includes(server.who.role));
-  const name = at.parts[0] === "task" ? "tasks" : at.parts[0];
-  const current = pages.find((one) => one.path === name) ?? pages[0];
+  const current = pages.find((one) => one.path === at.parts[0]) ?? pages[0];
   useKeys(pages);
-  useEffect(() => { document.title = `${current.title} · cronoq`; }, [current]);
-  const Page = at.parts[0] === "task" && current.path === "tasks" ? Task : current.page;
   return html`
     <a class="skip" href="#content" onClick=${(event) => { event.preventDefault(); document.getElementById("content").focus(); }}>To the content</a>
     <header>
-      <a class="brand" href="#/"><img src="/console/icon.svg" alt=""/>cronoq</a>
-      <nav aria-label="Pages">${pages.map((one) => html`
-        <a key=${one.path} href=${`#/${one.path}`} aria-current=${one === current ? "page" : undefined} title=${`g ${one.letter}`}>${one.title}</a>`)}</nav>
+      <a class="brand" href="#/"><img src="console/icon.svg" alt=""/>cronoq</a>
+      <button class="menu" aria-expanded=${String(menu)} aria-controls="pages" onClick=${() => setMenu(!menu)}>Menu</button>
+      <nav id="pages" class=${menu ? "open" : ""} aria-label="Pages" onClick=${() => setMenu(false)}>${pages.filter((one) => one.title).map((one) => html`
+        <a key=${one.path} href=${`#/${one.path}`} aria-current=${one.path === (current.under ?? current.path) ? "page" : undefined} title=${`g ${one.letter}`}>${one.title}</a>`)}</nav>
       <span class="dim hide-small">${server.shards.find((shard) => shard.own)?.name ?? ""} ${server.version}</span>
       <${Theme}/>
-      ${server.who.asked && html`<button onClick=${onLeave}>Log out ${server.who.name}</button>`}
+      ${server.who.asked && html`<button onClick=${onLeave}>Log out<span class="hide-small"> ${server.who.name}</span></button>`}
     </header>
-    <main id="content" tabindex="-1"><${Page} key=${at.parts.join("/")} server=${server} parts=${at.parts} values=${at.values} may=${server.who.role === "admin" || server.who.role === "client"}/></main>`;
+    <main id="content" tabindex="-1"><${Allowed.Provider} value=${pages.map((one) => one.path)}>
+      <${current.page} key=${at.parts.join("/")} who=${server.who} parts=${at.parts} values=${at.values}/><//></main>`;
 }
 
 // "g" and a letter goes to a page, "/" to the first field.

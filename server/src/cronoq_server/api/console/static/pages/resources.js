@@ -1,32 +1,41 @@
-// Limits that tasks share, and resizing them.
+// Limits that tasks share, and resizing them: whole, or one value at a time.
+import { html, useRef, useState } from "../lib/preact.js";
+import { call, query } from "../api.js";
+import { isSum } from "../attention.js";
+import { count } from "../format.js";
+import { usePoll, useTitle } from "../hooks.js";
+import { to } from "../links.js";
+import { Find, Meter, Missing, Trouble } from "../parts.js";
+import { Counted, Table } from "../tables.js";
 
-import { html, useRef, useState } from "/console/lib/preact.js";
-import { call } from "/console/api.js";
-import { count } from "/console/format.js";
-import { Meter, Missing, Trouble, usePoll } from "/console/parts.js";
+const VALUES_SHOWN = 100;
 
-export function Resources({ server }) {
-  const [view, error, again] = usePoll("/v1/resources", 2000);
-  const resources = view?.resources ?? [];
+function use(one) {
+  if (one.isSum) return one.kind === "semaphore" ? `${count(one.held)} over all values` : null;
+  const [value, of, unit] = one.kind === "semaphore" ? [one.held, one.permits, "permits"] : [one.tokens.toFixed(1), one.burst, "tokens left"];
+  return html`${value} of ${of} ${unit}<${Meter} value=${value} of=${of} label=${`${value} of ${of} ${unit}`}/>`;
+}
+
+export function Resources({ who, values }) {
+  const text = values.get("text") ?? "";
+  const [view, error, again] = usePoll(`/v1/load${query({ text, limit: VALUES_SHOWN })}`, 2000);
+  const rows = view?.resources.map((one) => ({ ...one, isSum: isSum(one, view.resources) }))
+    .filter((one) => one.name.toLowerCase().includes(text.toLowerCase()) || text.startsWith(`${one.name}:`));
+  useTitle(text, "Resources");
   return html`
     <h1>Resources</h1>
+    <${Find} label="Part of a resource's name or value" text=${text} address=${to.resource}/>
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    <section class="card wide" tabindex="0">
-      <table>
-        <thead><tr><th>Name</th><th>Kind</th><th>In use</th><th class="number">Size</th><th class="number">Waiting tasks</th><th><span class="unseen">Actions</span></th></tr></thead>
-        <tbody>${resources.map((one) => html`<tr key=${one.name}>
-          <td class="text">${one.name} ${one.overridden && html`<span class="badge warn">resized</span>`} ${one.per_value && html`<span class="badge">per value</span>`}</td>
-          <td>${one.kind.replace("_", " ")}</td>
-          <td>${one.kind === "semaphore"
-            ? html`${one.held} of ${one.permits}<${Meter} value=${one.held} of=${one.permits} label=${`${one.held} of ${one.permits} taken`}/>`
-            : html`${one.tokens.toFixed(1)} of ${one.burst} tokens left<${Meter} value=${one.tokens} of=${one.burst} label=${`${one.tokens.toFixed(1)} of ${one.burst} tokens left`}/>`}</td>
-          <td class="number">${one.kind === "semaphore" ? count(one.permits) : `${one.rate}/s, burst ${one.burst}`}</td>
-          <td class="number">${count(one.waiting)}</td>
-          <td>${server.who.role === "admin" && !one.name.includes(":") && html`<${Resize} of=${one} done=${again}/>`}</td>
-        </tr>`)}</tbody>
-      </table>
-      ${view && !resources.length && html`<p class="dim">No resources are configured.</p>`}
+    <section class="card">
+      <${Table} label="Resources" rows=${rows} id=${(one) => one.name} empty=${text ? "No resource matches." : "No resources are configured."} columns=${[
+        ["Name", (one) => html`${one.name} ${one.overridden && html`<span class="badge warn">resized</span>`} ${one.isSum && html`<span class="badge">per value</span>`}`, "text bare whole"],
+        ["In use", use],
+        ["Size", (one) => `${one.kind === "semaphore" ? count(one.permits) : `${one.rate}/s, burst ${one.burst}`}${one.isSum ? " each" : ""}`, "number"],
+        ["Waiting", (one) => html`<${Counted} value=${one.waiting} what=${`waiting for ${one.name}`} filter=${{ resource: one.name, status: "ready" }}/>`, "number"],
+        who.role === "admin" && !who.pools && ["Actions", (one) => html`<${Resize} of=${one} done=${again}/>`, "bare actions"],
+      ]}/>
+      ${rows?.length >= VALUES_SHOWN && html`<p class="dim">Only the ${VALUES_SHOWN} busiest values are listed; search for others.</p>`}
     </section>`;
 }
 
@@ -37,21 +46,26 @@ function Resize({ of, done }) {
   async function resize(event) {
     event.preventDefault();
     const form = new FormData(event.target);
+    const name = form.get("value") ? `${of.name}:${form.get("value")}` : of.name;
+    const body = event.submitter?.name === "restore" ? { restore: true } : Object.fromEntries(fields.map((field) => [field, Number(form.get(field))]));
     try {
-      await call(`/v1/resources/${encodeURIComponent(of.name)}`, { method: "PUT", body: Object.fromEntries(fields.map((field) => [field, Number(form.get(field))])) });
+      await call(`/v1/resources/${encodeURIComponent(name)}`, { method: "PUT", body });
       box.current.close();
+      event.target.reset();
       setError(null);
       done();
     } catch (problem) {
       setError(problem);
     }
   }
-  return html`<button onClick=${() => box.current.showModal()}>Resize</button>
+  return html`<button aria-label=${`Resize ${of.name}`} onClick=${() => box.current.showModal()}>Resize</button>
     <dialog ref=${box} aria-label=${`Resize ${of.name}`}><form onSubmit=${resize}>
       <h2>${of.name}</h2>
-      <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step="any" required value=${of[field]}/></label>`)}</div>
-      <p class="dim">It holds until the next change of the configuration, over restarts too.</p>
-      ${error && html`<p class="note bad" role="alert">${error.message}</p>`}
-      <div class="row"><button class="main">Resize</button><button type="button" onClick=${() => box.current.close()}>Leave it</button></div>
+      <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]}/></label>`)}
+        ${of.isSum && html`<label>Only for this value (optional)<input name="value"/></label>`}</div>
+      <p class="dim">The new size survives restarts.</p>
+      <${Trouble} error=${error}/>
+      <div class="row"><button class="main">Resize</button>${of.overridden && html`<button name="restore" formnovalidate>Restore the default</button>`}
+        <button type="button" onClick=${() => box.current.close()}>Close</button></div>
     </form></dialog>`;
 }

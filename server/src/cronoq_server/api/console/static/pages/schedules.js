@@ -1,35 +1,49 @@
 // Schedules: when they are due, in their own zone, and what can be done to them.
 
-import { html, useEffect, useState } from "/console/lib/preact.js";
-import { call } from "/console/api.js";
-import { ago, count, millis } from "/console/format.js";
-import { Act, Missing, Trouble, usePoll } from "/console/parts.js";
+import { html, useEffect, useState } from "../lib/preact.js";
+import { call } from "../api.js";
+import { missed } from "../attention.js";
+import { count, millis, nanos, words } from "../format.js";
+import { usePoll, useTasks, useTitle } from "../hooks.js";
+import { Named, to } from "../links.js";
+import { Act, Missing, Time, Trouble } from "../parts.js";
+import { Table, TaskTable } from "../tables.js";
 
 const NEXT = 6;
 
-export function Schedules({ server, values }) {
+export function Schedules({ who, values }) {
   const [view, error, again] = usePoll("/v1/schedules", 5000);
   const open = values.get("open") ?? "";
   const pool = values.get("pool") ?? "";
-  const admin = server.who.role === "admin";
+  const rows = view?.schedules.filter((one) => (!open || one.name === open) && (!pool || one.pool === pool));
+  const why = open && rows?.length > 0 && missed(rows[0], 0);
+  const title = open ? `Schedule ${open}` : "Schedules";
+  useTitle(title);
   return html`
-    <h1>Schedules</h1>
+    <h1>${title}</h1>
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    <section class="card wide" tabindex="0">
-      <table>
-        <thead><tr><th>Name</th><th>Cron</th><th>Zone</th><th>Pool</th><th>Kind</th><th>Overlap</th><th>Next</th><th>State</th></tr></thead>
-        <tbody>${(view?.schedules ?? []).map((one) => html`<tr key=${`${one.pool}/${one.name}`}>
-          <td class="text"><a href=${`#/schedules?open=${encodeURIComponent(one.name)}&pool=${encodeURIComponent(one.pool)}`}>${one.name}</a></td>
-          <td class="mono short">${one.cron}</td><td>${one.tz}</td><td>${one.pool}</td><td class="text">${one.kind}</td>
-          <td>${one.overlap.replaceAll("_", " ")}</td>
-          <td>${one.next_unix_ns ? html`${local(one.next_unix_ns, one.tz)} <span class="dim">${ago(one.next_unix_ns)}</span>` : "never again"}</td>
-          <td>${one.paused ? html`<span class="badge warn">paused</span>` : html`<span class="badge good">on</span>`}</td>
-        </tr>`)}</tbody>
-      </table>
-      ${view && !view.schedules.length && html`<p class="dim">No schedules.</p>`}
-    </section>
-    ${open && html`<${Schedule} key=${`${pool}/${open}`} name=${open} pool=${pool} admin=${admin} changed=${again}/>`}`;
+    ${why && html`<p class="note warn">${why}</p>`}
+    <section class="card"><${Table} label="Schedules" rows=${rows} id=${(one) => `${one.pool}/${one.name}`} empty="No schedules." columns=${[
+      ["Name", (one) => html`<${Named} of="schedule" name=${one.name} pool=${one.pool}/>`, "text bare"],
+      ["State", (one) => (one.paused ? html`<span class="badge warn">paused</span>` : html`<span class="badge good">on</span>`), "bare"],
+      ["Cron", (one) => html`<code>${one.cron}</code> ${one.tz}`, "bare"],
+      ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
+      ["Kind", (one) => html`<${Named} of="kind" name=${one.kind}/>`, "text"],
+      ["Overlap", (one) => words(one.overlap)],
+      ["Next", (one) => (one.next_unix_ns ? html`<${Time} ns=${one.next_unix_ns}/>` : "never again"), "short"],
+      ["Last task", (one) => html`<${Named} of="task" name=${one.last_task_id}/>`],
+      ["Last skipped", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
+    ]}/></section>
+    ${open && who.role === "admin" && html`
+      <${Recent} filter=${{ schedule: open, pool }}/>
+      <${Schedule} key=${`${pool}/${open}`} name=${open} pool=${pool} changed=${again}/>`}`;
+}
+
+function Recent({ filter }) {
+  const [page, error] = useTasks({ ...filter, newest_first: true }, 5, 5000);
+  return html`<section class="card"><div class="head"><h2>Latest occurrences</h2><a href=${to.tasks(filter)}>All its tasks</a></div>
+    <${Trouble} error=${error}/><${TaskTable} page=${page}/></section>`;
 }
 
 function local(ns, zone) {
@@ -43,7 +57,7 @@ function offset(ms, zone) {
   return Math.round((Date.UTC(of.year, of.month - 1, of.day, of.hour, of.minute, of.second) - Math.floor(ms / 1000) * 1000) / 60_000);
 }
 
-function Schedule({ name, pool, admin, changed }) {
+function Schedule({ name, pool, changed }) {
   const path = `/v1/schedules/${encodeURIComponent(name)}`;
   const named = pool ? `?pool=${encodeURIComponent(pool)}` : "";
   const [detail, error, again] = usePoll(`${path}${named}`, 0);
@@ -56,25 +70,23 @@ function Schedule({ name, pool, admin, changed }) {
   const { schedule } = detail;
   const done = () => { again(); changed(); };
   return html`<section class="card">
-    <h2>${schedule.name}</h2>
+    <h2>Next occurrences, in ${schedule.tz}</h2>
     ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run. Putting the schedule again mends it.</p>`}
-    <p class="dim">${count(detail.skipped)} occurrences passed over so far. Times that the clock skips: ${schedule.gap.replace("_", " ")}; times that come twice: ${schedule.fold}; missed ones: ${schedule.catch_up}.</p>
+    <p class="dim">${count(detail.skipped)} occurrences skipped so far. Times that the clock skips: ${schedule.gap.replace("_", " ")}; times that come twice: ${schedule.fold}; missed ones: ${schedule.catch_up}.</p>
     <ol>${next.map((at, index) => html`<li key=${at}>${local(at, schedule.tz)}
       ${index > 0 && offset(millis(at), schedule.tz) !== offset(millis(next[index - 1]), schedule.tz) && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
-    <p><a href=${`#/tasks?schedule=${encodeURIComponent(schedule.name)}`}>Its tasks</a></p>
-    ${admin && html`<div class="row">
+    <div class="row">
       <${Act} label=${schedule.paused ? "Resume" : "Pause"} path=${`${path}/${schedule.paused ? "resume" : "pause"}${named}`} done=${done}/>
       <${Act} label="Run now" path=${`${path}/trigger${named}`} done=${(made) => { setNote(made.task_id); done(); }} ask="One occurrence is created now, whatever the overlap rule says."/>
       ${note && html`<a class="note good" href=${`#/task/${note}`}>Task ${note} was created</a>`}
     </div>
-    <${Backfill} path=${path} named=${named}/>`}
+    <${Backfill} path=${path} named=${named}/>
   </section>`;
 }
 
 function Backfill({ path, named }) {
   const [plan, setPlan] = useState(null);
   const [note, setNote] = useState(null);
-  const stamp = (text) => String(BigInt(new Date(text).getTime()) * 1_000_000n);
   async function run(body, dry) {
     let created = 0;
     let from = body.from_unix_ns;
@@ -88,7 +100,7 @@ function Backfill({ path, named }) {
   async function preview(event) {
     event.preventDefault();
     const form = new FormData(event.target);
-    const body = { from_unix_ns: stamp(form.get("from")), to_unix_ns: stamp(form.get("to")) };
+    const body = { from_unix_ns: nanos(form.get("from")), to_unix_ns: nanos(form.get("to")) };
     try { setPlan({ body, created: await run(body, true) }); setNote(null); } catch (error) { setNote({ kind: "bad", text: error.message }); }
   }
   async function go() {

@@ -1,109 +1,129 @@
 // Everything about one task.
+import { html, useState } from "../lib/preact.js";
+import { Content, Copy, Traceback, textOf } from "../content.js";
+import { between, counted, nanos, pairs, seconds, words } from "../format.js";
+import { exceptions } from "../frames.js";
+import { usePoll, useTitle } from "../hooks.js";
+import { Journal } from "../journal.js";
+import { ENDED, FAILURES, Link, Named, to } from "../links.js";
+import { LiveOutput, Log } from "../log.js";
+import { Act, Status, Time, Trouble } from "../parts.js";
+import { Tags } from "../tables.js";
 
-import { html, useEffect, useState } from "/console/lib/preact.js";
-import { call } from "/console/api.js";
-import { ago, between, instant, millis, pairs, seconds } from "/console/format.js";
-import { Act, Status, Trouble, usePoll } from "/console/parts.js";
-
-const ENDED = new Set(["succeeded", "failed", "dead_lettered", "cancelled", "skipped", "missed", "shed"]);
-const SHOWN_BYTES = 100_000;
-
-export function Task({ parts, may }) {
+export function Task({ parts, who }) {
   const id = parts[1] ?? "";
   const [detail, error, again] = usePoll(`/v1/tasks/${encodeURIComponent(id)}/detail`, 2000);
+  const [attempt, setAttempt] = useState(0);
+  useTitle(detail ? `${detail.task.kind} ${detail.task.key ?? id}` : `Task ${id}`, detail && words(detail.task.status));
   if (!detail) return html`<h1>Task <span class="mono">${id}</span></h1><${Trouble} error=${error}/>`;
-  const { task, spec, attempts, parents, children } = detail;
-  const ended = ENDED.has(task.status);
+  const { task, spec, parents, children } = detail;
+  const ended = ENDED.includes(task.status);
+  const showLog = !who.tenant && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
   return html`
-    <h1>Task <span class="mono">${task.id}</span> <${Status} of=${task.status}/></h1>
-    <${Trouble} error=${error}/>
-    ${may && html`<div class="row">
+    <div class="head"><h1>Task <span class="mono">${task.id}</span> <${Status} of=${task.status}/></h1><div class="row">
+      <${Act} label="Redrive" disabled=${!ended || task.status === "succeeded"} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>
       <${Act} label="Cancel" kind="danger" disabled=${ended} path=${`/v1/tasks/${task.id}/cancel`} done=${again} ask="The task ends now. A running handler is told to stop."/>
-      <${Act} label="Retry" disabled=${!ended || task.status === "succeeded"} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>
-      <${Act} label="Delete" kind="danger" method="DELETE" disabled=${!ended} path=${`/v1/tasks/${task.id}`} done=${() => { location.hash = "#/tasks"; }} ask="The task and its output are forgotten."/>
-    </div>`}
-    ${task.waiting_for?.length ? html`<p class="note warn">Waits for ${task.waiting_for.join("; ")}.</p>` : null}
-    ${task.message && html`<p class=${`note ${task.status === "succeeded" ? "" : "bad"}`}>${task.message}</p>`}
+      <${Act} label="Delete" kind="danger" method="DELETE" disabled=${!ended} path=${`/v1/tasks/${task.id}`} done=${() => { location.hash = "#/tasks"; }} ask="The task and its output are deleted."/>
+    </div></div>
+    <${Trouble} error=${error}/>
+    <${Waiting} task=${task} queue=${detail.queue}/>
+    ${task.message && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
     <div class="grid">
-      <section class="card"><h2>About</h2><dl>
-        <dt>Kind</dt><dd>${task.kind}</dd>
-        <dt>Pool</dt><dd>${task.pool}</dd>
-        <dt>Priority</dt><dd>${task.priority}</dd>
-        ${task.key && html`<dt>Key</dt><dd>${task.key}</dd>`}
-        ${task.tenant && html`<dt>Tenant</dt><dd>${task.tenant}</dd>`}
-        ${task.schedule && html`<dt>Schedule</dt><dd><a href=${`#/tasks?schedule=${encodeURIComponent(task.schedule)}`}>${task.schedule}</a></dd>`}
-        <dt>Attempt</dt><dd>${task.attempt} of ${task.max_attempts}</dd>
-        <dt>Created</dt><dd title=${instant(task.created_unix_ns)}>${instant(task.created_unix_ns)} (${ago(task.created_unix_ns)})</dd>
-        ${task.started_unix_ns && html`<dt>Started</dt><dd>${instant(task.started_unix_ns)}</dd>`}
-        ${task.finished_unix_ns && html`<dt>Ended</dt><dd>${instant(task.finished_unix_ns)} (took ${between(task.created_unix_ns, task.finished_unix_ns)} in all)</dd>`}
-        ${task.next_run_unix_ns && html`<dt>Next run</dt><dd>${instant(task.next_run_unix_ns)} (${ago(task.next_run_unix_ns)})</dd>`}
-        ${pairs(task.tags).length ? html`<dt>Tags</dt><dd>${pairs(task.tags).join(", ")}</dd>` : null}
-        ${pairs(task.labels).length ? html`<dt>Labels</dt><dd>${pairs(task.labels).join(", ")}</dd>` : null}
-        ${pairs(spec.resources).length ? html`<dt>Resources</dt><dd>${pairs(spec.resources).join(", ")}</dd>` : null}
-        ${spec.timeout_s !== undefined && html`<dt>Timeout</dt><dd>${seconds(spec.timeout_s)}</dd>`}
-        ${spec.trace_context?.traceparent && html`<dt>Trace</dt><dd class="mono">${spec.trace_context.traceparent.split("-")[1] ?? ""}</dd>`}
-        ${task.progress && html`<dt>Progress</dt><dd>${task.progress.fraction === undefined ? "" : `${Math.round(task.progress.fraction * 100)} %`} ${shown(task.progress, "data")}</dd>`}
-      </dl></section>
-      <section class="card"><h2>Attempts</h2><${Timeline} task=${task} attempts=${attempts}/></section>
+      <${About} task=${task} spec=${spec}/>
+      <section class="card"><h2>Payload ${spec.content_type && html`<span class="badge tag">${spec.content_type}</span>`}</h2><${Content} of=${spec} field="payload"/>
+        ${task.output_available && html`<${Output} id=${task.id} key=${task.finished_unix_ns}/>`}</section>
     </div>
-    ${(parents.length || children.length) ? html`<section class="card graph"><h2>Dependencies</h2><${Graph} task=${task} parents=${parents} children=${children}/></section>` : null}
-    <div class="grid">
-      <section class="card"><h2>Payload ${spec.content_type && html`<span class="badge">${spec.content_type}</span>`}</h2><${Content} of=${spec} field="payload"/></section>
-      ${task.output_available && html`<section class="card"><h2>Output</h2><${Output} id=${task.id} key=${task.finished_unix_ns}/></section>`}
-    </div>`;
+    ${detail.entries?.length > 0 && html`<${Journal} task=${task} entries=${detail.entries} omitted=${detail.entries_omitted} changed=${again}/>`}
+    <${Attempts} task=${task} attempts=${detail.attempts} showLog=${showLog}/>
+    ${task.attempt > 0 && html`<${LiveOutput} task=${task}/>${showLog && html`<${Log} task=${task} attempt=${attempt} setAttempt=${setAttempt}/>`}`}
+    ${parents.length + children.length > 0 && html`<section class="card graph"><h2>Dependencies</h2><${Graph} task=${task} parents=${parents} children=${children}/></section>`}`;
 }
 
-// A JSON answer carries contents in one of three fields, by what they are.
-function shown(holder, field) {
-  if (holder[field] !== undefined) return JSON.stringify(holder[field], null, 2);
-  if (holder[`${field}_text`] !== undefined) return holder[`${field}_text`];
-  return holder[`${field}_base64`] ?? "";
+function Waiting({ task, queue }) {
+  if (!task.waiting_for?.length && !queue && !task.next_run_unix_ns) return null;
+  const estimate = queue?.start_in_s ?? null;
+  return html`<section class="card" aria-label="Why it waits"><h2>Why it waits</h2>
+    ${task.waiting_for?.length > 0 && html`<p class="note warn">${task.waiting_for.join("; ")}</p>`}
+    ${task.next_run_unix_ns && html`<p>It is due <${Time} ns=${task.next_run_unix_ns} relative/>, at <${Time} ns=${task.next_run_unix_ns}/>.</p>`}
+    ${queue && html`<p>Ready for ${seconds(Math.ceil(queue.waited_s))}${queue.ahead > 0 && `, behind about ${counted(queue.ahead, "task")}`}.${" "}
+      ${estimate === null ? "Its start cannot be estimated yet." : `At recent run times it starts in about ${seconds(Math.ceil(estimate))}.`}${" "}
+      <${Link} href=${to.tasks({ pool: task.pool, status: "running" })}>What runs in this pool<//></p>`}
+  </section>`;
 }
 
-// Bytes of no told type are mostly text all the same.
-function asText(packed) {
-  try {
-    return new TextDecoder("utf-8", { fatal: true }).decode(Uint8Array.from(atob(packed), (one) => one.charCodeAt(0)));
-  } catch {
-    return null;
-  }
+// A failed attempt's message is one line; its traceback, if any, is the last line of its log.
+function useTraceback(task, attempt) {
+  const hasFailed = attempt && attempt.outcome.startsWith("failed");
+  const [page] = usePoll(hasFailed && `/v1/tasks/${task.id}/log?attempt=${attempt.number}&last=1`, 0);
+  const line = page?.entries.at(-1);
+  return line?.level === "error" && exceptions(line.text).some((one) => one.frames.length) ? line.text : null;
 }
 
-function Content({ of, field }) {
-  const packed = of[`${field}_base64`];
-  const found = packed === undefined ? null : asText(packed);
-  const text = found ?? shown(of, field);
-  if (!text) return html`<p class="dim">Empty.</p>`;
-  const binary = packed !== undefined && found === null;
-  return html`${binary && html`<p class="dim">No text; shown in base64.</p>`}
-    <pre>${text.slice(0, SHOWN_BYTES)}</pre>${text.length > SHOWN_BYTES && html`<p class="dim">Cut here; there is more.</p>`}`;
+function Failure({ task, signature, attempts }) {
+  const last = attempts.at(-1);
+  const text = useTraceback(task, last?.message === task.message && last) ?? task.message;
+  const status = FAILURES.includes(task.status) ? FAILURES : [...FAILURES, task.status];
+  return html`<section class="card" aria-label="Error">
+    <div class="head"><h2>${["cancelled", "skipped"].includes(task.status) ? "Why it ended" : "Error"}</h2>
+      ${signature && html`<a href=${to.tasks({ kind: task.kind, signature, status })}>Others that failed like this</a>`}
+      <${Copy} text=${text} label="Copy error"/></div>
+    <${Traceback} text=${text}/>
+  </section>`;
+}
+
+function About({ task, spec }) {
+  const named = (of, name = task[of]) => name && html`<${Named} of=${of} name=${name} pool=${task.pool}/>`;
+  const time = (ns) => ns && html`<${Time} ns=${ns}/> <span class="dim"><${Time} ns=${ns} relative/></span>`;
+  const { progress } = task;
+  const facts = {
+    Kind: named("kind"),
+    Pool: named("pool"),
+    Worker: named("worker"),
+    Tenant: named("tenant"),
+    Schedule: named("schedule"),
+    "Subtask of": named("task", task.starter),
+    Key: task.key,
+    Priority: task.priority,
+    Attempt: `${task.attempt} of ${task.max_attempts}`,
+    Created: time(task.created_unix_ns),
+    Started: time(task.started_unix_ns),
+    Ended: time(task.finished_unix_ns),
+    Tags: pairs(task.tags).length && html`<${Tags} tags=${task.tags}/>`,
+    Labels: pairs(task.labels).join(", "),
+    Resources: pairs(spec.resources).length && Object.entries(spec.resources).map(([name, amount]) => html`<div>${amount} of ${named("resource", name)}</div>`),
+    Timeout: spec.timeout_s !== undefined && seconds(spec.timeout_s),
+    Trace: spec.trace_context?.traceparent?.split("-")[1],
+    Progress: progress && `${progress.fraction === undefined ? "" : `${Math.round(progress.fraction * 100)} % `}${textOf(progress, "data")}`,
+  };
+  return html`<section class="card"><h2>About</h2><dl>${Object.entries(facts).filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl></section>`;
 }
 
 function Output({ id }) {
-  const [result, setResult] = useState(null);
-  const [error, setError] = useState(null);
-  useEffect(() => { call(`/v1/tasks/${id}/wait?timeout_s=0`).then(setResult, setError); }, [id]);
-  if (error) return html`<${Trouble} error=${error}/>`;
-  return result ? html`${result.content_type && html`<span class="badge">${result.content_type}</span>`}<${Content} of=${result} field="output"/>` : null;
+  const [result, error] = usePoll(`/v1/tasks/${id}/wait?timeout_s=0`, 0);
+  return html`<h2>Output ${result?.content_type && html`<span class="badge tag">${result.content_type}</span>`}</h2>
+    <${Trouble} error=${error}/>${result && html`<${Content} of=${result} field="output"/>`}`;
 }
 
-function Timeline({ task, attempts }) {
-  const bars = attempts.map((one) => ({ ...one, kind: "bad" }));
-  const running = task.status === "running";
-  if (task.attempt > attempts.length && task.started_unix_ns && (running || task.status === "succeeded")) {
-    bars.push({ number: task.attempt, worker: "", started_unix_ns: task.started_unix_ns,
-      ended_unix_ns: task.finished_unix_ns ?? String(BigInt(Date.now()) * 1_000_000n),
-      outcome: running ? "running" : "succeeded", message: "", kind: running ? "live" : "good" });
+function Attempts({ task, attempts, showLog }) {
+  const all = attempts.map((one) => ({ ...one, level: "bad" })).reverse();
+  if (["running", "succeeded"].includes(task.status) && task.started_unix_ns) {
+    all.unshift({ number: task.attempt, worker: task.worker, outcome: task.status, level: "good",
+      started_unix_ns: task.started_unix_ns, ended_unix_ns: task.finished_unix_ns ?? nanos(Date.now()) });
   }
-  if (!bars.length) return html`<p class="dim">None yet.</p>`;
-  const first = millis(task.created_unix_ns);
-  const span = Math.max(1, Math.max(...bars.map((one) => millis(one.ended_unix_ns))) - first);
-  const at = (ns) => ((millis(ns) - first) / span) * 100;
-  return html`<div class="timeline">${bars.map((one) => html`<div key=${one.number}>
-    <div><b>${one.number}</b> ${one.outcome.replaceAll("_", " ")} after ${between(one.started_unix_ns, one.ended_unix_ns)} ${one.worker && html`<span class="dim">on ${one.worker}</span>`}</div>
-    <div class="bar" aria-hidden="true"><svg viewBox="0 0 100 1" preserveAspectRatio="none"><rect class=${one.kind} x=${at(one.started_unix_ns)} width=${Math.max(0.5, at(one.ended_unix_ns) - at(one.started_unix_ns))} height="1"/></svg></div>
-    ${one.message && html`<pre>${one.message}</pre>`}
-  </div>`)}</div>`;
+  if (!all.length) return null;
+  return html`<section class="card"><h2>Attempts</h2><div class="attempts">${all.map((one) => html`
+    <${Attempt} key=${one.number} task=${task} one=${one} showLog=${showLog}/>`)}</div></section>`;
+}
+
+function Attempt({ task, one, showLog }) {
+  const text = useTraceback(task, showLog && one) ?? one.message;
+  return html`<article>
+    <h3>Attempt ${one.number} <span class=${`badge ${one.level}`}>${words(one.outcome)}</span></h3>
+    <p class="dim"><${Time} ns=${one.started_unix_ns}/>, for ${between(one.started_unix_ns, one.ended_unix_ns)} ${one.worker && html`on <${Named} of="worker" name=${one.worker} pool=${task.pool}/>`}</p>
+    ${text && html`<${Traceback} text=${text}/>`}
+    <div class="row">${showLog && html`<button aria-label=${`Log of attempt ${one.number}`} onClick=${() => showLog(one.number)}>Log</button>`}
+      ${text && html`<${Copy} text=${text} label="Copy"/>`}</div>
+  </article>`;
 }
 
 function Graph({ task, parents, children }) {

@@ -1,132 +1,103 @@
-// Looking for tasks, and doing something to all that were found.
+// Searching for tasks. The filter lives in the address, so that it can be sent to somebody else.
+import { html, useState } from "../lib/preact.js";
+import { call } from "../api.js";
+import { Bulk } from "../bulk.js";
+import { instant, nanos, words } from "../format.js";
+import { usePoll, useTasks, useTitle } from "../hooks.js";
+import { ENDED, PENDING, to } from "../links.js";
+import { Missing, Trouble } from "../parts.js";
+import { TaskTable } from "../tables.js";
 
-import { html, useState } from "/console/lib/preact.js";
-import { call, query } from "/console/api.js";
-import { ago, count, pairs } from "/console/format.js";
-import { Missing, Status, Trouble, usePoll } from "/console/parts.js";
-
-const STATUSES = ["blocked", "scheduled", "ready", "running", "retrying", "succeeded", "failed",
-  "dead_lettered", "cancelled", "skipped", "missed", "shed"];
-const FIELDS = ["pool", "status", "kind", "key", "tag", "tenant", "schedule"];
+const STATUSES = [...PENDING, "running", ...ENDED];
+const LISTS = { kind: "Kind", pool: "Pool", tenant: "Tenant", key: "Exact key", tag: "Tag (name=value)" };
+const SINGLES = { schedule: "Schedule", resource: "Resource" };
+const TIMES = { since: "Ended since", before: "Ended before" };
+const FIELDS = ["text", ...Object.keys(LISTS), "signature", "status", ...Object.keys(SINGLES), ...Object.keys(TIMES)];
 const LIMIT = 50;
-const STEP = 1000;
 
-function listed(values) {
-  const found = {};
-  for (const field of FIELDS) found[field] = values.getAll(field);
-  return found;
+const isTime = (text) => !Number.isNaN(Date.parse(text));
+const forInput = (text) => new Date(Date.parse(text) - new Date(text).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
+
+// The same filter as a listing's query and as a bulk call's body. An unreadable time is passed on
+// and refused: dropping it would widen the filter.
+function requests({ pool, status, kind, key, tag, tenant, ...rest }) {
+  const time = ([text]) => (isTime(text) ? nanos(text) : text);
+  const common = { text: rest.text[0], signature: rest.signature[0], schedule: rest.schedule[0], resource: rest.resource[0],
+    ended_since_unix_ns: time(rest.since), ended_before_unix_ns: time(rest.before) };
+  const tags = Object.fromEntries(tag.map((text) => { const [name, ...value] = text.split("="); return [name, value.join("=")]; }));
+  return [{ ...common, pool, status, kind, key, tag, tenant }, { ...common, pools: pool, statuses: status, kinds: kind, keys: key, tags, tenants: tenant }];
 }
 
-function asFilter(given) {
-  const tags = Object.fromEntries(given.tag.map((text) => {
-    const at = text.indexOf("=");
-    return at < 0 ? [text, ""] : [text.slice(0, at), text.slice(at + 1)];
-  }));
-  return { pools: given.pool, statuses: given.status, kinds: given.kind, keys: given.key, tags,
-    tenants: given.tenant, schedule: given.schedule[0] ?? "" };
+function described(field, values) {
+  if (field in TIMES) return `ended ${field} ${isTime(values[0]) ? instant(nanos(values[0])) : values[0]}`;
+  return `${field === "signature" ? "error" : field}: ${(field === "status" ? values.map(words) : values).join(", ")}`;
 }
 
-export function Tasks({ values, may }) {
-  const given = listed(values);
-  const after = values.get("after") ?? "";
-  const asked = { ...given, limit: LIMIT, after, newest_first: true };
-  const filter = asFilter(given);
-  const [page, error, again] = usePoll(`/v1/tasks${query(asked)}`, after ? 0 : 3000);
-  function search(event) {
+export function Tasks({ who, values }) {
+  const given = Object.fromEntries(FIELDS.map((field) => [field, values.getAll(field).filter(Boolean)]));
+  const after = values.get("after");
+  const [listing, filter] = requests(given);
+  const [page, error, again] = useTasks({ ...listing, after, newest_first: true }, LIMIT, after ? 0 : 3000);
+  const active = FIELDS.filter((field) => given[field].length).map((field) => [field, described(field, given[field])]);
+  useTitle(...active.map(([, text]) => text), "Tasks");
+  return html`
+    <div class="head"><h1>Tasks</h1><${Bulk} key=${to.tasks(given)} filter=${filter} done=${again}/></div>
+    <${Search} key=${to.tasks(given)} given=${given} who=${who} tasks=${page?.tasks ?? []}/>
+    ${active.length > 0 && html`<p class="chips">${active.map(([field, text]) => html`
+      <a class="badge tag" href=${to.tasks({ ...given, [field]: [] })} aria-label=${`Remove filter ${text}`}>${text} ×</a>`)}<a href="#/tasks">Clear</a></p>`}
+    <${Trouble} error=${error}/>
+    <${Missing} shards=${page?.unavailable_shards}/>
+    ${!(error && !page?.tasks.length) && html`<section class="card">
+      <${TaskTable} page=${page}/>
+      <div class="pager">
+        ${after && html`<a href=${to.tasks(given)}>Newest</a>`}
+        ${page?.searching ? page.tasks.length > 0 && html`<span class="dim">Searching on…</span>`
+          : page?.next_after && html`<a href=${to.tasks({ ...given, after: page.next_after })}>Older</a>`}
+      </div>
+    </section>`}`;
+}
+
+// Names to offer for each field: the server's if the role may ask, and those of the tasks shown.
+function useKnown(mayAsk, tasks) {
+  const [load] = usePoll(mayAsk && "/v1/load?limit=200", 0);
+  const [pools] = usePoll(mayAsk && "/v1/pools", 0);
+  const [schedules] = usePoll(mayAsk && "/v1/schedules", 0);
+  const names = (all) => all?.map((one) => one.name);
+  const known = { kind: load?.kinds, tenant: load?.tenants.map((one) => one.tenant), resource: names(load?.resources), pool: names(pools?.pools), schedule: names(schedules?.schedules) };
+  return (field) => [...new Set([...(known[field] ?? []), ...tasks.map((task) => task[field])])].filter(Boolean).sort();
+}
+
+function Search({ given, who, tasks }) {
+  const [open, setOpen] = useState(false);
+  const known = useKnown(open && who.role === "admin", tasks);
+  async function search(event) {
     event.preventDefault();
     const form = new FormData(event.target);
     const next = Object.fromEntries(FIELDS.map((field) => [field, form.getAll(field).map((text) => text.trim()).filter(Boolean)]));
-    const id = form.get("id").trim();
-    location.hash = /^\d+$/.test(id) ? `#/task/${id}` : `#/tasks${query(next)}`;
+    for (const field of Object.keys(TIMES)) next[field] = next[field].map((text) => new Date(text).toISOString());
+    // "#42" is always an id. Long numbers are tried as one; short ones are more often part of a key.
+    const [, sign, digits] = /^(#?)(\d{1,20})$/.exec(next.text[0] ?? "") ?? [];
+    const isId = sign || (digits?.length > 9 && await call(`/v1/tasks/${digits}`).catch(() => null));
+    location.hash = isId ? to.task(digits) : to.tasks({ ...next, signature: given.signature });
   }
-  return html`
-    <h1>Tasks</h1>
-    <form class="card" onSubmit=${search} key=${location.hash}>
-      <div class="row">
-        <label>Id<input name="id" inputmode="numeric" size="20"/></label>
-        <label>Key<input name="key" value=${given.key[0] ?? ""}/></label>
-        <label>Status<select name="status"><option value="">any</option>${STATUSES.map((status) => html`
-          <option key=${status} value=${status} selected=${given.status.includes(status)}>${status.replace("_", " ")}</option>`)}</select></label>
-        <label>Pool<input name="pool" value=${given.pool[0] ?? ""} size="12"/></label>
-        <label>Kind<input name="kind" value=${given.kind[0] ?? ""} size="12"/></label>
-        <label>Tag (name=value)<input name="tag" value=${given.tag[0] ?? ""} size="14"/></label>
-        <label>Tenant<input name="tenant" value=${given.tenant[0] ?? ""} size="10"/></label>
-        <label>Schedule<input name="schedule" value=${given.schedule[0] ?? ""} size="12"/></label>
-        <button class="main">Search</button>
-        <a href="#/tasks">Clear</a>
+  return html`<form role="search" onSubmit=${search}>
+    <div class="row tight">
+      <input class="grow" type="search" name="text" aria-label="Search" placeholder="Part of a key, kind, tag or message, or #id" defaultValue=${given.text[0] ?? ""}/>
+      <button type="button" aria-expanded=${String(open)} aria-controls="filters" onClick=${() => setOpen(!open)}>Filters</button>
+      <button class="main">Search</button>
+    </div>
+    <div class="card" id="filters" hidden=${!open}>
+      <fieldset><legend>Status</legend>${STATUSES.map((status) => html`
+        <label><input type="checkbox" name="status" value=${status} defaultChecked=${given.status.includes(status)}/> ${words(status)}</label>`)}</fieldset>
+      <div class="fields">
+        ${Object.entries({ ...LISTS, ...SINGLES }).map(([field, label]) => html`
+          ${(field in LISTS ? [...given[field], ""] : [given[field][0] ?? ""]).map((value) => html`
+            <label>${label}<input name=${field} list=${`known-${field}`} autocomplete="off" autocapitalize="off" defaultValue=${value}/></label>`)}
+          <datalist id=${`known-${field}`}>${known(field).map((name) => html`<option value=${name}/>`)}</datalist>`)}
+        ${Object.entries(TIMES).map(([field, label]) => html`
+          <label>${label}<input type="datetime-local" name=${field} defaultValue=${isTime(given[field][0]) ? forInput(given[field][0]) : ""}/></label>`)}
       </div>
-    </form>
-    <${Trouble} error=${error}/>
-    <${Missing} shards=${page?.unavailable_shards}/>
-    ${may && html`<${Bulk} key=${JSON.stringify(filter)} filter=${filter} done=${again}/>`}
-    <section class="card wide" tabindex="0">
-      <table aria-label="Tasks, newest first">
-        <thead><tr><th>Id</th><th>Status</th><th>Kind</th><th>Pool</th><th>Key</th><th class="number">Attempt</th><th>Created</th><th>Message</th></tr></thead>
-        <tbody>${(page?.tasks ?? []).map((task) => html`<tr key=${task.id}>
-          <td><a class="mono" href=${`#/task/${task.id}`}>${task.id}</a></td>
-          <td><${Status} of=${task.status}/></td>
-          <td class="text">${task.kind}</td>
-          <td>${task.pool}</td>
-          <td class="text">${task.key ?? ""} ${pairs(task.tags).map((pair) => html`<span class="badge" key=${pair}>${pair}</span> `)}</td>
-          <td class="number">${task.attempt}/${task.max_attempts}</td>
-          <td class="short">${ago(task.created_unix_ns)}</td>
-          <td class="text">${task.message ?? (task.waiting_for ?? []).join("; ")}</td>
-        </tr>`)}</tbody>
-      </table>
-      ${page && !page.tasks.length && html`<p class="dim">${page.next_after ? "Nothing on this page; there may be more further on." : "No tasks."}</p>`}
-      <p class="row">
-        ${after && html`<a href=${`#/tasks${query(given)}`}>Newest</a>`}
-        ${page?.next_after && html`<a href=${`#/tasks${query({ ...given, after: page.next_after })}`}>Older</a>`}
-      </p>
-    </section>`;
-}
-
-// Counts first what a bulk call would change, then does it page by page. Its key is the filter: what
-// was counted for one must not be done to what another one finds.
-function Bulk({ filter, done }) {
-  const [plan, setPlan] = useState(null);
-  const [note, setNote] = useState(null);
-  async function run(action, dry) {
-    let matched = 0;
-    let changed = 0;
-    let after = "0";
-    do {
-      const step = await call("/v1/bulk", { method: "POST", body: { action, filter, after, limit: STEP, dry_run: dry } });
-      matched += step.matched;
-      changed += step.changed;
-      after = step.next_after;
-      if (!dry) setNote({ kind: "", text: `${count(changed)} changed so far…` });
-    } while (after);
-    return { matched, changed };
-  }
-  async function preview(action) {
-    setNote({ kind: "", text: "Counting…" });
-    setPlan(null);
-    try {
-      const { matched } = await run(action, true);
-      setPlan({ action, matched });
-      setNote(null);
-    } catch (error) {
-      setNote({ kind: "bad", text: error.message });
-    }
-  }
-  async function go() {
-    const { action } = plan;
-    setPlan(null);
-    try {
-      const { changed } = await run(action, false);
-      setNote({ kind: "good", text: `${count(changed)} tasks ${action === "cancel" ? "cancelled" : "put back"}.` });
-      done();
-    } catch (error) {
-      setNote({ kind: "bad", text: error.message });
-    }
-  }
-  return html`<div class="row">
-    <button onClick=${() => preview("retry")}>Retry all found…</button>
-    <button class="danger" onClick=${() => preview("cancel")}>Cancel all found…</button>
-    ${note && html`<span class=${`note ${note.kind}`} role="status">${note.text}</span>`}
-    ${plan && html`<span class="note warn" role="status">${count(plan.matched)} tasks were found. ${plan.action === "cancel" ? "Those that have not ended would be cancelled." : "Those that ended without success would be put back."}
-      <button class="danger" disabled=${!plan.matched} onClick=${go}>${plan.action === "cancel" ? "Cancel" : "Retry"} them</button>
-      <button onClick=${() => setPlan(null)}>Leave them</button></span>`}
-  </div>`;
+      <button class="main">Apply</button>
+    </div>
+  </form>`;
 }

@@ -1,0 +1,135 @@
+// What needs a person: failures by cause, and whatever keeps tasks from running.
+import { html } from "./lib/preact.js";
+import { call, query } from "./api.js";
+import { count, counted, millis, nanos, seconds } from "./format.js";
+import { useLoad, usePoll } from "./hooks.js";
+import { FAILURES, Link, to } from "./links.js";
+import { Choice, Time, Trouble } from "./parts.js";
+
+const PERIODS = [[1, "1 hour"], [6, "6 hours"], [24, "24 hours"], [168, "7 days"]];
+const LONG_WAIT_S = 60;
+const FAILURES_MAX = 50_000;
+const SHOWN = 6;
+
+function merge(groups, one) {
+  const key = JSON.stringify([one.kind, one.signature]);
+  const known = groups.get(key) ?? { ...one, key, count: 0, tenants: new Map() };
+  groups.set(key, known);
+  known.count += one.count;
+  if (millis(one.first_unix_ns) < millis(known.first_unix_ns)) known.first_unix_ns = one.first_unix_ns;
+  if (millis(one.last_unix_ns) > millis(known.last_unix_ns)) Object.assign(known, { last_unix_ns: one.last_unix_ns, example: one.example });
+  for (const [tenant, tasks] of Object.entries(one.tenants)) known.tenants.set(tenant, (known.tenants.get(tenant) ?? 0) + tasks);
+}
+
+function useFailures(hours, pool) {
+  return useLoad(hours && `${hours}/${pool}`, async (signal, showPartial) => {
+    const since = new Date(Math.floor(Date.now() / 60_000 - hours * 60) * 60_000).toISOString();
+    const groups = new Map();
+    let [after, total, result] = [null, 0, null];
+    do {
+      const page = await call(`/v1/failures${query({ pool, after, limit: 1000, newest_first: true, ended_since_unix_ns: nanos(since) })}`, { signal });
+      for (const one of page.groups) { merge(groups, one); total += one.count; }
+      after = page.next_after;
+      result = { since, total, more: Boolean(after), groups: [...groups.values()].sort((a, b) => b.count - a.count) };
+      showPartial(result);
+    } while (after && total < FAILURES_MAX);
+    return result;
+  }, 10_000);
+}
+
+function Item({ level = "warn", label, href, title, children }) {
+  return html`<li><span class=${`badge ${level}`}>${label}</span><div>
+    ${href ? html`<${Link} href=${href}>${title}<//>` : title}<div class="dim">${children}</div></div></li>`;
+}
+
+function Failure({ group, since, pool }) {
+  const filter = { kind: group.kind, signature: group.signature, status: FAILURES, since, pool };
+  const tenants = [...group.tenants].sort((a, b) => b[1] - a[1]);
+  return html`<${Item} level="bad" label=${`${count(group.count)} failed`} href=${to.tasks(filter)} title=${html`<b>${group.kind}</b>: ${group.example}`}>
+    since <${Time} ns=${group.first_unix_ns}/>, last <${Time} ns=${group.last_unix_ns} relative/>
+    ${tenants.length > 0 && (tenants[0][1] === group.count ? " · only tenant" : ` · ${counted(tenants.length, "tenant")}:`)}
+    ${tenants.slice(0, 3).map(([tenant, tasks]) => html` <${Link} href=${to.tasks({ ...filter, tenant })}>${tenant}<//> (${count(tasks)})`)}
+  <//>`;
+}
+
+function poolItems({ name, ready, retrying, paused, capacity, oldest_ready_s: oldest, waiting_for: reasons = [] }) {
+  const unserved = reasons.some((reason) => /^(label |kind |no worker )/.test(reason));
+  const problem = paused ? "is paused" : !capacity ? "has no workers" : unserved ? "has no suitable worker" : oldest >= LONG_WAIT_S && "is behind";
+  return [
+    ready > 0 && problem && html`<${Item} level=${!capacity || unserved ? "bad" : "warn"} label=${`${count(ready)} waiting`} href=${to.tasks({ pool: name, status: "ready" })} title=${`Pool ${name} ${problem}`}>
+      The oldest has waited ${seconds(Math.ceil(oldest))}${reasons.length > 0 && ` (${reasons.join("; ")})`}. <${Link} href=${to.pool(name)}>Show the pool<//><//>`,
+    retrying > 0 && html`<${Item} label=${`${count(retrying)} retrying`} href=${to.tasks({ pool: name, status: "retrying" })} title=${`Attempts failed in pool ${name}`}/>`,
+  ];
+}
+
+// A resource with a counter per value shows their sums and is no limit itself.
+export const isSum = (one, all) => one.per_value && !all.some((other) => other.per_value && one.name.startsWith(`${other.name}:`));
+
+function limitItem(one, _, all) {
+  const isSemaphore = one.kind === "semaphore";
+  if (!one.waiting || isSum(one, all) || (isSemaphore ? one.held < one.permits : one.tokens >= 1)) return null;
+  return html`<${Item} label=${`${count(one.waiting)} waiting`} href=${to.tasks({ resource: one.name, status: "ready" })} title=${`Limit ${one.name} is used up`}>
+    ${isSemaphore ? `${one.held} of ${one.permits} permits are held` : `It allows ${one.rate} tokens a second`}. <${Link} href=${to.resource(one.name)}>Show the limit<//><//>`;
+}
+
+// Why a schedule did not run since then, or null.
+export function missed(one, sinceMs) {
+  if (one.paused && one.next_unix_ns && millis(one.next_unix_ns) < Date.now()) return html`It is paused, and was due at <${Time} ns=${one.next_unix_ns}/>.`;
+  if (one.skipped_unix_ns && millis(one.skipped_unix_ns) >= sinceMs) return html`Skipped at <${Time} ns=${one.skipped_unix_ns}/>: ${one.skip_reason}.`;
+  return null;
+}
+
+function serverItems(one, _, all) {
+  const item = (title, text) => html`<${Item} label="server" href="#/servers" title=${`${one.name} ${title}`}>${text}<//>`;
+  const hasStandby = all.some((other) => other.shard === one.shard && !other.leader && !other.blocker);
+  return [
+    one.blocker && !hasStandby && item("cannot take over", one.blocker),
+    !one.blocker && one.differing.length > 0 && item("has other settings than its leader", one.differing.join(", ")),
+    !one.blocker && one.restart_required.length > 0 && item("needs a restart", one.restart_required.join(", ")),
+  ];
+}
+
+function outboxItem(one) {
+  const problem = one.error || (one.refused > 0 && `${counted(one.refused, "row")} refused: ${one.refused_rows[0]?.message}`)
+    || (one.oldest_s >= LONG_WAIT_S && `${counted(one.waiting, "row")} waiting, the oldest for ${seconds(one.oldest_s)}`);
+  return problem && html`<${Item} level="bad" label="outbox" title=${`Outbox ${one.name} holds tasks back`}>${problem}<//>`;
+}
+
+function Items({ items, noun }) {
+  if (!items.length) return null;
+  return html`<ul class="items">${items.slice(0, SHOWN)}</ul>
+    ${items.length > SHOWN && html`<details><summary>${counted(items.length - SHOWN, `more ${noun}`)}</summary><ul class="items">${items.slice(SHOWN, 200)}</ul></details>`}`;
+}
+
+// For all pools, or for the one named `pool`.
+export function Attention({ who, values, pools, resources = [], pool }) {
+  const hours = PERIODS.find(([one]) => String(one) === values.get("hours"))?.[0] ?? 24;
+  const isAdmin = who.role === "admin";
+  const [failures, failuresError] = useFailures(isAdmin && hours, pool);
+  const [schedules, schedulesError] = usePoll("/v1/schedules", 10_000);
+  const [servers, serversError] = usePoll(!pool && "/v1/servers", 15_000);
+  const [outboxes] = usePoll(!pool && isAdmin && !who.pools && "/v1/outboxes", 15_000);
+  const scheduleItem = (one) => {
+    const why = (!pool || one.pool === pool) && missed(one, Date.now() - hours * 3_600_000);
+    return why && html`<${Item} label="missed" href=${to.schedule(one.name, one.pool)} title=${`Schedule ${one.name} did not run`}>${why}<//>`;
+  };
+  const sections = Object.entries({
+    "failure group": failures?.groups.map((group) => html`<${Failure} key=${group.key} group=${group} since=${failures.since} pool=${pool}/>`),
+    "pool problem": pools?.flatMap(poolItems),
+    limit: resources.map(limitItem),
+    schedule: schedules?.schedules.map(scheduleItem),
+    "server problem": servers?.servers.flatMap(serverItems),
+    "outbox problem": outboxes?.outboxes.map(outboxItem),
+  }).map(([noun, items = []]) => ({ noun, items: items.filter(Boolean) }));
+  const error = failuresError ?? schedulesError ?? serversError;
+  const isKnown = pools && schedules && (!isAdmin || failures?.more === false);
+  const choose = (chosen) => { location.hash = `${pool ? "#/pool" : "#/"}${query({ name: pool, hours: chosen })}`; };
+  return html`<section class="card" aria-label="Needs attention">
+    <div class="head"><h2>Needs attention</h2><${Choice} label="Last" value=${hours} options=${PERIODS} onChange=${choose}/></div>
+    <${Trouble} error=${error}/>
+    ${sections.map((one) => html`<${Items} key=${one.noun} ...${one}/>`)}
+    ${failures?.more && html`<p class="dim">Counted the newest ${counted(failures.total, "failure")}; there may be more.</p>`}
+    ${!error && sections.every((one) => !one.items.length) && (isKnown ? html`<p class="note good">Nothing needs attention.</p>` : html`<p class="dim">Checking…</p>`)}
+    ${!isAdmin && html`<p class="dim">Your role cannot list tasks, so failures are not shown.</p>`}
+  </section>`;
+}

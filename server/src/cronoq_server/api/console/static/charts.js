@@ -1,0 +1,87 @@
+// The last hours as charts, from the samples that the server keeps.
+import { html, useEffect, useMemo, useRef, useState } from "./lib/preact.js";
+import { count, millis, rate, seconds, words } from "./format.js";
+import { usePoll } from "./hooks.js";
+import { Choice, Trouble } from "./parts.js";
+
+const COLORS = ["#3d6fe0", "#d9822b", "#2a9d6f", "#b04fc4", "#c94f4f", "#5a8a9e", "#8a7a2b", "#6b6bd6"];
+const STATUS_COLORS = { succeeded: 2, failed: 4, dead_lettered: 3, cancelled: 5, skipped: 6, missed: 1, shed: 7 };
+const SPANS = [[600, "10 minutes"], [3600, "1 hour"], [21_600, "6 hours"], [86_400, "24 hours"]];
+const HEIGHT = 180;
+const clock = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+const sum = (values) => values.reduce((a, b) => a + b, 0);
+
+function lines(pools) {
+  const second = (point) => millis(point.at_unix_ns) / 1000;
+  const at = [...new Set(pools.flatMap((one) => one.points.map(second)))].sort((a, b) => a - b);
+  const tables = pools.map((one) => ({ label: one.pool, points: new Map(one.points.map((point) => [second(point), point])) }));
+  const byPool = (field) => {
+    const all = tables.map(({ label, points }) => ({ label, values: at.map((time) => points.get(time)?.[field] ?? null) }));
+    if (all.length > COLORS.length) all.sort((a, b) => sum(b.values) - sum(a.values));
+    return all.slice(0, COLORS.length).map((one, index) => ({ ...one, color: COLORS[index] }));
+  };
+  const ended = Object.entries(STATUS_COLORS).map(([status, color]) => ({
+    label: words(status),
+    color: COLORS[color],
+    values: at.map((time) => sum(tables.map(({ points }) => points.get(time)?.ended[status] ?? 0))),
+  })).filter((one, index) => index === 0 || sum(one.values) > 0);
+  return { at, ended, started: byPool("started"), wait: byPool("wait_s"), pending: byPool("pending") };
+}
+
+export function Charts({ pool }) {
+  const [span, setSpan] = useState(3600);
+  const [view, error] = usePoll(`/v1/history?span_s=${span}`, 5000);
+  const data = useMemo(() => lines((view?.pools ?? []).filter((one) => !pool || one.pool === pool)), [view, pool]);
+  return html`
+    <div class="head"><h2>History</h2><${Choice} label="Period" value=${span} options=${SPANS} onChange=${setSpan}/></div>
+    <${Trouble} error=${error}/>
+    <div class="grid">
+      <${Chart} title="Attempts started" at=${data.at} series=${data.started} format=${rate}/>
+      <${Chart} title="Tasks ended" at=${data.at} series=${data.ended} format=${rate}/>
+      <${Chart} title="Mean wait before a start" at=${data.at} series=${data.wait} format=${seconds}/>
+      <${Chart} title="Backlog" at=${data.at} series=${data.pending} format=${count}/>
+    </div>`;
+}
+
+const shade = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
+
+function Chart({ title, at, series, format }) {
+  const place = useRef(null);
+  const plot = useRef(null);
+  const [pointed, setPointed] = useState(null);
+  const data = [at, ...series.map((one) => one.values)];
+  useEffect(() => {
+    const box = place.current;
+    const axis = { stroke: () => shade("--dim"), grid: { stroke: () => shade("--line"), width: 1 }, ticks: { show: false } };
+    const chart = new uPlot({
+      width: box.clientWidth || 400,
+      height: HEIGHT,
+      cursor: { drag: { x: false, y: false }, y: false },
+      legend: { show: false },
+      hooks: { setCursor: [(self) => setPointed(self.cursor.idx)] },
+      scales: {
+        x: { range: (self) => { const last = self.data[0].at(-1) ?? Date.now() / 1000; return [Math.min(self.data[0][0] ?? last, last - 300), last]; } },
+        y: { range: (_, low, high) => [0, high > 0 ? high * 1.1 : 1] },
+      },
+      axes: [
+        { ...axis, size: 28, space: 70, incrs: [60, 120, 300, 600, 1800, 3600, 7200, 14_400, 43_200], values: (_, ticks) => ticks.map((tick) => clock.format(tick * 1000)) },
+        { ...axis, size: 64, values: (_, ticks) => ticks.map(format) },
+      ],
+      series: [{}, ...series.map((one) => ({ stroke: one.color, width: 2, points: { show: (self) => self.data[0].length < 3 } }))],
+    }, data, box);
+    plot.current = chart;
+    const watch = new ResizeObserver(() => chart.setSize({ width: box.clientWidth, height: HEIGHT }));
+    const redraw = () => chart.redraw();
+    watch.observe(box);
+    window.addEventListener("cronoq-theme", redraw);
+    return () => { watch.disconnect(); window.removeEventListener("cronoq-theme", redraw); chart.destroy(); };
+  }, [series.map((one) => one.label).join("\n")]);
+  useEffect(() => { plot.current.setData(data); }, [series]);
+  const summary = series.map((one) => `${one.label} now ${format(one.values.at(-1) ?? 0)}, at most ${format(Math.max(0, ...one.values))}`).join("; ");
+  return html`<section class="card">
+    <h3>${title} ${at[pointed] && html`<span class="dim">at ${clock.format(at[pointed] * 1000)}</span>`}</h3>
+    <div class="chart" ref=${place} role="img" aria-label=${`${title}: ${summary || "no data"}`}></div>
+    <div class="legend" aria-hidden="true">${series.map((one) => html`<span key=${one.label}>
+      <i ref=${(element) => { if (element) element.style.background = one.color; }}></i>${one.label} <b>${format(one.values.at(pointed ?? -1) ?? 0)}</b></span>`)}</div>
+  </section>`;
+}

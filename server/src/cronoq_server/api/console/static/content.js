@@ -1,0 +1,66 @@
+// What users wrote: payloads, outputs and errors. Always as text.
+import { html, useMemo, useState } from "./lib/preact.js";
+import { counted } from "./format.js";
+import { exceptions } from "./frames.js";
+
+const SHOWN_MAX = 100_000;
+
+// A JSON answer carries contents in one of three fields, by what they are.
+export function textOf(holder, field) {
+  if (holder[field] !== undefined) return JSON.stringify(holder[field], null, 2);
+  return holder[`${field}_text`] ?? holder[`${field}_base64`] ?? "";
+}
+
+// Bytes without a type are mostly text all the same.
+function decoded(base64) {
+  try {
+    return new TextDecoder("utf-8", { fatal: true }).decode(Uint8Array.from(atob(base64), (one) => one.charCodeAt(0)));
+  } catch {
+    return null;
+  }
+}
+
+export function Content({ of, field }) {
+  const base64 = of[`${field}_base64`];
+  const found = base64 === undefined ? null : decoded(base64);
+  const text = found ?? textOf(of, field);
+  if (!text) return html`<p class="dim">Empty.</p>`;
+  return html`${base64 !== undefined && found === null && html`<p class="dim">Binary; shown in base64.</p>`}
+    <pre tabindex="0">${text.slice(0, SHOWN_MAX)}</pre>${text.length > SHOWN_MAX && html`<p class="dim">Truncated.</p>`}`;
+}
+
+async function copy(text) {
+  try {
+    await navigator.clipboard.writeText(text);
+    return true;
+  } catch {
+    // Pages served over plain HTTP have no clipboard API.
+    const focused = document.activeElement;
+    const field = Object.assign(document.createElement("textarea"), { value: text, className: "unseen" });
+    focused.after(field);
+    field.select();
+    const done = document.execCommand("copy");
+    field.remove();
+    focused.focus();
+    return done;
+  }
+}
+
+export function Copy({ text, label }) {
+  const [said, setSaid] = useState(null);
+  async function click() {
+    setSaid(await copy(text) ? "Copied" : "Could not copy");
+    setTimeout(() => setSaid(null), 2000);
+  }
+  return html`<button aria-live="polite" onClick=${click}>${said ?? label}</button>`;
+}
+
+const Frame = ({ place, code }) => html`<div class="frame"><span class="dim">${place}</span>${code.map((line) => `\n${line}`)}</div>`;
+
+export function Traceback({ text }) {
+  const found = useMemo(() => exceptions(text), [text]);
+  return html`<div class="traceback">${found.map(({ message, frames }, index) => html`
+    <div class="message">${index > 0 && html`<span class="dim">Caused by </span>`}${message}</div>
+    ${frames.slice(0, 1).map(Frame)}
+    ${frames.length > 1 && html`<details><summary>${counted(frames.length - 1, "more frame")}</summary>${frames.slice(1).map(Frame)}</details>`}`)}</div>`;
+}

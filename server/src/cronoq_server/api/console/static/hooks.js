@@ -1,0 +1,70 @@
+// Loading data while a page is looked at.
+import { useCallback, useEffect, useRef, useState } from "./lib/preact.js";
+import { call, query } from "./api.js";
+
+// A slow load is repeated less often, so that no tab keeps the server busy.
+const REST_FACTOR = 10;
+const REST_MAX_MS = 120_000;
+
+// Runs `load(signal, showPartial)` again and again, never two at a time and not while the tab is
+// hidden. Returns [value, error, reload]. A new key drops the old value; a false one loads nothing.
+export function useLoad(key, load, everyMs) {
+  const [state, setState] = useState({});
+  const again = useRef(() => {});
+  useEffect(() => {
+    if (!key) return undefined;
+    let control = null;
+    let timer = 0;
+    let loaded = false;
+    const stop = () => { clearTimeout(timer); control?.abort(); };
+    async function run() {
+      stop();
+      if (document.hidden && loaded) return;
+      control = new AbortController();
+      const { signal } = control;
+      const show = (value) => { if (!signal.aborted) setState({ key, value }); };
+      const began = performance.now();
+      let rest = everyMs;
+      try {
+        show(await load(signal, loaded ? () => {} : show));
+        loaded = true;
+        rest = Math.max(everyMs, Math.min(REST_MAX_MS, REST_FACTOR * (performance.now() - began)));
+      } catch (error) {
+        if (!signal.aborted) setState((old) => ({ key, value: old.key === key ? old.value : null, error }));
+      }
+      if (!signal.aborted && everyMs) timer = setTimeout(run, rest);
+    }
+    again.current = run;
+    run();
+    document.addEventListener("visibilitychange", run);
+    return () => { stop(); document.removeEventListener("visibilitychange", run); };
+  }, [key, everyMs]);
+  const { value = null, error = null } = state.key === key ? state : {};
+  return [value, error, useCallback(() => again.current(), [])];
+}
+
+export function usePoll(path, everyMs) {
+  return useLoad(path, (signal) => call(path, { signal }), everyMs);
+}
+
+// Up to `limit` tasks. Pages may be short or empty, so their cursors are followed until it is full.
+export function useTasks(filter, limit, everyMs) {
+  return useLoad(filter && `tasks${query(filter)}`, async (signal, showPartial) => {
+    let found = { tasks: [], next_after: filter.after, unavailable_shards: [] };
+    do {
+      showPartial({ ...found, searching: true });
+      const page = await call(`/v1/tasks${query({ ...filter, after: found.next_after, limit: limit - found.tasks.length })}`, { signal });
+      found = {
+        tasks: [...found.tasks, ...page.tasks],
+        next_after: page.next_after,
+        unavailable_shards: [...new Set([...found.unavailable_shards, ...page.unavailable_shards])],
+      };
+    } while (found.next_after && found.tasks.length < limit);
+    return found;
+  }, everyMs);
+}
+
+export function useTitle(...parts) {
+  const title = [...parts, "cronoq"].filter(Boolean).join(" · ");
+  useEffect(() => { document.title = title; }, [title]);
+}

@@ -1,0 +1,30 @@
+// Addresses of pages, and links that turn into plain text where the visitor's role has no access.
+import { createContext, html, useContext } from "./lib/preact.js";
+import { query } from "./api.js";
+
+export const Allowed = createContext([]);
+export const FAILURES = ["failed", "dead_lettered", "missed", "shed"];
+export const ENDED = ["succeeded", ...FAILURES, "cancelled", "skipped"];
+export const PENDING = ["blocked", "scheduled", "ready", "retrying"];
+
+// Names go into the query: in a path, "." and ".." would not survive.
+export const to = {
+  task: (id) => `#/task/${id}`,
+  tasks: (filter) => `#/tasks${query(filter)}`,
+  pool: (name) => `#/pool${query({ name })}`,
+  worker: (name, pool) => `#/workers${query({ name, pool })}`,
+  schedule: (open, pool) => `#/schedules${query({ open, pool })}`,
+  tenant: (text) => `#/tenants${query({ text })}`,
+  resource: (text) => `#/resources${query({ text })}`,
+};
+
+export function Link({ href, label, children }) {
+  const page = href.slice(2).split(/[/?]/)[0];
+  return useContext(Allowed).includes(page) ? html`<a href=${href} aria-label=${label}>${children}</a>` : html`<span>${children}</span>`;
+}
+
+// A name as a link to its page; `of` is a key of `to`, or "kind".
+export function Named({ of, name, pool }) {
+  if (!name) return null;
+  return html`<${Link} href=${of === "kind" ? to.tasks({ kind: name }) : to[of](name, pool)}>${name}<//>`;
+}

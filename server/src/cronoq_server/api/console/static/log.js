@@ -1,0 +1,107 @@
+// A task's log and live output, followed by long polling: EventSource could not send the token.
+import { html, useEffect, useLayoutEffect, useRef, useState } from "./lib/preact.js";
+import { call, query } from "./api.js";
+import { Copy, Traceback } from "./content.js";
+import { counted } from "./format.js";
+import { ENDED } from "./links.js";
+import { Choice, Time, Trouble } from "./parts.js";
+
+const KEPT = { log: 1000, live: 10_000 };
+const LEVELS = ["debug", "info", "warning", "error"].map((level) => [level, level]);
+const CAPTURE = `Python      logging.getLogger().addHandler(cronoq.LogHandler())
+Go          slog.SetDefault(slog.New(cronoq.LogHandler(handler)))
+TypeScript  captureConsole()
+Rust        tracing_subscriber::registry().with(cronoq::log_layer()).init()`;
+const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
+
+function useFeed(task, feed, filter) {
+  const [state, setState] = useState({});
+  const isLive = useRef(false);
+  isLive.current = !ENDED.includes(task.status);
+  useEffect(() => {
+    const control = new AbortController();
+    const { signal } = control;
+    let [entries, after, ended] = [null, null, false];
+    async function read() {
+      // Lines of a level may lie anywhere, so a filtered log is read from its start.
+      const from = after ? { after } : { last: !filter.level && KEPT[feed] };
+      // A browser has six connections per server: only a feed in use may hold one open.
+      const page = await call(`/v1/tasks/${task.id}/${feed}${query({ ...filter, ...from, wait_s: entries?.length ? 5 : 0 })}`, { signal });
+      entries = [...(entries ?? []), ...page.entries].slice(-KEPT[feed]);
+      [after, ended] = [page.next_after, Boolean(page.ended)];
+      if (!signal.aborted) setState({ entries });
+      return page.more ? 0 : page.entries.length ? 200 : 1000;
+    }
+    (async () => {
+      setState({});
+      while (!signal.aborted) {
+        try {
+          await pause(document.hidden || (ended && !isLive.current) ? 500 : await read());
+        } catch (error) {
+          if (signal.aborted) return;
+          setState({ entries, error });
+          if (error.reason === "unsupported" || [400, 403, 404].includes(error.status)) return;
+          await pause(2000);
+        }
+      }
+    })();
+    return () => control.abort();
+  }, [query(filter), task.max_attempts]); // a redrive raises max_attempts, and continues an ended feed
+  return state;
+}
+
+// Stays at its end while content is added, unless the reader has scrolled up.
+function Tail({ label, children }) {
+  const box = useRef(null);
+  const follows = useRef(true);
+  useLayoutEffect(() => { if (follows.current) box.current.scrollTop = box.current.scrollHeight; });
+  const scrolled = ({ target }) => { follows.current = target.scrollHeight - target.scrollTop - target.clientHeight < 8; };
+  return html`<div class="log" ref=${box} role="log" aria-live="off" aria-label=${label} tabindex="0" onScroll=${scrolled}>${children}</div>`;
+}
+
+export function Log({ task, attempt, setAttempt }) {
+  const [level, setLevel] = useState("debug");
+  const [failure, setFailure] = useState(null);
+  const filter = { attempt: attempt || "", level: level === "debug" ? "" : level };
+  const { entries, error } = useFeed(task, "log", filter);
+  const numbers = Array.from({ length: Math.min(task.attempt, 200) }, (_, index) => task.attempt - index);
+  async function download() {
+    try {
+      const answer = await call(`/v1/tasks/${task.id}/log${query({ ...filter, format: "text" })}`, { raw: true });
+      const href = URL.createObjectURL(await answer.blob());
+      Object.assign(document.createElement("a"), { href, download: `task-${task.id}${attempt ? `-attempt-${attempt}` : ""}.log` }).click();
+      setTimeout(() => URL.revokeObjectURL(href), 60_000);
+      setFailure(null);
+    } catch (problem) {
+      setFailure(problem);
+    }
+  }
+  return html`<section class="card" id="log" tabindex="-1">
+    <div class="head"><h2>Log</h2>
+      <${Choice} label="Attempt" value=${attempt} options=${[[0, "all"], ...numbers.map((one) => [one, one])]} onChange=${setAttempt}/>
+      <${Choice} label="Level" value=${level} options=${LEVELS} onChange=${setLevel}/>
+      <button disabled=${!entries?.length} onClick=${download}>Download</button></div>
+    ${error?.reason === "unsupported" ? html`<p class="dim">${error.message}</p>` : html`<${Trouble} error=${failure ?? error}/>`}
+    ${entries?.length === KEPT.log && html`<p class="dim">The last ${counted(KEPT.log, "line")}; the download has all.</p>`}
+    ${entries?.length > 0 && html`<${Tail} label="Log">${entries.map((line, index) => html`<div key=${line.position}>
+      ${line.attempt !== entries[index - 1]?.attempt && html`<div class="mark">Attempt ${line.attempt}</div>`}
+      ${line.missed > 0 && html`<div class="mark">${counted(line.missed, "line")} dropped</div>`}
+      <div class=${`line ${line.level}`}><${Time} ns=${line.at_unix_ns}/><b>${line.level}</b>
+        <div>${line.level === "error" && line.text.includes("\n") ? html`<${Traceback} text=${line.text}/><${Copy} text=${line.text} label="Copy"/>` : line.text}</div></div>
+    </div>`)}<//>`}
+    ${entries?.length === 0 && (query(filter) ? html`<p class="dim">No matching lines.</p>`
+      : html`<p class="dim">No lines. To see here what handlers log, add one line to the worker:</p><pre tabindex="0">${CAPTURE}</pre>`)}
+  </section>`;
+}
+
+function chunkText(chunk) {
+  const value = "value" in chunk ? chunk.value : chunk.text ?? `${chunk.base64}\n`;
+  return (chunk.missed ? "[…]" : "") + (typeof value === "string" ? value : `${JSON.stringify(value)}\n`);
+}
+
+export function LiveOutput({ task }) {
+  const { entries } = useFeed(task, "live", {});
+  if (!entries?.length) return null;
+  const start = Math.max(0, entries.findLastIndex((chunk) => chunk.first));
+  return html`<section class="card"><h2>Live output</h2><${Tail} label="Live output">${entries.slice(start).map(chunkText).join("")}<//></section>`;
+}

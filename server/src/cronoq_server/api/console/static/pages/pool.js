@@ -1,0 +1,35 @@
+// One pool: what is wrong with it, what its workers run, and what waits longest.
+import { html } from "../lib/preact.js";
+import { Attention } from "../attention.js";
+import { Charts } from "../charts.js";
+import { usePoll, useTasks, useTitle } from "../hooks.js";
+import { Link, to } from "../links.js";
+import { Missing, Trouble } from "../parts.js";
+import { PoolTable, TaskTable, WorkerTable } from "../tables.js";
+
+export function Pool({ who, values }) {
+  const name = values.get("name") ?? "";
+  const [view, error, again] = usePoll("/v1/pools", 2000);
+  const [workers] = usePoll("/v1/workers", 3000);
+  const pools = view?.pools.filter((one) => one.name === name);
+  useTitle(`Pool ${name}`);
+  return html`
+    <h1>Pool ${name}</h1>
+    <${Trouble} error=${error}/>
+    <${Missing} shards=${view?.unavailable_shards}/>
+    <section class="card"><${PoolTable} pools=${pools} who=${who} changed=${again}/></section>
+    ${pools?.length > 0 && html`
+      <${Attention} who=${who} values=${values} pools=${pools} pool=${name}/>
+      <section class="card"><h2>Workers</h2><${WorkerTable} workers=${workers?.workers.filter((one) => one.pool === name)}/></section>
+      ${who.role === "admin" && ["running", "ready"].map((status) => html`<${Oldest} filter=${{ pool: name, status }}/>`)}
+      <${Charts} pool=${name}/>`}`;
+}
+
+function Oldest({ filter }) {
+  const [page, error] = useTasks(filter, 5, 5000);
+  const label = `Oldest ${filter.status} tasks`;
+  return html`<section class="card">
+    <div class="head"><h2>${label}</h2><${Link} href=${to.tasks(filter)}>All ${filter.status} tasks<//></div>
+    <${Trouble} error=${error}/><${TaskTable} page=${page} label=${label}/>
+  </section>`;
+}

@@ -1,0 +1,98 @@
+// The tables that several pages show. On a phone, each row becomes a block with labelled cells.
+import { html } from "./lib/preact.js";
+import { count, pairs, seconds } from "./format.js";
+import { headline } from "./frames.js";
+import { Link, Named, PENDING, to } from "./links.js";
+import { Act, Meter, Status, Time } from "./parts.js";
+
+// `columns` are [heading, cell(row), class]; `rows` is absent while they load.
+export function Table({ label, columns, rows, id, empty }) {
+  if (!rows?.length) return html`<p class="dim">${rows ? empty : "Loading…"}</p>`;
+  const shown = columns.filter(Boolean);
+  return html`<div class="wide" tabindex="0" role="group" aria-label=${label}><table aria-label=${label}>
+    <thead><tr>${shown.map(([name, , kind]) => html`<th scope="col" class=${kind}>${name}</th>`)}</tr></thead>
+    <tbody>${rows.map((row) => html`<tr key=${id(row)}>${shown.map(([name, cell, kind]) => html`<td class=${kind} data-label=${name}>${cell(row)}</td>`)}</tr>`)}</tbody>
+  </table></div>`;
+}
+
+// A number of tasks as a link to them.
+export function Counted({ value, filter, what }) {
+  return value ? html`<${Link} href=${to.tasks(filter)} label=${`${count(value)} ${what}`}>${count(value)}<//>` : "0";
+}
+
+const Slots = ({ busy, of }) => html`${busy} of ${of}<${Meter} value=${busy} of=${of} label=${`${busy} of ${of} slots busy`}/>`;
+export const pending = (pool) => Object.values(pool.pending_by_class).reduce((a, b) => a + b, 0);
+
+export function Tags({ tags }) {
+  return Object.entries(tags ?? {}).map(([name, value]) => html` <span class="badge tag"><${Link} href=${to.tasks({ tag: `${name}=${value}` })}>${pairs({ [name]: value })}<//></span>`);
+}
+
+function note(task) {
+  if (task.worker) return html`on <${Named} of="worker" name=${task.worker} pool=${task.pool}/>`;
+  return task.waiting_for?.join("; ") || (task.message && headline(task.message));
+}
+
+export function TaskTable({ page, label = "Tasks" }) {
+  const any = (field) => page?.tasks.some((task) => task[field]);
+  return html`<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty=${page?.searching ? "Searching…" : "No tasks."} columns=${[
+    ["Id", (task) => html`<${Named} of="task" name=${task.id}/>`, "mono bare"],
+    ["Status", (task) => html`<${Status} of=${task.status}/>`, "bare"],
+    ["Kind", (task) => html`<${Named} of="kind" name=${task.kind}/>`, "text bare"],
+    ["Pool", (task) => html`<${Named} of="pool" name=${task.pool}/>`],
+    any("tenant") && ["Tenant", (task) => html`<${Named} of="tenant" name=${task.tenant}/>`, "text"],
+    (any("key") || any("tags")) && ["Key and tags", (task) => html`${task.key}<${Tags} tags=${task.tags}/>`, "text bare"],
+    ["Attempt", (task) => `${task.attempt}/${task.max_attempts}`, "number hide-small"],
+    ["Created", (task) => html`<${Time} ns=${task.created_unix_ns}/>`, "short"],
+    any("finished_unix_ns") && ["Ended", (task) => html`<${Time} ns=${task.finished_unix_ns}/>`, "short"],
+    ["Message", note, "text bare whole"],
+  ]}/>`;
+}
+
+export function PoolTable({ pools, who, changed }) {
+  const state = (pool) => (pool.paused ? "paused" : pool.capacity ? "running" : "no workers");
+  return html`<${Table} label="Pools" rows=${pools} id=${(pool) => pool.name} empty="No such pool." columns=${[
+    ["Pool", (pool) => html`<${Named} of="pool" name=${pool.name}/>`, "bare"],
+    ["State", (pool) => html`<span class=${`badge ${state(pool) === "running" ? "good" : "warn"}`}>${state(pool)}</span>`, "bare"],
+    ["Pending", (pool) => html`<${Counted} value=${pending(pool)} what=${`pending in ${pool.name}`} filter=${{ pool: pool.name, status: PENDING }}/>`, "number"],
+    ["Slots", (pool) => html`<${Slots} busy=${pool.busy} of=${pool.capacity}/>`],
+    ["Wanted", (pool) => count(pool.desired), "number hide-small"],
+    ["Succeeded", (pool) => count(pool.succeeded), "number hide-small"],
+    ["Failed", (pool) => html`<${Counted} value=${pool.failed} what=${`failed in ${pool.name}`} filter=${{ pool: pool.name, status: ["failed", "dead_lettered"] }}/>`, "number"],
+    ["Wait p50", (pool) => seconds(pool.wait_p50_s), "number hide-small"],
+    ["p99", (pool) => seconds(pool.wait_p99_s), "number hide-small"],
+    ["Oldest ready", (pool) => seconds(pool.oldest_ready_s), "number"],
+    who.role === "admin" && ["Actions", (pool) => html`<${Act} label=${pool.paused ? "Resume" : "Pause"} of=${`pool ${pool.name}`} done=${changed}
+      path=${`/v1/pools/${encodeURIComponent(pool.name)}/${pool.paused ? "resume" : "pause"}`}
+      ask=${pool.paused ? null : `No attempt of pool ${pool.name} starts until it is resumed. Running ones go on.`}/>`, "bare actions"],
+  ]}/>`;
+}
+
+export function TenantTable({ tenants, most }) {
+  const rows = tenants && [...tenants].sort((a, b) => b.pending + b.running - a.pending - a.running || b.recent_s - a.recent_s).slice(0, most);
+  const tasks = (field, status) => (one) => html`<${Counted} value=${one[field]} what=${`${field} of ${one.tenant}`} filter=${{ tenant: one.tenant, pool: one.pool, status }}/>`;
+  return html`<${Table} label="Tenants" rows=${rows} id=${(one) => `${one.pool}/${one.tenant}`} empty="No tenant found. Tasks are counted here if they are submitted with a tenant." columns=${[
+    ["Tenant", (one) => html`<${Link} href=${to.tasks({ tenant: one.tenant })}>${one.tenant}<//>`, "text bare"],
+    ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
+    ["Pending", tasks("pending", PENDING), "number"],
+    ["Running", tasks("running", "running"), "number"],
+    ["Succeeded", tasks("succeeded", "succeeded"), "number hide-small"],
+    ["Failed", tasks("failed", ["failed", "dead_lettered"]), "number"],
+    ["Recent slot time", (one) => seconds(one.recent_s), "number"],
+    ["Total slot time", (one) => seconds(one.used_s), "number hide-small"],
+  ]}/>`;
+}
+
+const WORKERS_SHOWN = 500;
+
+export function WorkerTable({ workers }) {
+  return html`<${Table} label="Workers" rows=${workers?.slice(0, WORKERS_SHOWN)} id=${(one) => `${one.pool}/${one.id}`} empty="No such worker is connected." columns=${[
+    ["Name", (one) => html`<${Named} of="worker" name=${one.name} pool=${one.pool}/>`, "text bare"],
+    ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
+    ["Slots", (one) => html`<${Slots} busy=${one.busy} of=${one.slots}/>`],
+    ["Labels", (one) => pairs(one.labels).join(", ") || null, "text"],
+    ["Kinds", (one) => (one.kinds.length ? one.kinds.map((kind) => html`<${Named} of="kind" name=${kind}/>${" "}`) : "any"), "text"],
+    ["SDK", (one) => one.sdk, "text"],
+    ["Connected", (one) => html`<${Time} ns=${one.connected_unix_ns} relative/>`, "short"],
+  ]}/>
+  ${workers?.length > WORKERS_SHOWN && html`<p class="dim">The first ${WORKERS_SHOWN} of ${count(workers.length)}.</p>`}`;
+}
