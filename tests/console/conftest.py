@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.async_api import Browser, Page, async_playwright
+from playwright.async_api import Browser, Page, async_playwright, expect
 
 from tests.api.conftest import Edge, serving
 
@@ -26,6 +26,7 @@ SWITCHES = [
     "--disable-component-update",
     "--disable-sync",
 ]
+expect.set_options(timeout=30_000)
 
 
 def find_browser() -> str:
@@ -96,10 +97,21 @@ class Visit:
         if message.type in ("error", "warning"):
             self.complaints.append(message.text)
 
+    async def barriers(self, axe: str) -> list[tuple[str, str]]:
+        """The serious accessibility violations of the page."""
+        if not await self.page.evaluate("'axe' in window"):
+            await self.page.evaluate(axe)
+        found = await self.page.evaluate("axe.run(document, {resultTypes: ['violations']})")
+        return [
+            (one["id"], one["nodes"][0]["html"])
+            for one in found["violations"]
+            if one["impact"] in ("serious", "critical")
+        ]
+
     async def go(self, place: str, heading: str) -> None:
         """Goes to a page and waits for its heading."""
         await self.page.goto(f"http://{self.edge.server.http_address}/#/{place}")
-        await self.page.get_by_role("heading", name=heading, exact=False).first.wait_for()
+        await self.page.get_by_role("heading", name=heading, level=1).first.wait_for()
 
 
 @pytest.fixture

@@ -44,7 +44,9 @@ role = "metrics"
 PLACES = [
     ("", "Overview"),
     ("tasks", "Tasks"),
-    ("schedules?open=evil&pool=default", "Schedules"),
+    ("schedules?open=evil&pool=default", "Schedule"),
+    ("pool?name=default", "Pool"),
+    ("tenants", "Tenants"),
     ("workers", "Workers"),
     ("resources", "Resources"),
     ("servers", "Servers"),
@@ -66,7 +68,7 @@ async def evil_tasks(visit: Visit) -> dict[str, int]:
         pool="llm",
         deps=[task_pb2.Dep(target=task_pb2.TaskRef(id=parent))],
     )
-    broken = await edge.submit(kind="broken", labels={"zone": EVIL})
+    broken = await edge.submit(kind="broken", tenant="acme", labels={"zone": EVIL})
     worker = await edge.worker(slots=1, worker_name=EVIL, sdk=EVIL, labels={"zone": EVIL})
     (lease,) = await worker.leases(1)
     await worker.complete(1, lease, output=EVIL.encode())
@@ -93,16 +95,9 @@ async def test_no_text_runs_and_no_page_has_barriers(
     places = [*PLACES, *((f"task/{task_id}", "Task") for task_id in tasks.values())]
     for place, heading in places:
         await tab.go(place, heading)
-        if place.startswith("task"):
+        if place not in ("tenants", "resources", "servers"):
             await expect(tab.page.locator("main")).to_contain_text("onerror")
-        await tab.page.evaluate(axe)
-        found = await tab.page.evaluate("axe.run(document, {resultTypes: ['violations']})")
-        barriers = [
-            (one["id"], one["nodes"][0]["html"])
-            for one in found["violations"]
-            if one["impact"] in ("serious", "critical")
-        ]
-        assert not barriers, place
+        assert not await tab.barriers(axe), place
         assert await tab.page.evaluate("window.ran") is None, place
     assert not tab.complaints
 
@@ -112,12 +107,13 @@ async def test_a_task_is_found_by_its_status_and_put_back(visit: Callable[..., A
     tab: Visit = await visit(CONFIG)
     tasks = await evil_tasks(tab)
     await tab.go("tasks", "Tasks")
-    await tab.page.get_by_label("Status").select_option("failed")
+    await tab.page.get_by_role("button", name="Filters").click()
+    await tab.page.get_by_label("failed").check()
     await tab.page.get_by_role("button", name="Search").click()
     rows = tab.page.locator("tbody tr")
     await expect(rows).to_have_count(1)
     await tab.page.get_by_role("link", name=str(tasks["broken"])).click()
-    await tab.page.get_by_role("button", name="Retry").click()
+    await tab.page.get_by_role("button", name="Redrive").click()
     await expect(tab.page.locator("h1 .badge")).to_have_text(re.compile("ready|running"))
     assert await tab.edge.status(tasks["broken"]) in (3, 4)
 
@@ -128,12 +124,12 @@ async def test_what_was_counted_is_all_that_a_bulk_call_changes(visit: Callable[
     kept = await tab.edge.submit(kind="kept")
     await tab.edge.submit(kind="old")
     await tab.go("tasks?kind=old", "Tasks")
-    await tab.page.get_by_role("button", name="Cancel all found").click()
-    await expect(tab.page.get_by_text("1 tasks were found")).to_be_visible()
-    await tab.page.get_by_role("link", name="Clear").click()
+    await tab.page.get_by_role("button", name="Cancel all").click()
+    await expect(tab.page.get_by_text("1 task found")).to_be_visible()
+    await tab.page.evaluate("location.hash = '#/tasks'")
     await expect(tab.page.locator("tbody")).to_contain_text(str(kept))
-    await expect(tab.page.get_by_text("tasks were found")).to_be_hidden()
-    await expect(tab.page.get_by_role("button", name="Cancel them")).to_have_count(0)
+    await expect(tab.page.get_by_text("task found")).to_be_hidden()
+    await expect(tab.page.get_by_role("button", name="Cancel 1 task")).to_have_count(0)
 
 
 async def test_what_is_asked_about_one_task_is_not_done_to_another(
@@ -158,10 +154,10 @@ async def test_bulk_counts_before_it_changes(visit: Callable[..., Any]) -> None:
     ids = [await tab.edge.submit(kind="old", pool="llm") for _ in range(7)]
     other = await tab.edge.submit(kind="new", pool="llm")
     await tab.go("tasks?kind=old", "Tasks")
-    await tab.page.get_by_role("button", name="Cancel all found").click()
-    await expect(tab.page.get_by_role("status")).to_contain_text("7 tasks were found")
+    await tab.page.get_by_role("button", name="Cancel all").click()
+    await expect(tab.page.get_by_role("status")).to_contain_text("7 tasks found")
     assert {await tab.edge.status(task_id) for task_id in ids} == {3}
-    await tab.page.get_by_role("button", name="Cancel them").click()
+    await tab.page.get_by_role("button", name="Cancel 7 tasks").click()
     await expect(tab.page.get_by_role("status")).to_contain_text("7 tasks cancelled")
     assert {await tab.edge.status(task_id) for task_id in ids} == {9}
     assert await tab.edge.status(other) == 3
@@ -179,14 +175,14 @@ async def test_pools_schedules_and_resources_are_worked_with(visit: Callable[...
     await expect(row).to_contain_text("paused")
     pools = (await admin.ListPools(task_pb2.Empty())).pools
     assert {pool.name: pool.paused for pool in pools} == {"default": False, "llm": True}
-    await tab.go("schedules?open=evil&pool=default", "Schedules")
+    await tab.go("schedules?open=evil&pool=default", "Schedule")
     await expect(page.locator("ol li")).to_have_count(6)
     await page.get_by_role("button", name="Run now").click()
     await page.get_by_role("dialog").get_by_role("button", name="Run now").click()
     await expect(page.get_by_role("link", name="was created")).to_be_visible()
     await tab.go("resources", "Resources")
     await page.get_by_role("row").filter(has_text="gpu").get_by_role("button").first.click()
-    await page.get_by_label("permits").fill("5")
+    await page.get_by_role("spinbutton", name="permits").fill("5")
     await page.get_by_role("dialog").get_by_role("button", name="Resize").click()
     await expect(page.get_by_role("row").filter(has_text="gpu")).to_contain_text("resized")
     resources = (await admin.ListResources(task_pb2.Empty())).resources
@@ -214,10 +210,17 @@ async def test_a_visitor_logs_in_and_sees_what_the_role_allows(visit: Callable[.
         await page.get_by_role("button", name="Log out").click()
         await page.get_by_label("Token").wait_for()
     assert seen["administrators"] == [
-        "Overview", "Tasks", "Schedules", "Workers", "Resources", "Servers",
+        "Overview", "Tasks", "Tenants", "Schedules", "Workers", "Resources", "Servers",
     ]  # fmt: skip
     assert seen["client"] == ["Tasks", "Servers"]
-    assert seen["metrics"] == ["Overview", "Schedules", "Workers", "Resources", "Servers"]
+    assert seen["metrics"] == [
+        "Overview",
+        "Tenants",
+        "Schedules",
+        "Workers",
+        "Resources",
+        "Servers",
+    ]
 
 
 async def test_the_keyboard_is_enough(visit: Callable[..., Any]) -> None:
@@ -228,7 +231,7 @@ async def test_the_keyboard_is_enough(visit: Callable[..., Any]) -> None:
     await tab.page.keyboard.press("t")
     await tab.page.get_by_role("heading", name="Tasks").wait_for()
     await tab.page.keyboard.press("/")
-    await expect(tab.page.get_by_label("Id", exact=True)).to_be_focused()
+    await expect(tab.page.get_by_role("searchbox")).to_be_focused()
 
 
 async def test_the_files_come_with_a_strict_policy_and_without_a_credential(

@@ -13,13 +13,12 @@ SOURCE = (
 )
 
 
-def written(call: str) -> str:
+def written(call: str, source: Path = SOURCE):
     """What a call of the module returns."""
-    program = f"{SOURCE.read_text(encoding='utf-8')}\nconsole.log(JSON.stringify({call}));"
+    program = f"{source.read_text(encoding='utf-8')}\nconsole.log(JSON.stringify({call}));"
     command = ["node", "--input-type=module"]
     done = subprocess.run(command, input=program, capture_output=True, text=True, check=True)
-    text: str = json.loads(done.stdout)
-    return text
+    return json.loads(done.stdout)
 
 
 @pytest.mark.parametrize(
@@ -54,3 +53,25 @@ def test_lengths_of_time_keep_their_zeros(value: str, text: str) -> None:
 def test_rates_are_plain_numbers(value: str, text: str) -> None:
     """No exponent, whatever the size."""
     assert written(f"rate({value})") == text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'Traceback (most recent call last):\n  File "a.py", line 1, in cause\nKeyError: 1\n\n'
+        "The above exception was the direct cause of the following exception:\n\n"
+        'Traceback (most recent call last):\n  File "a.py", line 9, in outer\n    call()\n'
+        '  File "a.py", line 3, in inner\n    raise E\nE: broken',
+        "E: broken\n    at inner (a.js:3:1)\n    at outer (a.js:9:1)",
+        "E: broken\ngoroutine 7 [running]:\nmain.inner()\n\t/a.go:3 +0x1\nmain.outer()\n\t/a.go:9",
+        "E: broken\n\nStack backtrace:\n   0: app::inner\n      at ./a.rs:3:1\n   1: app::outer",
+    ],
+    ids=["python", "javascript", "go", "rust"],
+)
+def test_the_innermost_frame_of_the_last_error_comes_first(text: str) -> None:
+    last = written(f"exceptions({json.dumps(text)})", SOURCE.with_name("frames.js"))[0]
+    inner, outer = last["frames"]
+
+    assert last["message"].startswith("E: broken")
+    assert "inner" in inner["place"]
+    assert "outer" in outer["place"]

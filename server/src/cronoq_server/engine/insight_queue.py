@@ -65,15 +65,19 @@ def _start_in(state: State, task: Task, queue: TaskQueue, ahead: int) -> Duratio
     )
     if pool.paused or not slots or pool.mean is None or not task.demand.is_possible:
         return None
-    longest = (ahead + 1) * pool.mean // slots
+    per_start = pool.mean / slots
+    longest = round((ahead + 1) * per_start)
     for account, amount in task.demand.needs:
-        lacking = (_count_before(queue, task, partial(_needs, account)) + 1) * amount
-        lacking -= account.available
+        rivals = _count_before(queue, task, partial(_needs, account))
+        lacking = (rivals + 1) * amount - account.available
+        # A limit that is not reached yet begins to bind once its first task gets a slot.
+        is_bound = account.available < amount or pool.settings.fair_share
+        begins = 0 if is_bound else round(max(0, ahead - rivals) * per_start)
         if not account.is_bucket:
             mean = pool.means.get(spec.kind, pool.mean)
-            longest = max(longest, lacking * mean // account.capacity)
+            longest = max(longest, begins + lacking * mean // account.capacity)
         elif account.rate:
-            longest = max(longest, lacking * SECOND // account.rate)
+            longest = max(longest, begins + lacking * SECOND // account.rate)
     return longest
 
 

@@ -1,0 +1,132 @@
+"""Failure groups, load, history and servers: within a caller's rights, and over shards."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from cronoq import BulkAction, Client, TaskFilter, TaskSpec
+from cronoq_server import config
+from cronoq_server.api.console.history import PoolSample, Sample
+from cronoq_server.api.insight_servers import Servers
+from cronoq_server.app import Server
+from cronoq_server.engine import SECOND
+from tests.api.conftest import ANY_PORT, serving
+from tests.api.web import browsing
+from tests.sharding.conftest import POOLS, sharded
+
+GUARDED = """metrics_top = 1
+[[pools]]
+name = "default"
+[[pools]]
+name = "other"
+[[auth.tokens]]
+token = "the-administrators-token"
+role = "admin"
+[[auth.tokens]]
+token = "the-token-of-tenant-small"
+role = "client"
+tenant = "small"
+[[auth.tokens]]
+token = "the-token-of-pool-other"
+role = "metrics"
+pools = ["other"]
+"""
+
+
+async def miss(client: Client, **fields) -> None:
+    handle = await client.submit(TaskSpec("late", expires_in=0.001, **fields))
+    await client.wait(handle.id)
+
+
+async def test_callers_see_only_their_tenant_and_pools() -> None:
+    async with (
+        serving(GUARDED) as edge,
+        browsing(edge) as web,
+        Client(str(edge.server.address), token="the-administrators-token") as client,
+    ):
+
+        async def get(path: str, who: str):
+            return await web.get(path, headers={"authorization": f"Bearer the-token-of-{who}"})
+
+        await miss(client, tenant="big")
+        await miss(client, tenant="small", pool="other")
+        await client.submit("waits", tenant="big")
+
+        (group,) = (await get("/v1/failures", "tenant-small")).json()["groups"]
+        assert group["tenants"] == {"small": 1}
+        assert (await get("/v1/load", "tenant-small")).status_code == 403
+        assert (await get("/v1/failures", "pool-other")).status_code == 403
+        load = (await get("/v1/load", "pool-other")).json()
+        assert ([one["tenant"] for one in load["tenants"]], load["kinds"]) == (["small"], ["late"])
+        history = (await get("/v1/history", "pool-other")).json()
+        assert [one["pool"] for one in history["pools"]] == ["other"]
+        _, metrics = await edge.server.metrics.render()
+        assert b'cronoq_tenant_tasks_pending{pool="default",tenant="big"} 1.0' in metrics
+        assert b"small" not in metrics
+
+
+async def test_one_server_answers_for_all_shards() -> None:
+    async with sharded() as cluster:
+        async with Client(str(next(iter(cluster.servers.values())).address)) as client:
+            for pool in POOLS:
+                await miss(client, pool=pool, tenant="acme", key=f"drop-{pool}")
+                await miss(client, pool=pool)
+
+            (group,) = await client.failures()
+            assert (group.count, group.tenants) == (2 * len(POOLS), {"acme": len(POOLS)})
+            assert {one.pool for one in await client.tenants()} == set(POOLS)
+            assert {one.shard for one in await client.servers()} == set(cluster.servers)
+            wanted, after = TaskFilter(text="DROP", signature=group.signature), 0
+            while after := (await client.bulk(BulkAction.DELETE, wanted, after=after)).next_after:
+                pass
+            (group,) = await client.failures()
+            assert (group.count, group.tenants) == (len(POOLS), {})
+
+
+async def test_a_day_of_history_comes_as_rates(edge, web) -> None:
+    began = edge.server.api.engine.wall() - 86_400 * SECOND
+    for second in range(0, 86_000, 20):
+        ended = (2 * second, second, 0, 0, 0, 0, 0)
+        pool = PoolSample(7, 0, 0, 4 * second, 0, 0, 0, 0, 0, second, ended)
+        edge.server.history.add(Sample(began + second * SECOND, 0, {"default": pool}, 0, 0))
+
+    points = (await web.get("/v1/history?span_s=86400")).json()["pools"][0]["points"]
+
+    assert 118 <= len(points) <= 121
+    assert (points[0]["started"], points[0]["wait_s"], points[0]["pending"]) == (4, 0.25, 7)
+    assert points[0]["ended"] == {"succeeded": 2, "failed": 1}
+
+
+async def test_a_standby_shows_with_its_differences_until_it_stops(tmp_path) -> None:
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/queue.db'\n"
+    async with serving(store) as edge, Client(str(edge.server.address)) as client:
+        standby = Server(config.parse(f"{ANY_PORT}{store}[limits]\nmax_list = 10\n"))
+        running = asyncio.create_task(standby.run(lambda _: None))
+        edge.server.reload(config.parse(f"{ANY_PORT}{store}[limits]\nwatch_buffer = 5000\n"))
+        try:
+            async with asyncio.timeout(60):
+                while len(found := await client.servers()) < 2 or found[1].blocker:
+                    pass
+            assert found[0].restart_required == ("limits.watch_buffer",)
+            assert (found[1].leader, found[1].differing) == (False, ("limits.max_list",))
+            assert b"cronoq_replicas_ready 1.0" in (await edge.server.metrics.render())[1]
+        finally:
+            standby.stop()
+            await running
+        async with asyncio.timeout(60):
+            while len(await client.servers()) > 1:
+                pass
+
+
+async def test_a_silent_or_unreadable_standby_is_not_ready() -> None:
+    async def exchange(_name: str, report: bytes | None):
+        assert "the-administrators-token" not in str(msgspec.json.decode(report))
+        return [("garbled", 1.0, b"\xff"), ("silent", 60.0, report), ("well", 1.0, report)]
+
+    servers = Servers(1, "1", config.parse(ANY_PORT + GUARDED), lambda: None, exchange, OSError)
+    await servers.refresh()
+
+    assert [one.name for one in servers.listing() if one.blocker] == ["garbled", "silent"]
+    assert servers.gauges()["replicas_ready"] == 1

@@ -1,0 +1,61 @@
+"""The operator's questions, asked with the command."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+
+import pytest
+import typer
+
+from cronoq.cli.filters import moment
+from tests.api.conftest import serving
+from tests.cli.test_cli import Terminal
+from tests.console.incident import CONFIG, incident, until
+
+
+async def test_an_incident_is_explained_and_cleaned_up(capsys) -> None:
+    repaired = asyncio.Event()
+    text = CONFIG + "[limits]\nmax_list = 100\n"
+    async with serving(text) as edge, incident(edge, repaired) as client:
+        me = Terminal(edge, capsys)
+        tax, address = await me.ask("failures", "--since", "1h")
+        assert (tax["count"], tax["tenants"]) == (300, {"shop-0": 150, "shop-1": 150})
+        assert await me.ask("failures", "--before", "1h") == []
+        assert "shop-0 (150)" in await me.type("failures")
+        deleted = await me.ask("delete", "--signature", address["signature"], "--yes")
+        assert deleted == {"matched": 3, "changed": 3}
+
+        assert (await me.type("tenants")).splitlines()[1].startswith("bulk-co")
+        waiting = await me.ask("list", "--tenant", "customer-42")
+        assert "about 40 ahead, starts in about" in await me.type("get", waiting["id"])
+        assert "overlap is skip" in await me.type("schedules", "show", "nightly")
+        resize = ("resources", "set", "customer_calls:A")
+        assert (await me.ask(*resize, "--permits", "3"))["permits"] == 3
+        assert (await me.ask(*resize, "--restore"))["permits"] == 1
+        assert "leader" in await me.type("servers", "--check")
+        assert me.code == 1
+
+        async def awaits_approval() -> bool:
+            return any(entry.signal for entry in (await client.detail(order.id)).entries)
+
+        repaired.set()
+        order = await client.submit("order", 1, key="order")
+        await until(awaits_approval)
+        assert "signal approved, ends in 24 h" in await me.type("get", "key:order", "--detail")
+        signal = ("signal", "key:order", "approved", '{"by": 5}', "--id", "once")
+        assert [(await me.ask(*signal))["duplicate"] for _ in range(2)] == [False, True]
+        assert await order.result() == 5
+
+
+@pytest.mark.parametrize("text", ["0:00", "12:00", "23:59:59"])
+def test_a_time_of_day_is_its_last_occurrence(text: str) -> None:
+    found = moment(text, "--since")
+    assert timedelta(0) <= datetime.now(UTC) - found <= timedelta(hours=25)
+    assert text in f"{found.astimezone():%H:%M:%S}"
+
+
+@pytest.mark.parametrize("text", ["", "noon", "25:00", "9" * 30 + "d"])
+def test_an_unreadable_time_is_refused(text: str) -> None:
+    with pytest.raises(typer.BadParameter, match="such as 90m"):
+        moment(text, "--since")

@@ -1,0 +1,107 @@
+"""Signatures, counts by tenant, queue positions, sizes per value, and rare filters."""
+
+from __future__ import annotations
+
+import pytest
+
+from cronoq_server.engine import SECOND, events, insight_tenants, signature, views
+from cronoq_server.engine.model import PoolSettings, ResourceSettings, Status, TaskFilter
+from tests.engine.harness import World, spec
+
+CALLS = ResourceSettings("calls", permits=1, per_value=True)
+
+
+def load(world: World, **asked):
+    return world.ask(events.GetLoad(world.call(), 10, **asked))
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("no invoice 17 after 1.5 s\nmore", "no invoice # after # s"),
+        ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
+        ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
+        ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),
+        (" \n", "(no message)"),
+    ],
+)
+def test_a_signature_drops_what_varies(message: str, expected: str) -> None:
+    assert signature(message) == expected
+
+
+def test_tenants_are_counted_within_a_scope_and_over_a_failover() -> None:
+    world = World(PoolSettings("default"), PoolSettings("other"))
+    world.add(*[spec(tenant="big")] * 4, spec(tenant="small", pool="other"), spec())
+    session = world.join()
+    world.advance(2 * SECOND)
+    world.complete(session)
+
+    big, small = load(world).tenants
+    assert (big.pending, big.running, big.succeeded, big.recent) == (2, 1, 1, 2 * SECOND)
+    assert load(world, scope=frozenset({"other"})).tenants == (small,)
+    assert load(world, text="MAL").tenants == (small,)
+    world.crash()
+    assert [one.pending + one.running for one in load(world).tenants] == [3, 1]
+
+
+def test_only_idle_tenants_are_forgotten(monkeypatch) -> None:
+    monkeypatch.setattr(insight_tenants, "IDLE_MAX", 2)
+    world = World()
+    world.cancel(world.add(spec(tenant="back")))
+    world.add(spec(tenant="back"))
+    for name in "abcd":
+        world.cancel(world.add(spec(tenant=name)))
+
+    assert [one.tenant for one in load(world).tenants] == ["back", "c", "d"]
+
+
+@pytest.mark.parametrize("fair", [False, True])
+@pytest.mark.parametrize("needs", [(), (("calls:small", 1),)])
+def test_the_estimate_comes_true_with_even_run_times(fair: bool, needs) -> None:
+    world = World(PoolSettings("default", fair_share=fair), resources=(CALLS,))
+    world.add(*[spec(tenant="big")] * 40)
+    session = world.join(slots=4)
+    world.advance(SECOND)
+    world.complete(session)
+    last = world.add(*[spec(tenant="small", resources=needs)] * 8)[-1]
+    detail, began = world.detail(last), world.mono
+
+    assert "other tenants hold the slots" in detail.view.waiting_for[-1]
+    while world.status(last) is Status.READY:
+        world.advance(SECOND)
+        world.complete(session)
+    assert detail.queue.start_in == pytest.approx(world.mono - began, rel=0.2)
+
+
+def test_a_value_keeps_its_own_size_until_it_is_restored() -> None:
+    def sizes() -> dict[str, int]:
+        return {one.name: one.permits for one in load(world).resources}
+
+    world = World(resources=(CALLS,))
+    world.add(*(spec(resources=((f"calls:{value}", 1),)) for value in "AAAABBB"))
+    world.join(slots=10)
+    for name, permits in (("calls:A", 3), ("calls:unused", 0), ("calls", 2)):
+        world.ask(events.ResizeResource(world.call(), name, permits))
+
+    use = {one.name: (one.held, one.waiting) for one in load(world).resources}
+    assert use == {"calls": (5, 2), "calls:A": (3, 1), "calls:B": (2, 1), "calls:unused": (0, 0)}
+    world.crash()
+    assert sizes() == {"calls": 2, "calls:A": 3, "calls:B": 2, "calls:unused": 0}
+    for name in ("calls:A", "calls:unused", "calls"):
+        world.ask(events.ResizeResource(world.call(), name, restore=True))
+    assert sizes() == {"calls": 1, "calls:A": 1, "calls:B": 1}
+    world.crash()
+    assert sizes() == {"calls": 1, "calls:A": 1, "calls:B": 1}
+
+
+def test_a_backlog_elsewhere_causes_no_empty_pages(monkeypatch) -> None:
+    def page(**wanted) -> tuple[list[int], int]:
+        part = world.ask(events.ListTasks(world.call(), TaskFilter(**wanted), 0, 10, False))
+        return [view.task_id for view in part.live], part.live_next
+
+    monkeypatch.setattr(views, "LOOKED_AT_MAX", 5)
+    world = World(PoolSettings("default"), PoolSettings("gpu"))
+    rare = world.add(*[spec()] * 20, spec(pool="gpu"))[-1]
+
+    assert page(pools=("gpu",)) == ([rare], 0)
+    assert page(statuses=(Status.FAILED,)) == page(ended_since=0) == ([], 0)
