@@ -36,11 +36,13 @@ pools = ["other"]
 
 
 async def miss(client: Client, **fields) -> None:
+    """Submits a task that expires, and waits for that."""
     handle = await client.submit(TaskSpec("late", expires_in=0.001, **fields))
     await client.wait(handle.id)
 
 
 async def test_callers_see_only_their_tenant_and_pools() -> None:
+    """Metrics name no more tenants than `metrics_top`."""
     async with (
         serving(GUARDED) as edge,
         browsing(edge) as web,
@@ -68,24 +70,25 @@ async def test_callers_see_only_their_tenant_and_pools() -> None:
 
 
 async def test_one_server_answers_for_all_shards() -> None:
-    async with sharded() as cluster:
-        async with Client(str(next(iter(cluster.servers.values())).address)) as client:
-            for pool in POOLS:
-                await miss(client, pool=pool, tenant="acme", key=f"drop-{pool}")
-                await miss(client, pool=pool)
+    """Groups are added up, and a bulk delete by search reaches every shard."""
+    async with sharded() as cluster, Client(cluster.endpoint(min(cluster.servers))) as client:
+        for pool in POOLS:
+            await miss(client, pool=pool, tenant="acme", key=f"drop-{pool}")
+            await miss(client, pool=pool)
 
-            (group,) = await client.failures()
-            assert (group.count, group.tenants) == (2 * len(POOLS), {"acme": len(POOLS)})
-            assert {one.pool for one in await client.tenants()} == set(POOLS)
-            assert {one.shard for one in await client.servers()} == set(cluster.servers)
-            wanted, after = TaskFilter(text="DROP", signature=group.signature), 0
-            while after := (await client.bulk(BulkAction.DELETE, wanted, after=after)).next_after:
-                pass
-            (group,) = await client.failures()
-            assert (group.count, group.tenants) == (len(POOLS), {})
+        (group,) = await client.failures()
+        assert (group.count, group.tenants) == (2 * len(POOLS), {"acme": len(POOLS)})
+        assert {one.pool for one in await client.tenants()} == set(POOLS)
+        assert {one.shard for one in await client.servers()} == set(cluster.servers)
+        wanted, after = TaskFilter(text="DROP", signature=group.signature), 0
+        while after := (await client.bulk(BulkAction.DELETE, wanted, after=after)).next_after:
+            pass
+        (group,) = await client.failures()
+        assert (group.count, group.tenants) == (len(POOLS), {})
 
 
 async def test_a_day_of_history_comes_as_rates(edge, web) -> None:
+    """What is older than an hour comes from the samples by minute."""
     began = edge.server.api.engine.wall() - 86_400 * SECOND
     for second in range(0, 86_000, 20):
         ended = (2 * second, second, 0, 0, 0, 0, 0)
@@ -100,6 +103,7 @@ async def test_a_day_of_history_comes_as_rates(edge, web) -> None:
 
 
 async def test_a_standby_shows_with_its_differences_until_it_stops(tmp_path) -> None:
+    """Two servers share one SQLite file."""
     store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/queue.db'\n"
     async with serving(store) as edge, Client(str(edge.server.address)) as client:
         standby = Server(config.parse(f"{ANY_PORT}{store}[limits]\nmax_list = 10\n"))
@@ -121,6 +125,8 @@ async def test_a_standby_shows_with_its_differences_until_it_stops(tmp_path) -> 
 
 
 async def test_a_silent_or_unreadable_standby_is_not_ready() -> None:
+    """Only a recent report counts, and none holds a token."""
+
     async def exchange(_name: str, report: bytes | None):
         assert "the-administrators-token" not in str(msgspec.json.decode(report))
         return [("garbled", 1.0, b"\xff"), ("silent", 60.0, report), ("well", 1.0, report)]

@@ -1,6 +1,7 @@
 """What looking costs: browsers on the console, and `cronoq top`, beside a server that works.
 
-A thousand tasks a second flow through one pool while a hundred thousand wait in another. Windows
+A thousand tasks a second flow through a server that holds a million. Each page's calls are timed;
+the target is 100 ms. Then, unless `--rounds` is 0, windows
 without a viewer and with one, with five, and with `top` take turns, so that what else the machine
 does falls on all of them alike. The first paint is that of a tab that was opened for it, with the
 list of all tasks in it.
@@ -28,6 +29,7 @@ from cronoq.cli.app import Session
 from cronoq.cli.connection import Target
 from cronoq.cli.show import Output
 from cronoq.cli.top import Top
+from tests.bench.console_calls import RESOURCES, fill, time_pages
 from tests.bench.environment import describe, print_result, save
 from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
 from tests.bench.worker import WORKING
@@ -55,14 +57,6 @@ async def flow(address: str, rate: int) -> None:
             due = max(due + PORTION / rate, time.monotonic() - 1.0)
             await asyncio.sleep(max(0.0, due - time.monotonic()))
             await client.submit_many([TaskSpec("mark", b"x" * 200)] * PORTION)
-
-
-async def backlog(address: str, count: int) -> None:
-    """Lets so many tasks wait in the pool that nobody works for."""
-    async with Client(address) as client:
-        for start in range(0, count, 1000):
-            some = range(start, min(count, start + 1000))
-            await client.submit_many([TaskSpec("mark", b"x", pool="quiet") for _ in some])
 
 
 class Load:
@@ -130,12 +124,13 @@ async def first_paint(browser: Browser, load: Load) -> tuple[float, float]:
     return painted, listed
 
 
-async def measure(load: Load, options: argparse.Namespace) -> dict[str, Any]:
+async def measure(load: Load, pages: list[str], options: argparse.Namespace) -> dict[str, Any]:
     """Takes turns with and without viewers, and returns medians."""
     found: dict[str, list[tuple[float, float]]] = {"0": [], "1": [], str(TABS): [], "top": []}
     async with async_playwright() as player:
         path = find_browser()
         browser = await player.chromium.launch(executable_path=path, args=SWITCHES)
+        calls = await time_pages(browser, load.http, pages)
         for _ in range(options.rounds):
             for tabs in (0, 1, TABS):
                 async with viewers(browser, load, tabs):
@@ -144,10 +139,13 @@ async def measure(load: Load, options: argparse.Namespace) -> dict[str, Any]:
                 found["top"].append(await load.window(options.seconds))
         paints = [await first_paint(browser, load) for _ in range(options.rounds * 2)]
         await browser.close()
+    if not options.rounds:
+        return calls
     middle = {name: statistics.median(spent for spent, _ in each) for name, each in found.items()}
     rates = {name: statistics.median(rate for _, rate in each) for name, each in found.items()}
     rest = middle["0"]
     return {
+        **calls,
         "tasks_per_s": {name: round(rate) for name, rate in rates.items()},
         "server_core_percent": {name: round(value, 1) for name, value in middle.items()},
         "percent_per_tab": round((middle[str(TABS)] - rest) / TABS, 2),
@@ -169,27 +167,30 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="cronoq-bench-") as folder, ExitStack() as stack:
         port = _free_port()
         config = Path(folder, "cronoq.toml")
-        config.write_text(re.sub(r'http_addr = ".*"', f'http_addr = "127.0.0.1:{port}"', CONFIG))
-        module = ("cronoq_server", "--config", str(config), "--store", options.store)
+        config.write_text(
+            re.sub(r'http_addr = ".*"', f'http_addr = "127.0.0.1:{port}"', CONFIG) + RESOURCES
+        )
+        store = f"sqlite:{folder}/queue.db" if options.store == "sqlite" else options.store
+        module = ("cronoq_server", "--config", str(config), "--store", store)
         pid, grpc = stack.enter_context(started(module, SERVING))
-        asyncio.run(backlog(grpc, options.backlog))
+        pages = asyncio.run(fill(grpc, options.backlog))
         worker = ("tests.bench.worker", grpc, "200", "default")
         stack.enter_context(started(worker, WORKING))
         rate = str(options.rate)
         stack.enter_context(
             started(("tests.bench.console", "--flow", grpc, "--rate", rate), FLOWING)
         )
-        return asyncio.run(measure(Load(grpc, f"127.0.0.1:{port}", pid), options))
+        return asyncio.run(measure(Load(grpc, f"127.0.0.1:{port}", pid), pages, options))
 
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
     parser = argparse.ArgumentParser(prog="./justw bench console", description=__doc__)
     parser.add_argument("--rate", type=int, default=1000, help="tasks a second that flow")
-    parser.add_argument("--backlog", type=int, default=100_000, help="tasks that wait")
+    parser.add_argument("--backlog", type=int, default=1_000_000, help="tasks held")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=20.0, help="of each window")
-    parser.add_argument("--store", default="memory")
+    parser.add_argument("--store", default="sqlite")
     parser.add_argument("--save", action="store_true", help="for the documentation")
     parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     parser.add_argument("--flow", help=argparse.SUPPRESS)
@@ -200,9 +201,10 @@ def main(arguments: Sequence[str]) -> int:
     result = {**describe("console"), **asked, **run(options)}
     if options.save:
         save(result, "console")
-    print_result(
-        result, [(name, str(value)) for name, value in result.items()], as_json=options.json
-    )
+    rows = [(name, str(value)) for name, value in result.items() if name != "call_ms"]
+    for page, calls in result["call_ms"].items():
+        rows.append((page, ", ".join(f"{name} {ms} ms" for name, ms in calls.items())))
+    print_result(result, rows, as_json=options.json)
     return 0
 
 

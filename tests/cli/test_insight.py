@@ -15,6 +15,7 @@ from tests.console.incident import CONFIG, incident, until
 
 
 async def test_an_incident_is_explained_and_cleaned_up(capsys) -> None:
+    """Pages are small here, so that groups span several."""
     repaired = asyncio.Event()
     text = CONFIG + "[limits]\nmax_list = 100\n"
     async with serving(text) as edge, incident(edge, repaired) as client:
@@ -50,6 +51,7 @@ async def test_an_incident_is_explained_and_cleaned_up(capsys) -> None:
 
 @pytest.mark.parametrize("text", ["0:00", "12:00", "23:59:59"])
 def test_a_time_of_day_is_its_last_occurrence(text: str) -> None:
+    """Today or yesterday, in the local zone."""
     found = moment(text, "--since")
     assert timedelta(0) <= datetime.now(UTC) - found <= timedelta(hours=25)
     assert text in f"{found.astimezone():%H:%M:%S}"
@@ -57,5 +59,6 @@ def test_a_time_of_day_is_its_last_occurrence(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["", "noon", "25:00", "9" * 30 + "d"])
 def test_an_unreadable_time_is_refused(text: str) -> None:
+    """The message shows the forms that are accepted."""
     with pytest.raises(typer.BadParameter, match="such as 90m"):
         moment(text, "--since")

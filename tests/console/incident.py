@@ -40,7 +40,7 @@ def _look_up_tax(number: int) -> None:
 @asynccontextmanager
 async def working(edge: Edge, repaired: asyncio.Event) -> AsyncIterator[Client]:
     """A client, and a worker whose invoices fail until `repaired` is set."""
-    worker = Worker(str(edge.server.address), name="billing-1", slots=50)
+    worker = Worker(endpoint=str(edge.server.address), name="billing-1", slots=50)
 
     @worker.handler("invoice")
     async def invoice(number: int, task: Attempt) -> str:

@@ -69,6 +69,7 @@ def test_rates_are_plain_numbers(value: str, text: str) -> None:
     ids=["python", "javascript", "go", "rust"],
 )
 def test_the_innermost_frame_of_the_last_error_comes_first(text: str) -> None:
+    """In each SDK's language."""
     last = written(f"exceptions({json.dumps(text)})", SOURCE.with_name("frames.js"))[0]
     inner, outer = last["frames"]
 

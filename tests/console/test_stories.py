@@ -30,18 +30,22 @@ class Operator:
         self.clicks = 0
 
     async def begin(self) -> None:
+        """Opens the overview."""
         await self.tab.go("", "Overview")
         self.clicks = 0
 
     async def click(self, what: Locator | str, role: str = "link") -> None:
+        """Clicks an element, or the one with this name."""
         self.clicks += 1
         assert self.clicks <= CLICKS_MAX
         await (self.main.get_by_role(role, name=what) if isinstance(what, str) else what).click()
 
     async def open_first_task(self) -> None:
+        """Opens the task in the first row."""
         await self.click(self.main.locator("td a[href^='#/task/']").first)
 
     async def sees(self, name: str, *texts: str) -> None:
+        """Waits for these texts; the page must fit the screen."""
         for text in texts:
             await expect(self.main).to_contain_text(text)
         if folder := os.environ.get("CRONOQ_SCREENSHOTS"):
@@ -50,6 +54,7 @@ class Operator:
 
 
 async def invoices_fail_since_noon(me: Operator) -> None:
+    """The cause, its traceback, and the others like it."""
     await me.sees("overview", "300 failed", "2 tenants", "3 failed", "customer_calls:A is used up")
     await me.click("tax service answered HTTP 503")
     await me.sees("failures", "inv-299", "ended since")
@@ -65,6 +70,7 @@ async def invoices_fail_since_noon(me: Operator) -> None:
 
 
 async def customer_42_waits(me: Operator) -> None:
+    """Why, for how long, and who holds the slots."""
     await me.click("1 pending of customer-42")
     await me.open_first_task()
     await me.sees("waiting", "has no fair_share", "behind about 40 tasks", "starts in about")
@@ -74,17 +80,20 @@ async def customer_42_waits(me: Operator) -> None:
 
 
 async def the_gpu_pool_is_stuck(me: Operator) -> None:
+    """The label that tasks want, beside the one that workers have."""
     item = me.main.get_by_role("listitem").filter(has_text="Pool gpu has no suitable worker")
     await me.click(item.get_by_role("link", name="Show the pool"))
     await me.sees("pool", "label card=h100", "card=t4", "train")
 
 
 async def the_schedule_did_not_run(me: Operator) -> None:
+    """The reason, and the occurrence that is in the way."""
     await me.click("Schedule nightly did not run")
     await me.sees("schedule", "Run now", "previous occurrence had not ended", "label card=h100")
 
 
 async def put_those_300_back(me: Operator) -> None:
+    """Counted first, then redriven."""
     await me.click("tax service answered HTTP 503")
     await me.click("Redrive all", "button")
     await me.click("Redrive 300 tasks", "button")
@@ -93,6 +102,7 @@ async def put_those_300_back(me: Operator) -> None:
 
 @pytest.mark.parametrize("device", DEVICES)
 async def test_five_stories_take_four_clicks_at_most(visit, device: str) -> None:
+    """Each begins at the overview; other failures stay as they are."""
     tab = await visit(CONFIG, permissions=["clipboard-read", "clipboard-write"], **DEVICES[device])
     me, repaired = Operator(tab, device), asyncio.Event()
     async with incident(tab.edge, repaired) as client:
@@ -119,6 +129,7 @@ async def test_five_stories_take_four_clicks_at_most(visit, device: str) -> None
 
 
 async def test_a_signal_wakes_a_task_and_its_log_goes_on(visit, axe: str) -> None:
+    """Journal, log and live output follow without a reload; large numbers keep their digits."""
     tab, repaired = await visit(), asyncio.Event()
     page, me = tab.page, Operator(tab, "desktop")
     repaired.set()
@@ -150,6 +161,7 @@ async def test_a_signal_wakes_a_task_and_its_log_goes_on(visit, axe: str) -> Non
 
 
 async def test_search_and_delete_below_a_prefix_in_the_readers_zone(visit) -> None:
+    """Nothing outside the prefix is asked for, and the address holds the whole filter."""
     tab = await visit(timezone_id="Asia/Tokyo", **DEVICES["phone"])
     page, base = tab.page, f"http://{tab.edge.server.http_address}"
 

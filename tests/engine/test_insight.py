@@ -12,6 +12,7 @@ CALLS = ResourceSettings("calls", permits=1, per_value=True)
 
 
 def load(world: World, **asked):
+    """The ten busiest tenants and values."""
     return world.ask(events.GetLoad(world.call(), 10, **asked))
 
 
@@ -26,10 +27,12 @@ def load(world: World, **asked):
     ],
 )
 def test_a_signature_drops_what_varies(message: str, expected: str) -> None:
+    """Status codes stay, since they tell causes apart."""
     assert signature(message) == expected
 
 
 def test_tenants_are_counted_within_a_scope_and_over_a_failover() -> None:
+    """The busiest comes first; tasks without a tenant are left out."""
     world = World(PoolSettings("default"), PoolSettings("other"))
     world.add(*[spec(tenant="big")] * 4, spec(tenant="small", pool="other"), spec())
     session = world.join()
@@ -45,6 +48,7 @@ def test_tenants_are_counted_within_a_scope_and_over_a_failover() -> None:
 
 
 def test_only_idle_tenants_are_forgotten(monkeypatch) -> None:
+    """Those idle for longest go first."""
     monkeypatch.setattr(insight_tenants, "IDLE_MAX", 2)
     world = World()
     world.cancel(world.add(spec(tenant="back")))
@@ -58,6 +62,7 @@ def test_only_idle_tenants_are_forgotten(monkeypatch) -> None:
 @pytest.mark.parametrize("fair", [False, True])
 @pytest.mark.parametrize("needs", [(), (("calls:small", 1),)])
 def test_the_estimate_comes_true_with_even_run_times(fair: bool, needs) -> None:
+    """With and without fair shares and a limit."""
     world = World(PoolSettings("default", fair_share=fair), resources=(CALLS,))
     world.add(*[spec(tenant="big")] * 40)
     session = world.join(slots=4)
@@ -74,6 +79,8 @@ def test_the_estimate_comes_true_with_even_run_times(fair: bool, needs) -> None:
 
 
 def test_a_value_keeps_its_own_size_until_it_is_restored() -> None:
+    """Through a resize of its resource, and through failovers."""
+
     def sizes() -> dict[str, int]:
         return {one.name: one.permits for one in load(world).resources}
 
@@ -95,6 +102,8 @@ def test_a_value_keeps_its_own_size_until_it_is_restored() -> None:
 
 
 def test_a_backlog_elsewhere_causes_no_empty_pages(monkeypatch) -> None:
+    """Counts and queues spare the scan."""
+
     def page(**wanted) -> tuple[list[int], int]:
         part = world.ask(events.ListTasks(world.call(), TaskFilter(**wanted), 0, 10, False))
         return [view.task_id for view in part.live], part.live_next
