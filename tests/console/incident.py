@@ -78,7 +78,6 @@ async def incident(edge: Edge, repaired: asyncio.Event) -> AsyncIterator[Client]
         client = await stack.enter_async_context(working(edge, repaired))
         report = TaskSpec("report", pool="gpu", labels={"card": "h100"})
         await client.put_schedule(ScheduleSpec(name="nightly", cron="* * * * * *", template=report))
-        await client.trigger_schedule("nightly")
         gpu = await edge.worker(pool="gpu", worker_name="gpu-1", labels={"card": "t4"})
         stack.callback(gpu.stream.cancel)
         await client.submit_many([TaskSpec("train", pool="gpu", labels={"card": "h100"})] * 11)

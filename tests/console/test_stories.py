@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import re
 from pathlib import Path
@@ -101,8 +102,9 @@ async def put_those_300_back(me: Operator) -> None:
 
 
 @pytest.mark.parametrize("device", DEVICES)
-async def test_five_stories_take_four_clicks_at_most(visit, device: str) -> None:
+async def test_five_stories_take_four_clicks_at_most(visit, caplog, device: str) -> None:
     """Each begins at the overview; other failures stay as they are."""
+    caplog.set_level(logging.ERROR, "cronoq")  # or pytest formats 600 tracebacks, twice
     tab = await visit(CONFIG, permissions=["clipboard-read", "clipboard-write"], **DEVICES[device])
     me, repaired = Operator(tab, device), asyncio.Event()
     async with incident(tab.edge, repaired) as client:

@@ -23,6 +23,7 @@ def load(world: World, **asked):
         ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
         ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
         ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),
+        ("S3Error: part 7", "S3Error: part #"),
         (" \n", "(no message)"),
     ],
 )
@@ -76,6 +77,16 @@ def test_the_estimate_comes_true_with_even_run_times(fair: bool, needs) -> None:
         world.advance(SECOND)
         world.complete(session)
     assert detail.queue.start_in == pytest.approx(world.mono - began, rel=0.2)
+
+
+def test_the_estimate_grows_while_handlers_hang() -> None:
+    """Quick tasks before them do not promise a quick start."""
+    world = World()
+    last = world.add(*[spec()] * 5)[-1]
+    world.complete(world.join())
+    world.advance(5 * SECOND)
+
+    assert world.detail(last).queue.start_in == 15 * SECOND
 
 
 def test_a_value_keeps_its_own_size_until_it_is_restored() -> None:

@@ -26,7 +26,7 @@ def position(state: State, task: Task, mono: Instant) -> QueuePosition | None:
     others = queues[task.priority].task_queues()
     ahead += sum(min(len(queue), before) for queue in others if queue is not own)
     ahead += sum(len(queue) for queue in queues[1 : task.priority])
-    return QueuePosition(mono - task.since, ahead, _start_in(state, task, own, ahead))
+    return QueuePosition(mono - task.since, ahead, _start_in(state, task, own, ahead, mono))
 
 
 def _competes(task: WaitingTask, other: WaitingTask) -> bool:
@@ -51,21 +51,27 @@ def _count_before(queue: TaskQueue, task: Task, counts: Callable[[WaitingTask], 
     return hits * (end - queue.head) // len(sample)
 
 
-def _start_in(state: State, task: Task, queue: TaskQueue, ahead: int) -> Duration | None:
+def _start_in(
+    state: State, task: Task, queue: TaskQueue, ahead: int, mono: Instant
+) -> Duration | None:
     """The longest of the waits for a slot and for each resource."""
     spec = task.spec
     pool = state.pools[spec.pool]
-    slots = sum(
-        session.granted
+    sessions = [
+        session
         for session in state.sessions.values()
         if session.connected
         and session.pool == spec.pool
         and (not session.kinds or spec.kind in session.kinds)
         and all(label in session.labels for label in spec.labels)
-    )
+    ]
+    slots = sum(session.granted for session in sessions)
     if pool.paused or not slots or pool.mean is None or not task.demand.is_possible:
         return None
-    per_start = pool.mean / slots
+    # Handlers that hang are in no mean yet: a full pool is at best as fast as its newest attempt.
+    newest = (next(reversed(one.leases.values())).began for one in sessions if one.leases)
+    stalled = 0 if any(one.free for one in sessions) else mono - max(newest, default=mono)
+    per_start = max(pool.mean, stalled) / slots
     longest = round((ahead + 1) * per_start)
     for account, amount in task.demand.needs:
         rivals = _count_before(queue, task, partial(_needs, account))

@@ -11,7 +11,9 @@ _TRACEBACK = "Traceback (most recent call last):"
 _UNINDENTED = re.compile(r"\n(\S.*)")
 _VARIABLE = re.compile(
     r"""
-      (?P<code>\b(?:http|status|code|errno|error)[ :=]{1,3}\d{1,3}\b)  # tells causes apart: kept
+      (?P<kept>  # status codes and exception classes tell causes apart
+        \b(?:http|status|code|errno|error)[ :=]{1,3}\d{1,3}\b | ^[\w.]+(?:error|exception)\b
+      )
     | \b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b
     | (?<![\w.+-])[\w.+-]+@[\w.-]+
     | (?<![a-z0-9])[a-z]*\d[a-z0-9]*(?:[.,:]\d+)*
@@ -32,4 +34,4 @@ def headline(message: str) -> str:
 
 def signature(message: str) -> str:
     """The headline with numbers, ids and mail addresses replaced by `#`."""
-    return _VARIABLE.sub(lambda found: found["code"] or "#", headline(message))
+    return _VARIABLE.sub(lambda found: found["kept"] or "#", headline(message))

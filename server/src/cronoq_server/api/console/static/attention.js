@@ -1,10 +1,11 @@
 // What needs a person: failures by cause, and whatever keeps tasks from running.
 import { html } from "./lib/preact.js";
 import { call, query } from "./api.js";
-import { count, counted, millis, nanos, seconds } from "./format.js";
+import { count, counted, lacks, millis, nanos, seconds } from "./format.js";
 import { useLoad, usePoll } from "./hooks.js";
 import { FAILURES, Link, to } from "./links.js";
 import { Choice, Time, Trouble } from "./parts.js";
+import { isUnserved } from "./tables.js";
 
 const PERIODS = [[1, "1 hour"], [6, "6 hours"], [24, "24 hours"], [168, "7 days"]];
 const LONG_WAIT_S = 60;
@@ -53,11 +54,11 @@ function Failure({ group, since, pool }) {
 }
 
 function poolItems({ name, ready, retrying, paused, capacity, oldest_ready_s: oldest, waiting_for: reasons = [] }) {
-  const unserved = reasons.some((reason) => /^(label |kind |no worker )/.test(reason));
+  const unserved = isUnserved(reasons);
   const problem = paused ? "is paused" : !capacity ? "has no workers" : unserved ? "has no suitable worker" : oldest >= LONG_WAIT_S && "is behind";
   return [
     ready > 0 && problem && html`<${Item} level=${!capacity || unserved ? "bad" : "warn"} label=${`${count(ready)} waiting`} href=${to.tasks({ pool: name, status: "ready" })} title=${`Pool ${name} ${problem}`}>
-      The oldest has waited ${seconds(Math.ceil(oldest))}${reasons.length > 0 && ` (${reasons.join("; ")})`}. <${Link} href=${to.pool(name)}>Show the pool<//><//>`,
+      The oldest has waited ${seconds(Math.ceil(oldest))}${reasons.length > 0 && ` (${lacks(reasons)})`}. <${Link} href=${to.pool(name)}>Show the pool<//><//>`,
     retrying > 0 && html`<${Item} label=${`${count(retrying)} retrying`} href=${to.tasks({ pool: name, status: "retrying" })} title=${`Attempts failed in pool ${name}`}/>`,
   ];
 }

@@ -55,3 +55,8 @@ export function rate(value) {
 export function pairs(map) {
   return Object.entries(map ?? {}).map(([name, value]) => (value === "" ? name : `${name}=${value}`));
 }
+
+// The server names what a task lacks. Alone, "signal approved" would read like good news.
+export function lacks(reasons = []) {
+  return reasons.map((one) => one.replace(/^label /, "no worker has $&").replace(/^(?:signal |subtask |sleep |dependency |resource \S+$)/, "waits for $&")).join("; ");
+}

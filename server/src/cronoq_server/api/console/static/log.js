@@ -3,7 +3,6 @@ import { html, useEffect, useLayoutEffect, useRef, useState } from "./lib/preact
 import { call, query } from "./api.js";
 import { Copy, Traceback } from "./content.js";
 import { counted } from "./format.js";
-import { ENDED } from "./links.js";
 import { Choice, Time, Trouble } from "./parts.js";
 
 const KEPT = { log: 1000, live: 10_000 };
@@ -16,19 +15,21 @@ const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
 
 function useFeed(task, feed, filter) {
   const [state, setState] = useState({});
-  const isLive = useRef(false);
-  isLive.current = !ENDED.includes(task.status);
+  const latest = useRef(task);
+  latest.current = task;
   useEffect(() => {
     const control = new AbortController();
     const { signal } = control;
-    let [entries, after, ended] = [null, null, false];
+    // A feed that has ended continues when a redrive starts another attempt.
+    let [entries, after, endedWith] = [null, null, null];
     async function read() {
+      const { attempt } = latest.current;
       // Lines of a level may lie anywhere, so a filtered log is read from its start.
       const from = after ? { after } : { last: !filter.level && KEPT[feed] };
       // A browser has six connections per server: only a feed in use may hold one open.
       const page = await call(`/v1/tasks/${task.id}/${feed}${query({ ...filter, ...from, wait_s: entries?.length ? 5 : 0 })}`, { signal });
       entries = [...(entries ?? []), ...page.entries].slice(-KEPT[feed]);
-      [after, ended] = [page.next_after, Boolean(page.ended)];
+      [after, endedWith] = [page.next_after, page.ended ? attempt : null];
       if (!signal.aborted) setState({ entries });
       return page.more ? 0 : page.entries.length ? 200 : 1000;
     }
@@ -36,7 +37,7 @@ function useFeed(task, feed, filter) {
       setState({});
       while (!signal.aborted) {
         try {
-          await pause(document.hidden || (ended && !isLive.current) ? 500 : await read());
+          await pause(document.hidden || endedWith === latest.current.attempt ? 500 : await read());
         } catch (error) {
           if (signal.aborted) return;
           setState({ entries, error });
@@ -46,7 +47,7 @@ function useFeed(task, feed, filter) {
       }
     })();
     return () => control.abort();
-  }, [query(filter), task.max_attempts]); // a redrive raises max_attempts, and continues an ended feed
+  }, [query(filter)]);
   return state;
 }
 

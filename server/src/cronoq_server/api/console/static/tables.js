@@ -1,6 +1,6 @@
 // The tables that several pages show. On a phone, each row becomes a block with labelled cells.
 import { html } from "./lib/preact.js";
-import { count, pairs, seconds } from "./format.js";
+import { count, lacks, pairs, seconds } from "./format.js";
 import { headline } from "./frames.js";
 import { Link, Named, PENDING, to } from "./links.js";
 import { Act, Meter, Status, Time } from "./parts.js";
@@ -21,26 +21,29 @@ export function Counted({ value, filter, what }) {
 }
 
 const Slots = ({ busy, of }) => html`${busy} of ${of}<${Meter} value=${busy} of=${of} label=${`${busy} of ${of} slots busy`}/>`;
+export const isUnserved = (reasons = []) => reasons.some((reason) => /^(label |kind |no worker )/.test(reason));
 export const pending = (pool) => Object.values(pool.pending_by_class).reduce((a, b) => a + b, 0);
 
-export function Tags({ tags }) {
-  return Object.entries(tags ?? {}).map(([name, value]) => html` <span class="badge tag"><${Link} href=${to.tasks({ tag: `${name}=${value}` })}>${pairs({ [name]: value })}<//></span>`);
+export function Tags({ tags, pool }) {
+  const badge = (href, text) => html` <span class="badge tag"><${Link} href=${href}>${text}<//></span>`;
+  return Object.entries(tags ?? {}).filter(([name]) => name !== "cronoq.recurring").map(([name, value]) => (
+    name === "cronoq.schedule" ? badge(to.schedule(value, pool), `schedule ${value}`) : badge(to.tasks({ tag: `${name}=${value}` }), pairs({ [name]: value }))));
 }
 
 function note(task) {
   if (task.worker) return html`on <${Named} of="worker" name=${task.worker} pool=${task.pool}/>`;
-  return task.waiting_for?.join("; ") || (task.message && headline(task.message));
+  return lacks(task.waiting_for) || (task.message && headline(task.message));
 }
 
 export function TaskTable({ page, label = "Tasks" }) {
   const any = (field) => page?.tasks.some((task) => task[field]);
   return html`<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty=${page?.searching ? "Searching…" : "No tasks."} columns=${[
-    ["Id", (task) => html`<${Named} of="task" name=${task.id}/>`, "mono bare"],
+    ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id} aria-label=${`Task ${task.id}`}>${task.id.length > 8 ? `…${task.id.slice(-7)}` : task.id}</a>`, "mono short bare"],
     ["Status", (task) => html`<${Status} of=${task.status}/>`, "bare"],
     ["Kind", (task) => html`<${Named} of="kind" name=${task.kind}/>`, "text bare"],
     ["Pool", (task) => html`<${Named} of="pool" name=${task.pool}/>`],
     any("tenant") && ["Tenant", (task) => html`<${Named} of="tenant" name=${task.tenant}/>`, "text"],
-    (any("key") || any("tags")) && ["Key and tags", (task) => html`${task.key}<${Tags} tags=${task.tags}/>`, "text bare"],
+    (any("key") || any("tags")) && ["Key and tags", (task) => html`${task.key}<${Tags} tags=${task.tags} pool=${task.pool}/>`, "text bare"],
     ["Attempt", (task) => `${task.attempt}/${task.max_attempts}`, "number hide-small"],
     ["Created", (task) => html`<${Time} ns=${task.created_unix_ns}/>`, "short"],
     any("finished_unix_ns") && ["Ended", (task) => html`<${Time} ns=${task.finished_unix_ns}/>`, "short"],
@@ -49,7 +52,7 @@ export function TaskTable({ page, label = "Tasks" }) {
 }
 
 export function PoolTable({ pools, who, changed }) {
-  const state = (pool) => (pool.paused ? "paused" : pool.capacity ? "running" : "no workers");
+  const state = (pool) => (pool.paused ? "paused" : !pool.capacity ? "no workers" : isUnserved(pool.waiting_for) ? "worker missing" : "running");
   return html`<${Table} label="Pools" rows=${pools} id=${(pool) => pool.name} empty="No such pool." columns=${[
     ["Pool", (pool) => html`<${Named} of="pool" name=${pool.name}/>`, "bare"],
     ["State", (pool) => html`<span class=${`badge ${state(pool) === "running" ? "good" : "warn"}`}>${state(pool)}</span>`, "bare"],

@@ -1,7 +1,7 @@
 // Everything about one task.
 import { html, useState } from "../lib/preact.js";
 import { Content, Copy, Traceback, textOf } from "../content.js";
-import { between, counted, nanos, pairs, seconds, words } from "../format.js";
+import { between, counted, lacks, nanos, pairs, seconds, words } from "../format.js";
 import { exceptions } from "../frames.js";
 import { usePoll, useTitle } from "../hooks.js";
 import { Journal } from "../journal.js";
@@ -43,7 +43,7 @@ function Waiting({ task, queue }) {
   if (!task.waiting_for?.length && !queue && !task.next_run_unix_ns) return null;
   const estimate = queue?.start_in_s ?? null;
   return html`<section class="card" aria-label="Why it waits"><h2>Why it waits</h2>
-    ${task.waiting_for?.length > 0 && html`<p class="note warn">${task.waiting_for.join("; ")}</p>`}
+    ${task.waiting_for?.length > 0 && html`<p class="note warn">${lacks(task.waiting_for)}</p>`}
     ${task.next_run_unix_ns && html`<p>It is due <${Time} ns=${task.next_run_unix_ns} relative/>, at <${Time} ns=${task.next_run_unix_ns}/>.</p>`}
     ${queue && html`<p>Ready for ${seconds(Math.ceil(queue.waited_s))}${queue.ahead > 0 && `, behind about ${counted(queue.ahead, "task")}`}.${" "}
       ${estimate === null ? "Its start cannot be estimated yet." : `At recent run times it starts in about ${seconds(Math.ceil(estimate))}.`}${" "}
