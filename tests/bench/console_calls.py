@@ -65,6 +65,7 @@ async def _calls_of(browser: Browser, address: str) -> list[str]:
     page.on("request", lambda sent: calls[urlsplit(sent.url).path].setdefault(sent.url))
     async with page.expect_response("**/v1/**", timeout=120_000):
         await page.goto(address)
+    await page.get_by_text("Loading…").first.wait_for(state="detached", timeout=120_000)
     await asyncio.sleep(LOOK_S)
     await page.close()
     return [url for path, urls in calls.items() if "/v1/" in path for url in list(urls)[:3]]

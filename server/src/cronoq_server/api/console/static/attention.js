@@ -28,7 +28,7 @@ function useFailures(hours, pool) {
     const groups = new Map();
     let [after, total, result] = [null, 0, null];
     do {
-      const page = await call(`/v1/failures${query({ pool, after, limit: 1000, newest_first: true, ended_since_unix_ns: nanos(since) })}`, { signal });
+      const page = await call(`/v1/failures${query({ pool, after, limit: 500, newest_first: true, ended_since_unix_ns: nanos(since) })}`, { signal });
       for (const one of page.groups) { merge(groups, one); total += one.count; }
       after = page.next_after;
       result = { since, total, more: Boolean(after), groups: [...groups.values()].sort((a, b) => b.count - a.count) };
