@@ -200,7 +200,7 @@ def main(arguments: Sequence[str]) -> int:
     asked = {name: getattr(options, name) for name in ("store", "rate", "backlog", "seconds")}
     result = {**describe("console"), **asked, **run(options)}
     if options.save:
-        save(result, "console")
+        save(result, "console" if options.rounds else "console-calls")
     rows = [(name, str(value)) for name, value in result.items() if name != "call_ms"]
     for page, calls in result["call_ms"].items():
         rows.append((page, ", ".join(f"{name} {ms} ms" for name, ms in calls.items())))

@@ -328,7 +328,13 @@ def _console() -> str:
         ("first paint of a fresh tab", f"{result['first_paint_s']:.2f} s", "1 s"),
         ("tasks on the screen", f"{result['list_shown_s']:.2f} s", ""),
     ]
-    return f"{_table(rows)}\n\n{_origin(result)}"
+    text = f"{_table(rows)}\n\n{_origin(result)}"
+    if not (RESULTS / "console-calls.json").exists():
+        return text
+    timed = _load("console-calls")
+    pages = [(f"page, with {timed['backlog']} tasks (`--rounds 0`)", "slowest call")]
+    pages += [(f"`{page}`", f"{max(ms.values()):.0f} ms") for page, ms in timed["call_ms"].items()]
+    return f"{text}\n\n{_table(pages)}\n\n{_origin(timed)}"
 
 
 def _faults() -> str:

@@ -127,7 +127,7 @@ async def test_what_was_counted_is_all_that_a_bulk_call_changes(visit: Callable[
     await tab.page.get_by_role("button", name="Cancel all").click()
     await expect(tab.page.get_by_text("1 task found")).to_be_visible()
     await tab.page.evaluate("location.hash = '#/tasks'")
-    await expect(tab.page.locator("tbody")).to_contain_text(str(kept))
+    await expect(tab.page.get_by_role("link", name=str(kept))).to_be_visible()
     await expect(tab.page.get_by_text("task found")).to_be_hidden()
     await expect(tab.page.get_by_role("button", name="Cancel 1 task")).to_have_count(0)
 
