@@ -22,7 +22,7 @@ import tempfile
 import time
 import xml.etree.ElementTree as ElementTree
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -228,8 +228,9 @@ def main(names: Sequence[str]) -> int:
         runs: dict[str, Future[Outcome]] = {}
         for part in parts:
             runs[part.name] = pool.submit(run_after, runs.get(part.after), part, Path(reports))
-        for part in parts:
-            outcome = runs[part.name].result()
+        part_of = {runs[part.name]: part for part in parts}
+        for run in as_completed(part_of):
+            part, outcome = part_of[run], run.result()
             announce(part, outcome)
             passed += outcome.passed
             failed += outcome.failed
