@@ -129,7 +129,7 @@ def _compare_live(world: World, heir: World, before: Task, found: Task) -> None:
     assert found.message == change.message
     if found.status == Status.RETRYING:
         assert found.retry_at == before.retry_at == change.retry_at
-        assert found.backoff_until - heir.mono == before.backoff_until - world.mono
+        assert found.since - heir.mono == before.since - world.mono
     else:
         assert found.status == Status.READY
         assert change.retry_at is not None

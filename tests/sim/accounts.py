@@ -417,7 +417,7 @@ class Accounts:
             if task.status == Status.SCHEDULED and task.due_at is not None:
                 due = task.due_at
             elif task.status == Status.RETRYING:
-                due = task.backoff_until - now.mono + now.wall
+                due = task.since - now.mono + now.wall
             if not task.attempt and task.status in UNSTARTED and task.expires_at is not None:
                 due = min(due, task.expires_at) if due else task.expires_at
             if due and due <= now.wall:

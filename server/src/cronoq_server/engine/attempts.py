@@ -214,11 +214,11 @@ def retry_or_dead_letter(
         state.unbook(task)
     task.message = message
     task.retry_at = now.wall + wait
-    task.backoff_until = now.mono + wait
+    task.since = now.mono + wait
     state.totals[Total.RETRIES] += 1
     unit.transition(task, Cause.WILL_RETRY)
     unit.changed[task.id] = task
-    state.mono_timers.arm(task.backoff_until, TimerKind.BACKOFF, task)
+    state.mono_timers.arm(task.since, TimerKind.BACKOFF, task)
 
 
 def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
@@ -298,7 +298,7 @@ def end_from_outside(
 def _prefer_other_workers(unit: UnitOfWork, session: Session, task: Task) -> None:
     """Offers a retry to other workers first, if there are any: this one may be frozen."""
     if unit.state.pools[session.pool].granted > session.granted:
-        until = task.backoff_until + AVOID_AFTER_ABORT
+        until = task.since + AVOID_AFTER_ABORT
         task.refused(session.number, until)
         unit.state.mono_timers.arm(until, TimerKind.FORGIVE, task)
 

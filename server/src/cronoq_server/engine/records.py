@@ -48,7 +48,9 @@ HISTORY_MAX = 20
 
 
 class Task(WaitingTask, gc=False, eq=False, kw_only=True):
-    """A live task. Instants named `*_at` are wall time; `since` and `backoff_until` are mono.
+    """A live task. Instants named `*_at` are wall time; `since` is mono.
+
+    While it is retrying, `since` is the end of its backoff. A further field costs 16 bytes a task.
 
     Attributes:
         spec: What was asked for.
@@ -62,7 +64,6 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
         expires_at: When it is missed if it has not started.
         started_at: When its last attempt started.
         retry_at: When its next attempt may start, while it is retrying.
-        backoff_until: The same as a mono instant.
         message: Why it is as it is.
         lease: The lease it runs under; 0 = none.
         session: The session that holds the lease.
@@ -92,7 +93,6 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     expires_at: Instant | None = None
     started_at: Instant | None = None
     retry_at: Instant | None = None
-    backoff_until: Instant = 0
     message: str = ""
     lease: int = 0
     session: int = 0

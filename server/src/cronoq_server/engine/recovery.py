@@ -375,6 +375,6 @@ def _settle_since(unit: UnitOfWork, task: Task, ready_at: Instant, parents: list
 def _retry(unit: UnitOfWork, task: Task, wait: int) -> None:
     """The next attempt may start after `wait`."""
     task.retry_at = unit.now.wall + wait
-    task.backoff_until = unit.now.mono + wait
+    task.since = unit.now.mono + wait
     unit.transition(task, Cause.WILL_RETRY)
-    unit.state.mono_timers.arm(task.backoff_until, TimerKind.BACKOFF, task)
+    unit.state.mono_timers.arm(task.since, TimerKind.BACKOFF, task)

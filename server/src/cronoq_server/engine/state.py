@@ -424,7 +424,7 @@ class State:
         if isinstance(owner, int):
             return owner in (self.parked if kind == TimerKind.PARK else self.waits)
         if kind == TimerKind.BACKOFF:
-            return owner.status == Status.RETRYING and owner.backoff_until == at
+            return owner.status == Status.RETRYING and owner.since == at
         if kind == TimerKind.AWAIT:
             return owner.status == Status.BLOCKED and owner.awaiting > 0
         return owner.status < FIRST_TERMINAL and any(until == at for _, until in owner.refusals)
