@@ -10,6 +10,7 @@
     http        single submits and batches over HTTP
     idle        many workers and nothing to do
     live        what logs and live output cost, and how soon a chunk is read
+    outbox      what an outbox costs a commit, and how fast its rows become tasks
     peers       other job systems beside this one, on the same work
     placement   what one start costs, by what tasks ask for
     recovery    a new leader: from asking for the leadership until it serves
@@ -38,6 +39,7 @@ BENCHES = (
     "http",
     "idle",
     "live",
+    "outbox",
     "page",
     "peers",
     "placement",

@@ -48,6 +48,11 @@ def test_pgx(places_order):
     places_order("go", "run", ".", cwd=EXAMPLES / "pgx")
 
 
+def test_node_postgres(places_order, node):
+    """In JavaScript."""
+    places_order("node", "order-pg.mjs", cwd=node)
+
+
 def test_sqlx(places_order):
     """In Rust."""
     target = CACHE / "rust-target"

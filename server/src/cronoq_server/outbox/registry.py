@@ -75,10 +75,10 @@ class Outboxes:
         """Starts, stops and restarts relays to match; unchanged ones go on."""
         self._configs = configs
         before = {outbox.config: outbox for outbox in self.running.values()}
-        self.running = {
-            config.name: before.pop(config, None) or Outbox(config, self._admission)
-            for config in (configs if self._is_leading else ())
-        }
+        self.running = {}
+        for config in configs if self._is_leading else ():
+            kept = before.pop(config, None)
+            self.running[config.name] = kept or Outbox(config, self._admission)
         for outbox in before.values():
             for task in outbox.stop():
                 self._stopping.add(task)
