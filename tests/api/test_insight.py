@@ -136,3 +136,20 @@ async def test_a_silent_or_unreadable_standby_is_not_ready() -> None:
 
     assert [one.name for one in servers.listing() if one.blocker] == ["garbled", "silent"]
     assert servers.gauges()["replicas_ready"] == 1
+
+
+async def test_the_same_file_with_another_token_in_the_environment_differs(monkeypatch) -> None:
+    """A standby that missed a rotation would lock callers out."""
+    reports = {}
+
+    async def exchange(name: str, report: bytes | None):
+        reports[name] = report
+        return [(name, 0.0, report) for name, report in reports.items()]
+
+    for port in (1, 2):
+        monkeypatch.setenv("QUEUE_TOKEN", f"the-token-of-server-number-{port}")
+        settings = config.parse("[[auth.tokens]]\ntoken_env = 'QUEUE_TOKEN'\nrole = 'admin'\n")
+        servers = Servers(port, "1", settings, lambda: None, exchange, OSError)
+        await servers.refresh()
+
+    assert servers.listing()[1].differing == ["auth.tokens"]

@@ -18,7 +18,7 @@ from typing import Any, Final, NoReturn, TypeAlias
 import msgspec
 
 from cronoq_server._proto import admin_pb2
-from cronoq_server.config import Config
+from cronoq_server.config import Config, TokenConfig, token_digest
 
 EVERY_S: Final = 10.0
 SILENT_AFTER_S: Final = 35.0
@@ -162,6 +162,9 @@ def _digests(table: Any, prefix: str) -> Iterator[tuple[str, str]]:
 
 
 def _canonical(value: Any) -> str:
+    if isinstance(value, TokenConfig):  # the token counts, not where it comes from
+        digest = (token_digest(value) or b"").hex()
+        value = dataclasses.replace(value, token=None, token_env=None, token_sha256=digest)
     if dataclasses.is_dataclass(value):
         return repr([_canonical(getattr(value, one.name)) for one in dataclasses.fields(value)])
     if isinstance(value, tuple | frozenset):
