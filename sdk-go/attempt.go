@@ -16,6 +16,9 @@ type host interface {
 	tellProgress(of *runningAttempt, progress *pb.Progress)
 	fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error)
 	panicked(attempt *Attempt, thrown any, stack []byte)
+	journalLimits() journalLimits
+	record(of *runningAttempt, step recorded)
+	writeFeed(to feedKey, entry *pb.FeedEntry)
 }
 
 // Attempt is one try of one task, while its handler runs; a handler finds it by [AttemptFrom].

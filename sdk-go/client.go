@@ -375,6 +375,33 @@ func (c *Client) Cancel(ctx context.Context, target TaskRef) (bool, error) {
 	return answer.GetCancelled(), err
 }
 
+// SignalOptions are the optional parts of a signal.
+type SignalOptions struct {
+	// ID makes a repetition harmless: an id among the task's last 100 is a duplicate.
+	ID string
+	// ContentType overrides the codec's, for payloads that are bytes already.
+	ContentType string
+}
+
+// Signal sends a signal for a [Receive] of a task and returns once it is durable: true, or false for a
+// duplicate. A nil payload is none. It fails with ErrTaskUnknown, ErrTaskEnded or ErrMailboxFull.
+func (c *Client) Signal(
+	ctx context.Context, target TaskRef, name string, payload any, options ...SignalOptions,
+) (isNew bool, err error) {
+	given := cell(options, 0)
+	// With an id, the call is always safe to repeat.
+	request := &pb.SignalRequest{Task: writeRef(target), Name: name, Id: or(given.ID, NewKey())}
+	if payload != nil {
+		request.Payload, request.ContentType, err = encodeOwned(c.caller.options.Codec, payload)
+		if err != nil {
+			return false, payloadError(err)
+		}
+	}
+	request.ContentType = or(given.ContentType, request.ContentType)
+	answer, err := call(ctx, c.caller, "signal", c.caller.tasks.Signal, request, true)
+	return err == nil && (given.ID == "" || !answer.GetDuplicate()), err
+}
+
 // Retry puts a task that ended without success back, with fresh attempts. It fails with ErrKeyInUse
 // when another live task has its key, ErrDependencyImpossible, or ErrNotTerminal.
 func (c *Client) Retry(ctx context.Context, target TaskRef) (bool, error) {

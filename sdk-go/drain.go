@@ -11,6 +11,8 @@ import (
 type DrainReport struct {
 	// Finished ran to their end, whether or not they succeeded.
 	Finished []uint64
+	// Suspended ended at a wait or between two steps, and go on elsewhere.
+	Suspended []uint64
 	// Returned were given back without having run.
 	Returned []uint64
 	// Interrupted outlasted the drain. They run again without using up an attempt.
@@ -24,6 +26,8 @@ type DrainReport struct {
 func (r *DrainReport) add(task uint64, how outcome) {
 	list := &r.Finished
 	switch how := how.(type) {
+	case suspended:
+		list = &r.Suspended
 	case nacked:
 		list = &r.Returned
 	case failed:
@@ -87,6 +91,8 @@ func (w *workerRun) runStop() {
 	// The server returns the leases that are in transit only after SetSlots(0), which needs a session.
 	w.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
 	w.untilDrained(func() bool { return !w.session.awaitsRegistration() })
+	w.setDrainEnd(func(instant) instant { return monotonic() + feedReceiptTimeout })
+	w.untilDrained(w.session.feeds.isSettled)
 	w.closeConnection()
 	w.summarize()
 	w.ends.close()
@@ -106,6 +112,7 @@ func (w *workerRun) summarize() {
 	w.mu.Unlock()
 	w.report = report
 	w.options.Logger.Info("cronoq: worker stopped", "finished", len(report.Finished),
+		"suspended", len(report.Suspended),
 		"returned", len(report.Returned), "interrupted", len(report.Interrupted),
 		"still_running", len(report.StillRunning), "unconfirmed", len(report.Unconfirmed))
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime/debug"
 	"slices"
 	"strings"
 )
@@ -110,10 +109,14 @@ func execute(found handler, attempt *Attempt, interceptors []Interceptor, tell f
 		if !hasReturned {
 			if thrown := recover(); thrown != nil {
 				how = failed{message: fmt.Sprintf("panic: %v", thrown)}
-				attempt.host.panicked(attempt, thrown, debug.Stack())
+				attempt.panicked(thrown)
 			}
 			how = afterStop(attempt.run, how, nil)
 		}
+		if j := attempt.run.journal.Load(); j != nil {
+			how = j.close(how)
+		}
+		attempt.logFailure(how)
 		tell(how)
 	}()
 	how = called(found, attempt, interceptors)
@@ -129,6 +132,9 @@ func called(found handler, attempt *Attempt, interceptors []Interceptor) outcome
 	next := func(ctx context.Context) error {
 		made, err := act(ctx)
 		value = made
+		if j := attempt.run.journal.Load(); j != nil && err == nil {
+			return j.decide(nil) // Interceptors see a failure that the handler ignored.
+		}
 		return err
 	}
 	for _, interceptor := range slices.Backward(interceptors) {
@@ -139,18 +145,24 @@ func called(found handler, attempt *Attempt, interceptors []Interceptor) outcome
 	if err := next(ctx); err != nil {
 		return afterStop(attempt.run, outcomeOf(err), err)
 	}
-	if _, isNothing := value.(struct{}); isNothing {
-		value = nil
-	}
-	output, contentType, err := encodeOwned(attempt.host.codec(), value)
+	output, contentType, err := encodeOutput(attempt.host.codec(), value)
 	if err != nil { // WP-18
 		return failed{message: fmt.Sprintf("output not encodable: %s", err), isPermanent: true}
 	}
-	if strings.ContainsFunc(contentType, func(letter rune) bool { return letter > 126 }) {
-		// One bad report would take the whole message with it.
-		return failed{message: "output not encodable: its content type is no ASCII", isPermanent: true}
-	}
 	return completed{output, contentType}
+}
+
+// encodeOutput encodes a handler's output, a step's result or a chunk.
+func encodeOutput(codec Codec, value any) ([]byte, string, error) {
+	if _, isNothing := value.(struct{}); isNothing {
+		value = nil
+	}
+	output, contentType, err := encodeOwned(codec, value)
+	if err == nil && strings.ContainsFunc(contentType, func(letter rune) bool { return letter > 126 }) {
+		// One bad report would take the whole message with it.
+		err = errors.New("its content type is no ASCII")
+	}
+	return output, contentType, err
 }
 
 // afterStop is what a failure comes to when the handler had been told to stop (WP-24, WP-42).

@@ -85,7 +85,7 @@ const (
 	cutMark         = " … (cut)"
 )
 
-// outcome is how an attempt ended: completed, failed, nacked or cancelled.
+// outcome is how an attempt ended, or a step that it recorded.
 type outcome interface{ isOutcome() }
 
 // completed: the handler returned a value.
@@ -111,6 +111,17 @@ type nacked struct{ reason string }
 // cancelled: the handler cancelled its task, or ended after the server cancelled it.
 type cancelled struct{ reason string }
 
+// suspended: the attempt ended to wait.
+type suspended struct{ waits []*pb.JournalWait }
+
+// recorded: the attempt finished a step and goes on.
+type recorded struct {
+	step    *pb.StepRecord
+	durable chan struct{} // Closed at the receipt.
+}
+
+func (suspended) isOutcome() {}
+func (recorded) isOutcome()  {}
 func (completed) isOutcome() {}
 func (failed) isOutcome()    {}
 func (nacked) isOutcome()    {}
@@ -137,7 +148,7 @@ func outcomeOf(err error) outcome {
 
 // cleanMessage returns text that every store can hold (WP-19).
 func cleanMessage(text string) string {
-	text = strings.ToValidUTF8(strings.ReplaceAll(text, "\x00", "\ufffd"), "\ufffd")
+	text = cleanText(text)
 	if len(text) <= messageBytesMax {
 		return text
 	}
@@ -146,6 +157,10 @@ func cleanMessage(text string) string {
 		end--
 	}
 	return text[:end] + cutMark
+}
+
+func cleanText(text string) string {
+	return strings.ToValidUTF8(strings.ReplaceAll(text, "\x00", "\ufffd"), "\ufffd")
 }
 
 func writeReport(lease uint64, how outcome) *pb.Report {
@@ -163,6 +178,10 @@ func writeReport(lease uint64, how outcome) *pb.Report {
 			fail.RetryAfterS = new(how.retryAfter.Seconds())
 		}
 		return &pb.Report{Report: &pb.Report_Fail{Fail: fail}}
+	case recorded:
+		return &pb.Report{Report: &pb.Report_Record{Record: how.step}}
+	case suspended:
+		return &pb.Report{Report: &pb.Report_Suspend{Suspend: &pb.Suspend{Lease: lease, Waits: how.waits}}}
 	case nacked:
 		nack := &pb.Nack{Lease: lease, Reason: cleanMessage(how.reason)}
 		return &pb.Report{Report: &pb.Report_Nack{Nack: nack}}

@@ -1,7 +1,6 @@
 package cronoq
 
 import (
-	"context"
 	"slices"
 	"sync"
 	"time"
@@ -20,7 +19,7 @@ import (
 // so every method takes the lock; none waits for anything else.
 
 const (
-	protocolVersion   = 4
+	protocolVersion   = 5
 	receiptsSince     = 4 // Older servers know no batches, receipts or resume.
 	leaseTTLDefault   = 30 * time.Second
 	beatsPerTTL       = 3
@@ -31,59 +30,6 @@ const (
 	reportRoom        = 64 // Bytes around one report in its message.
 	reportSizeMin     = 256 * 1024
 )
-
-// stopCause is why a handler was told to stop: the cause of its context's end.
-type stopCause struct {
-	kind   stopKind
-	reason string
-}
-
-type stopKind string
-
-const (
-	stopAborted stopKind = "aborted by the server"
-	stopExpired stopKind = "lease expired: the server confirmed no heartbeat in time"
-	stopLost    stopKind = "lease lost: the server no longer holds it for this worker"
-	stopStopped stopKind = "worker stopped"
-)
-
-func (s *stopCause) Error() string { return or(s.reason, string(s.kind)) }
-
-// Unwrap makes it one of the ways in which a context is cancelled.
-func (s *stopCause) Unwrap() error { return context.Canceled }
-
-// runningAttempt is one lease in this process, from its arrival until its report is written.
-type runningAttempt struct {
-	message   *pb.Lease
-	arrivedAt instant
-	ttl       time.Duration
-	ctx       context.Context
-	cancel    context.CancelCauseFunc
-
-	// Guarded by the session's lock.
-	isAborted     bool
-	progress      *pb.Progress
-	isNewProgress bool
-}
-
-func newRunningAttempt(message *pb.Lease, now instant, ttl time.Duration) *runningAttempt {
-	if message.LeaseTtlS != nil {
-		ttl = durationOf(message.GetLeaseTtlS())
-	}
-	ctx, cancel := context.WithCancelCause(context.Background())
-	return &runningAttempt{message: message, arrivedAt: now, ttl: ttl, ctx: ctx, cancel: cancel}
-}
-
-// tell tells the handler to stop; the first reason counts.
-func (r *runningAttempt) tell(kind stopKind, reason string) { r.cancel(&stopCause{kind, reason}) }
-
-// stop is why the handler was told to stop; empty if it was not.
-func (r *runningAttempt) stop() stopKind {
-	if cause, isTold := context.Cause(r.ctx).(*stopCause); isTold {
-		return cause.kind
-	}
-	return ""
-}
 
 // received is what one message of the server means for the worker.
 type received struct {
@@ -98,6 +44,7 @@ type sentReports struct {
 	leases []uint64
 	tasks  []uint64
 	rows   []*pb.Report
+	steps  []recorded
 }
 
 type sentBeat struct {
@@ -109,6 +56,12 @@ type sentBeat struct {
 type endedAttempt struct {
 	run *runningAttempt
 	how outcome
+}
+
+// isStep is true if the attempt only recorded a step.
+func (e endedAttempt) isStep() bool {
+	_, isStep := e.how.(recorded)
+	return isStep
 }
 
 // session is one worker's session over all its streams.
@@ -141,6 +94,7 @@ type session struct {
 	isServing       bool
 	notLeader       bool
 	hasProgress     bool
+	feeds           feedWriter
 	hasColumns      bool
 }
 
@@ -148,6 +102,7 @@ func newSession(register *pb.Register, maxMessageBytes int) *session {
 	return &session{
 		register: register, maxMessageBytes: maxMessageBytes, version: protocolVersion,
 		ttl: leaseTTLDefault, runs: map[uint64]*runningAttempt{}, recentSet: map[uint64]struct{}{},
+		feeds: feedWriter{feeds: map[feedKey]*feedBuffer{}},
 	}
 }
 
@@ -196,6 +151,7 @@ func (s *session) accepted(
 	if len(answer.GetAdopted()) == 0 && answer.GetReportsSeen() == 0 {
 		s.beginAnew()
 	}
+	s.feeds.connected(write, answer.GetFeeds())
 	s.sendAgain(answer.GetReportsSeen())
 	if s.isDraining {
 		s.putNoSlots()
@@ -254,6 +210,7 @@ func (s *session) broken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.write = nil
+	s.feeds.broken()
 	s.isRegistering, s.isRegistered = false, false
 	s.isServing = false
 }
@@ -323,8 +280,12 @@ func (s *session) abort(aborts []*pb.Abort) []*runningAttempt {
 
 // confirm is WP-22: reports are durable, and this heartbeat was read.
 func (s *session) confirm(receipt *pb.Receipt) {
+	s.feeds.confirm(receipt)
 	s.confirmedNumber = max(s.confirmedNumber, receipt.GetReports())
 	for len(s.sent) > 0 && s.sent[0].number <= receipt.GetReports() {
+		for _, step := range s.sent[0].steps {
+			close(step.durable)
+		}
 		s.sent = s.sent[1:]
 	}
 	for len(s.beats) > 0 && s.beats[0].number <= receipt.GetHeartbeats() {
@@ -337,11 +298,12 @@ func (s *session) confirm(receipt *pb.Receipt) {
 func (s *session) report(ends []endedAttempt, now instant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	hasUnsentProgress := func(end endedAttempt) bool { return end.run.isNewProgress }
+	hasUnsentProgress := func(end endedAttempt) bool { return end.run.isNewProgress && !end.isStep() }
 	// WP-25: the last progress goes out before the report, in as many as it takes.
 	for s.hasProgress && s.write != nil && slices.ContainsFunc(ends, hasUnsentProgress) {
 		s.beat(now)
 	}
+	s.feeds.finish(ends)
 	s.put(ends)
 }
 
@@ -354,15 +316,16 @@ func (s *session) put(ends []endedAttempt) {
 		if s.runs[lease] != end.run {
 			continue // Lost, or reported already by a stop that could not wait for it.
 		}
-		delete(s.runs, lease)
-		s.remember(lease)
-		how := s.sendable(end)
-		if s.isDraining {
-			s.drained.add(end.run.message.GetTaskId(), how)
+		how := end.how
+		step, isStep := how.(recorded)
+		if !isStep {
+			how = s.release(end)
+		} else if end.run.isAborted {
+			continue
 		}
 		report := writeReport(lease, how)
 		size := proto.Size(report) + reportRoom
-		if filling != nil && (size > left || len(filling.leases) >= reportsPerMessage) {
+		if filling != nil && (size > left || len(filling.rows) >= reportsPerMessage) {
 			s.putReports(filling)
 			filling = nil
 		}
@@ -370,13 +333,35 @@ func (s *session) put(ends []endedAttempt) {
 			filling, left = &sentReports{}, room
 		}
 		filling.rows = append(filling.rows, report)
-		filling.leases = append(filling.leases, lease)
-		filling.tasks = append(filling.tasks, end.run.message.GetTaskId())
+		if isStep {
+			filling.steps = append(filling.steps, step)
+		} else {
+			filling.leases = append(filling.leases, lease)
+			filling.tasks = append(filling.tasks, end.run.message.GetTaskId())
+		}
 		left -= size
 	}
 	if filling != nil {
 		s.putReports(filling)
 	}
+}
+
+// release gives up the lease of an attempt that ended, and returns what to report.
+func (s *session) release(end endedAttempt) outcome {
+	lease := end.run.message.GetLease()
+	delete(s.runs, lease)
+	s.remember(lease)
+	how := s.sendable(end)
+	if s.isDraining {
+		s.drained.add(end.run.message.GetTaskId(), how)
+	}
+	return how
+}
+
+func (s *session) journalLimits() journalLimits {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return journalLimits{s.version >= journalsSince, s.isDraining, s.maxMessageBytes - messageRoom}
 }
 
 // room is what a message of many parts may take.

@@ -1,10 +1,12 @@
 package cronoq
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -43,6 +45,11 @@ type FakeAttempt struct {
 	Codec Codec
 	// Interceptors of the worker.
 	Interceptors []Interceptor
+	// Steps are the recorded results of steps, by name: a value, or an error for one that failed.
+	Steps map[string]any
+	// Waits are the results of waits that are over, by name: a value (nil for a sleep),
+	// ErrReceiveTimeout or a *SubtaskFailedError.
+	Waits map[string]any
 }
 
 // HandlerOutcome is how a handler ended.
@@ -65,12 +72,25 @@ type HandlerOutcome struct {
 	IsRejected bool
 	// Reason is why it cancelled or rejected.
 	Reason string
+	// IsSuspended says whether the attempt ended to wait.
+	IsSuspended bool
+	// WaitingFor names those waits.
+	WaitingFor []string
+	// Steps is FakeAttempt.Steps for the next attempt: each new step is a Recorded or an error.
+	Steps map[string]any
+	// Lines is the attempt's log.
+	Lines []string
+	// Chunks is its live output.
+	Chunks []Recorded
 
 	codec Codec
 }
 
 // Decode decodes what a client would get as result; it fails when the handler did not succeed.
 func (o HandlerOutcome) Decode(into any) error {
+	if o.IsSuspended {
+		return fmt.Errorf("cronoq: the handler waits for %q", o.WaitingFor)
+	}
 	if !o.Succeeded {
 		return fmt.Errorf("cronoq: the handler did not succeed: %s", or(o.Failure, o.Reason))
 	}
@@ -99,10 +119,24 @@ func TryHandler[In, Out any](
 	of := newRunningAttempt(message, 0, leaseTTLDefault)
 	defer of.cancel(nil)
 	defer context.AfterFunc(ctx, func() { of.tell(stopAborted, "") })()
-	attempt := &Attempt{run: of, host: &fakeHost{fake, codec}}
+	host := &fakeHost{fake: fake, encoding: codec, steps: map[string]any{}}
+	maps.Copy(host.steps, fake.Steps)
+	attempt := &Attempt{run: of, host: host}
+	j := attempt.journal()
+	err := cmp.Or(host.loadJournal(j, fake.Steps, stepKey), host.loadJournal(j, fake.Waits, waitKey))
+	if err != nil {
+		return HandlerOutcome{}, err
+	}
 	end := make(chan outcome, 1)
 	go execute(typed(function), attempt, fake.Interceptors, func(how outcome) { end <- how })
-	return told(<-end, codec), nil
+	result := told(<-end, codec)
+	host.mu.Lock()
+	defer host.mu.Unlock()
+	result.Lines, result.Chunks = host.lines, host.chunks
+	if len(host.steps) > 0 {
+		result.Steps = host.steps
+	}
+	return result, nil
 }
 
 func (f FakeAttempt) lease() *pb.Lease {
@@ -134,6 +168,8 @@ func told(how outcome, codec Codec) HandlerOutcome {
 		return HandlerOutcome{
 			Failure: how.message, IsPermanent: how.isPermanent, RetryAfter: how.retryAfter,
 		}
+	case suspended:
+		return HandlerOutcome{IsSuspended: true, WaitingFor: each(how.waits, (*pb.JournalWait).GetName)}
 	case nacked:
 		return HandlerOutcome{IsRejected: true, Reason: how.reason}
 	case cancelled:
@@ -146,6 +182,11 @@ func told(how outcome, codec Codec) HandlerOutcome {
 type fakeHost struct {
 	fake     FakeAttempt
 	encoding Codec
+
+	mu     sync.Mutex
+	steps  map[string]any
+	lines  []string
+	chunks []Recorded
 }
 
 func (h *fakeHost) codec() Codec { return h.encoding }

@@ -22,15 +22,7 @@ import (
 const (
 	// streamEndTime is how long the server gets to end a stream that this side has half-closed.
 	streamEndTime = 2 * time.Second
-	outputTimeout = 30 * time.Second
 )
-
-// outputPauses lie between tries to fetch a parent's output, about 20 s together.
-var outputPauses = []time.Duration{
-	50 * time.Millisecond, 100 * time.Millisecond, 200 * time.Millisecond, 400 * time.Millisecond,
-	800 * time.Millisecond, 1600 * time.Millisecond, 3 * time.Second, 5 * time.Second,
-	5 * time.Second, 5 * time.Second,
-}
 
 // listener hears what happens on the connection; called on the connection's goroutines, and never waits.
 type listener interface {
@@ -367,44 +359,4 @@ func (c *workerConnection) abandon() {
 	c.mu.Unlock()
 	notify(c.wake)
 	notify(c.resetTimer)
-}
-
-// fetchOutput fetches the output of a parent of a lease; it waits out a broken connection.
-func (c *workerConnection) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error) {
-	request := &pb.GetOutputRequest{Lease: lease, TaskId: taskID}
-	for _, pause := range outputPauses {
-		c.mu.Lock()
-		conn, token := c.conn, c.token
-		c.mu.Unlock()
-		if conn != nil {
-			answer, err := fetchOnce(withToken(ctx, token), conn, request)
-			if err == nil {
-				return answer, nil
-			}
-			if !errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
-				return nil, err
-			}
-			c.logger.Debug("cronoq: no output yet", "task", taskID, "error", err)
-		}
-		timer := time.NewTimer(pause)
-		select {
-		case <-timer.C:
-		case <-ctx.Done():
-			timer.Stop()
-			return nil, context.Cause(ctx)
-		}
-	}
-	return nil, failure(ErrUnavailable, "no server answered for the output of task %d", taskID)
-}
-
-func fetchOnce(
-	ctx context.Context, conn *grpc.ClientConn, request *pb.GetOutputRequest,
-) (*pb.Output, error) {
-	ctx, cancel := context.WithTimeout(ctx, outputTimeout)
-	defer cancel()
-	answer, err := pb.NewWorkersClient(conn).GetOutput(ctx, request)
-	if err != nil {
-		return nil, callError(err)
-	}
-	return answer, nil
 }

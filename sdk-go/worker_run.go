@@ -201,6 +201,12 @@ func (w *workerRun) fetchOutput(
 	return w.connection.fetchOutput(ctx, lease, taskID)
 }
 
+func (w *workerRun) journalLimits() journalLimits { return w.session.journalLimits() }
+
+func (w *workerRun) record(of *runningAttempt, step recorded) { w.ends.put(endedAttempt{of, step}) }
+
+func (w *workerRun) writeFeed(to feedKey, entry *pb.FeedEntry) { w.session.feeds.add(to, entry) }
+
 func (w *workerRun) panicked(attempt *Attempt, thrown any, stack []byte) {
 	w.options.Logger.Error("cronoq: handler panicked",
 		"task", attempt.TaskID(), "panic", fmt.Sprint(thrown), "stack", string(stack))
@@ -243,6 +249,15 @@ func (w *workerRun) unknownKind(of *runningAttempt) outcome {
 
 func (w *workerRun) execute(found handler, of *runningAttempt) {
 	attempt := &Attempt{run: of, host: w}
+	if of.message.GetJournal() > 0 {
+		entries, err := w.connection.fetchJournal(of.ctx, of.message.GetLease())
+		if err != nil {
+			w.options.Logger.Warn("cronoq: cannot fetch a journal", "task", attempt.TaskID(), "error", err)
+			w.ended(attempt, nacked{"cannot fetch the journal: " + err.Error()})
+			return
+		}
+		attempt.journal().load(entries)
+	}
 	execute(found, attempt, w.options.Interceptors, func(how outcome) { w.ended(attempt, how) })
 }
 
@@ -294,6 +309,9 @@ func (w *workerRun) reportEnds() {
 		w.session.report(ends, monotonic())
 		w.mu.Lock()
 		for _, each := range ends {
+			if each.isStep() {
+				continue
+			}
 			delete(w.active, each.run)
 			each.run.cancel(nil) // Its context has served.
 		}

@@ -144,7 +144,7 @@ func typeOf(err error) string {
 //
 // The span is the root of a trace of its own, since an attempt may run long after its submitter's
 // trace has ended, and is linked to the span that submitted the task. What a handler returns as error
-// is recorded, panics too.
+// is recorded, panics too. Each step that runs is a child span.
 func Tracing(tracer trace.Tracer) cronoq.Interceptor {
 	return func(
 		ctx context.Context, attempt *cronoq.Attempt, next func(context.Context) error,
@@ -164,10 +164,23 @@ func Tracing(tracer trace.Tracer) cronoq.Interceptor {
 		}
 		inner, span := orGlobal(tracer).Start(ctx, "cronoq.attempt", options...)
 		defer span.End() // Records a panic that passes.
-		if err = next(inner); err != nil {
-			span.RecordError(err)
-			span.SetStatus(codes.Error, err.Error())
-		}
-		return err
+		return recordError(span, next(cronoq.WithStepInterceptor(inner, stepSpans(tracer))))
 	}
+}
+
+func stepSpans(tracer trace.Tracer) cronoq.StepInterceptor {
+	return func(ctx context.Context, name string, next func(context.Context) error) error {
+		named := trace.WithAttributes(attribute.String("cronoq.step", name))
+		inner, span := orGlobal(tracer).Start(ctx, "cronoq.step", named)
+		defer span.End()
+		return recordError(span, next(inner))
+	}
+}
+
+func recordError(span trace.Span, err error) error {
+	if err != nil && !errors.Is(err, cronoq.ErrSuspended) {
+		span.RecordError(err)
+		span.SetStatus(codes.Error, err.Error())
+	}
+	return err
 }

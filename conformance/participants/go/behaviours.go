@@ -30,6 +30,8 @@ type behaviour struct {
 	Then        *behaviour      `json:"then"`
 	Attempts    []behaviour     `json:"attempts"`
 	Quiet       bool            `json:"quiet"`
+	Calls       []scriptCall    `json:"calls"`
+	Cleanup     []scriptCall    `json:"cleanup"`
 }
 
 func (b behaviour) next() behaviour {
@@ -83,6 +85,10 @@ func (p *participant) act(
 	switch does.Act {
 	case "complete":
 		return value{does.Output, does.OutputB64, does.OutputBytes}.get(), nil
+	case "script":
+		return script{p, attempt, payload, func() {}}.run(ctx, does.Calls, does.Cleanup)
+	case "native_values":
+		return [2]any{time.Unix(1_800_000_000, 0).UTC(), nil}, nil
 	case "echo":
 		return payload, nil
 	case "fail":

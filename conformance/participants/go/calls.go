@@ -31,6 +31,11 @@ type request struct {
 	AllTransitions bool     `json:"all_transitions"`
 	Schedule       schedule `json:"schedule"`
 	Name           string   `json:"name"`
+
+	Payload  json.RawMessage `json:"payload"`
+	SignalID string          `json:"signal_id"`
+	After    string          `json:"after"`
+	Follow   bool            `json:"follow"`
 }
 
 type command func(context.Context, *cronoq.Client, request) (object, error)
@@ -41,7 +46,7 @@ var commands = map[string]command{
 	"wait_many": waitMany, "result": result, "cancel": changed((*cronoq.Client).Cancel),
 	"retry": changed((*cronoq.Client).Retry), "delete": changed((*cronoq.Client).Delete),
 	"bulk": bulk, "list": list, "put_schedule": putSchedule, "get_schedule": getSchedule,
-	"remove_schedule": removeSchedule,
+	"remove_schedule": removeSchedule, "signal": signal, "follow": follow, "logs": logs,
 }
 
 func toldHandle(handle *cronoq.TaskHandle) object {
@@ -154,6 +159,39 @@ func changed(call func(*cronoq.Client, context.Context, cronoq.TaskRef) (bool, e
 		isChanged, err := call(client, ctx, from.Target.ref())
 		return object{"changed": isChanged}, err
 	}
+}
+
+func signal(ctx context.Context, client *cronoq.Client, from request) (object, error) {
+	payload, options := value{json: from.Payload}.get(), cronoq.SignalOptions{ID: from.SignalID}
+	isNew, err := client.Signal(ctx, from.Target.ref(), from.Name, payload, options)
+	return object{"duplicate": !isNew}, err
+}
+
+func follow(ctx context.Context, client *cronoq.Client, from request) (object, error) {
+	chunks, options := []object{}, cronoq.FollowOptions{After: from.After}
+	for each, err := range cronoq.Follow[any](ctx, client, from.Target.ref(), options) {
+		if err != nil {
+			return nil, err
+		}
+		chunks = append(chunks, object{
+			"value": each.Value, "position": each.Position(), "first": each.First, "missed": each.Missed,
+		})
+	}
+	return object{"chunks": chunks}, nil
+}
+
+func logs(ctx context.Context, client *cronoq.Client, from request) (object, error) {
+	lines, options := []object{}, cronoq.LogOptions{After: from.After, Follow: from.Follow}
+	for each, err := range client.Logs(ctx, from.Target.ref(), options) {
+		if err != nil {
+			return nil, err
+		}
+		lines = append(lines, object{
+			"text": each.Text, "level": wordOf(levels, each.Level), "position": each.Position(),
+			"missed": each.Missed,
+		})
+	}
+	return object{"lines": lines}, nil
 }
 
 func bulk(ctx context.Context, client *cronoq.Client, from request) (object, error) {

@@ -1,0 +1,78 @@
+package cronoq
+
+import (
+	"errors"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+// The journal and the feeds of TryHandler.
+
+// Recorded is an encoded step result or chunk that a handler wrote under [TryHandler].
+type Recorded struct {
+	// Content is the encoded value.
+	Content []byte
+	// ContentType is that of the content.
+	ContentType string
+
+	codec Codec
+}
+
+// Decode decodes the value into what into points to.
+func (r Recorded) Decode(into any) error { return r.codec.Decode(r.Content, r.ContentType, into) }
+
+func (h *fakeHost) loadJournal(j *journal, results map[string]any, key func(string) entryKey) error {
+	for name, result := range results {
+		entry, err := h.entryOf(result)
+		if err != nil {
+			return payloadError(err)
+		}
+		j.entries[key(name)] = entry
+	}
+	return nil
+}
+
+func (h *fakeHost) entryOf(result any) (entry *pb.JournalEntry, err error) {
+	entry = &pb.JournalEntry{State: pb.EntryState(EntryDone)}
+	switch result := result.(type) {
+	case Recorded:
+		entry.Content, entry.ContentType = result.Content, result.ContentType
+	case *SubtaskFailedError:
+		entry.State, entry.Status = pb.EntryState(EntryFailed), pb.TaskStatus(or(result.Status, Failed))
+		entry.TaskId, entry.Message = result.TaskID, result.Message
+	case error:
+		entry.State, entry.Status = pb.EntryState(EntryFailed), pb.TaskStatus(Failed)
+		entry.Message = result.Error()
+		if errors.Is(result, ErrReceiveTimeout) {
+			entry.State = pb.EntryState(EntryTimedOut)
+		}
+	default:
+		entry.Content, entry.ContentType, err = encodeOutput(h.encoding, result)
+	}
+	return entry, err
+}
+
+func (h *fakeHost) journalLimits() journalLimits {
+	return journalLimits{isSupported: true, maxBytes: defaultMaxMessageBytes - messageRoom}
+}
+
+func (h *fakeHost) record(_ *runningAttempt, report recorded) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if step := report.step; step.Failure != nil {
+		h.steps[step.Name] = &StepFailedError{step.Name, *step.Failure}
+	} else {
+		h.steps[step.Name] = Recorded{step.Output, step.ContentType, h.encoding}
+	}
+	close(report.durable)
+}
+
+func (h *fakeHost) writeFeed(key feedKey, entry *pb.FeedEntry) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if key.kind == pb.Feed_FEED_LOG {
+		h.lines = append(h.lines, string(entry.Content))
+	} else {
+		h.chunks = append(h.chunks, Recorded{entry.Content, entry.ContentType, h.encoding})
+	}
+}
