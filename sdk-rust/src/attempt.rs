@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::convert::{duration_of, maybe_instant, read_progress, read_status};
 use crate::errors::{Error, ErrorKind, Result, TaskFailure};
+use crate::journal::{Limits, Recorded};
 use crate::payload::{self, Codec};
 use crate::proto;
 use crate::running_attempt::RunningAttempt;
@@ -31,6 +32,7 @@ pub(crate) const PROGRESS_BYTES_MAX: usize = 1024;
 /// `Box<dyn Error + Send + Sync>`, `String` and `&str`.
 pub struct HandlerError(pub(crate) Ending);
 
+#[derive(Clone)]
 pub(crate) enum Ending {
     Retryable {
         message: String,
@@ -41,6 +43,7 @@ pub(crate) enum Ending {
     Reject(String),
     /// The handler ended because it was told to stop.
     Stopped,
+    Suspended(Vec<proto::JournalWait>),
 }
 
 impl HandlerError {
@@ -74,6 +77,12 @@ impl HandlerError {
     pub fn stopped() -> Self {
         Self(Ending::Stopped)
     }
+
+    /// For interceptors: true if the attempt ended to wait, which is no failure.
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        matches!(self.0, Ending::Suspended(_))
+    }
 }
 
 impl<E: Into<Box<dyn StdError + Send + Sync>>> From<E> for HandlerError {
@@ -84,6 +93,9 @@ impl<E: Into<Box<dyn StdError + Send + Sync>>> From<E> for HandlerError {
         let is_ours = error.is::<Error>();
         let mut cause = if is_ours { None } else { error.source() };
         while let Some(inner) = cause {
+            if inner.is::<Recorded>() {
+                return Self::permanent(message);
+            }
             let text = inner.to_string();
             // Many errors already tell their cause.
             if !message.ends_with(&text) {
@@ -110,6 +122,7 @@ impl fmt::Display for HandlerError {
             Ending::Cancel(reason) => write!(f, "cancel: {reason}"),
             Ending::Reject(reason) => write!(f, "reject: {reason}"),
             Ending::Stopped => f.write_str("stopped"),
+            Ending::Suspended(_) => f.write_str("suspended"),
         }
     }
 }
@@ -119,6 +132,15 @@ pub(crate) trait Host: Send + Sync {
     fn codec(&self) -> &dyn Codec;
     fn note_progress(&self, progress: &proto::Progress);
     fn fetch_output(&self, lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>>;
+    fn fetch_journal(&self, lease: u64) -> BoxFuture<'_, Result<Vec<proto::JournalEntry>>>;
+    /// Where handlers run.
+    fn runtime(&self) -> Handle;
+    fn limits(&self) -> Limits;
+    /// Reports a step, and confirms it to the attempt's journal at the receipt.
+    fn record(&self, run: &Arc<RunningAttempt>, record: proto::StepRecord);
+    fn write_feed(&self, run: &RunningAttempt, feed: proto::Feed, entry: proto::FeedEntry);
+    /// Waits until the attempt's live output has room for a chunk.
+    fn live_room<'a>(&'a self, run: &'a RunningAttempt) -> BoxFuture<'a, ()>;
 }
 
 /// One try of one task, while its handler runs. Cheap to clone.

@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -17,9 +18,9 @@ use crate::convert::{missing, read_detail, read_info, write_ref, write_spec};
 use crate::errors::ErrorKind;
 use crate::errors::{Error, ErrorReason, Result, TaskFailure};
 use crate::options::{ClientOptions, OnSubmitted, Submission};
-use crate::payload;
+use crate::payload::{self, Payload};
 use crate::proto;
-use crate::spec::{TaskRef, TaskSpec, TaskStatus};
+use crate::spec::{TaskRef, TaskSpec, TaskStatus, new_key};
 use crate::views::{TaskDetail, TaskInfo, TaskResult};
 use crate::waits::SharedWaits;
 use crate::watch::{Watch, WatchOptions};
@@ -414,6 +415,37 @@ impl Client {
         let request = proto::CancelRequest { task: Some(write_ref(target.into())) };
         let answer = self.ask("cancel", rpc!(tasks, cancel), request, true).await?;
         Ok(answer.cancelled)
+    }
+
+    /// Sends a signal for a [`receive`](crate::Attempt::receive) of a task, and returns once it is
+    /// durable. Fails with [`ErrorReason::TaskUnknown`], [`ErrorReason::TaskEnded`] or
+    /// [`ErrorReason::MailboxFull`].
+    pub async fn signal<T: Serialize + Send + Sync + 'static>(
+        &self,
+        target: impl Into<TaskRef>,
+        name: impl Into<String>,
+        payload: T,
+    ) -> Result<()> {
+        // With an id, the call is safe to repeat.
+        self.signal_with_id(target, name, payload, new_key()).await.map(drop)
+    }
+
+    /// The same with an id of your own. Returns false, and changes nothing, if the id is among the
+    /// task's last 100.
+    pub async fn signal_with_id<T: Serialize + Send + Sync + 'static>(
+        &self,
+        target: impl Into<TaskRef>,
+        name: impl Into<String>,
+        payload: T,
+        id: impl Into<String>,
+    ) -> Result<bool> {
+        let encoded = Payload::new(payload).encode(self.caller.options.codec.as_ref())?;
+        let (payload, content_type) =
+            encoded.map(|made| (made.payload.into(), made.content_type)).unwrap_or_default();
+        let (task, name, id) = (Some(write_ref(target.into())), name.into(), id.into());
+        let has_id = !id.is_empty();
+        let request = proto::SignalRequest { task, name, payload, content_type, id };
+        Ok(!self.ask("signal", rpc!(tasks, signal), request, has_id).await?.duplicate)
     }
 
     /// Puts a task that ended without success back, with fresh attempts. Fails with

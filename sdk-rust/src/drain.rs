@@ -16,6 +16,7 @@ use crate::running_attempt::Stop;
 const STOP_GRACE: Duration = Duration::from_secs(1);
 /// How long the server gets to end a stream that this side has half-closed.
 const STREAM_END: Duration = Duration::from_secs(2);
+const FEED_RECEIPT: Duration = Duration::from_secs(2);
 
 impl WorkerRun {
     pub(super) fn on_command(&mut self, command: Command) {
@@ -48,6 +49,7 @@ impl WorkerRun {
             Phase::Draining(until) => Phase::Draining(until.min(ends_at)),
             Phase::Cancelling(until) => Phase::Cancelling(until.min(ends_at)),
             Phase::Settling(until) => Phase::Settling(until.min(ends_at)),
+            Phase::Flushing(until) => Phase::Flushing(until.min(ends_at)),
             other => other,
         };
     }
@@ -70,6 +72,13 @@ impl WorkerRun {
                 }
                 Phase::Settling(until)
                     if self.session.is_settled() || self.connection.is_over() || until <= now =>
+                {
+                    Phase::Flushing(now + FEED_RECEIPT)
+                }
+                Phase::Flushing(until)
+                    if self.session.shared.feeds().is_settled()
+                        || !self.session.is_registered
+                        || until <= now =>
                 {
                     Phase::Registering(now + STOP_GRACE)
                 }

@@ -7,6 +7,8 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use futures_util::FutureExt;
@@ -17,6 +19,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::attempt::{Attempt, Ending, HandlerError};
 use crate::errors::{Error, ErrorKind, Result};
+use crate::journal::until_suspended;
 use crate::outcome::Outcome;
 use crate::payload::{self, Encoded};
 use crate::running_attempt::{RunningAttempt, Stop};
@@ -41,8 +44,9 @@ where
         let input: In = attempt.decode()?;
         let (function, attempt) = (Arc::clone(&function), attempt.clone());
         Ok(Box::pin(async move {
-            let host = Arc::clone(&attempt.host);
-            let output = function(attempt, input).await.map_err(Into::into)?;
+            let Attempt { run, host } = attempt.clone();
+            let handler = pin!(function(attempt, input).map(|ended| ended.map_err(Into::into)));
+            let output = until_suspended(&run, handler).await?;
             Ok(payload::encode(host.codec(), &output))
         }))
     })
@@ -73,9 +77,15 @@ where
     typed(move |attempt: Attempt, input: In| {
         let function = Arc::clone(&function);
         async move {
+            attempt.run.is_blocking.store(true, Ordering::Relaxed);
             let runtime = Handle::current();
             let running = BLOCKING_POOL.as_ref()?.spawn_blocking(move || {
                 let _entered = runtime.enter();
+                #[cfg(feature = "log-layer")]
+                let function = |attempt: Attempt, input| {
+                    crate::log_layer::CURRENT
+                        .sync_scope(attempt.clone(), || function(attempt, input))
+                };
                 function(attempt, input)
             });
             match running.await {
@@ -164,21 +174,49 @@ pub(crate) async fn execute(
     attempt: Attempt,
     interceptors: Arc<[Arc<dyn Interceptor>]>,
 ) -> Outcome {
-    let run = Arc::clone(&attempt.run);
+    let run = &attempt.run;
+    if run.message.journal > 0 {
+        // WP-50
+        match run.cancelled.run_until_cancelled(attempt.host.fetch_journal(run.lease())).await {
+            Some(Ok(entries)) => run.journal().load(entries),
+            Some(Err(error)) => {
+                tracing::warn!(task = attempt.task_id(), %error, "cannot fetch a journal");
+                return Outcome::nacked(format!("cannot fetch the journal: {error}"));
+            }
+            None => return Outcome::nacked("stopped before it began"),
+        }
+    }
+    let mut outcome = call(&handler, &attempt, &interceptors).await;
+    if let Some(journal) = run.used_journal() {
+        journal.close(run).await;
+        outcome = journal.verdict().map_or(outcome, |verdict| meaning_of(run, Err(verdict)));
+    }
+    attempt.log_failure(&outcome);
+    outcome
+}
+
+async fn call(
+    handler: &Handler,
+    attempt: &Attempt,
+    interceptors: &[Arc<dyn Interceptor>],
+) -> Outcome {
+    let run = &attempt.run;
     let called = async move {
-        match handler(&attempt) {
+        match handler(attempt) {
             Ok(work) if interceptors.is_empty() => Ok(work.await),
-            Ok(work) => Ok(intercepted(work, &attempt, &interceptors).await),
+            Ok(work) => Ok(intercepted(work, attempt, interceptors).await),
             Err(unreadable) => Err(unreadable),
         }
     };
+    #[cfg(feature = "log-layer")]
+    let called = attempt.capture_logs(called);
     match AssertUnwindSafe(called).catch_unwind().await {
-        Ok(Ok(ended)) => meaning_of(&run, ended),
+        Ok(Ok(ended)) => meaning_of(run, ended),
         Ok(Err(unreadable)) => Outcome::permanent(unreadable.message()), // WP-14
         Err(thrown) => {
             let text = format!("panic: {}", text_of(thrown.as_ref()));
             tracing::error!(task = run.message.task_id, why = text, "handler panicked");
-            after_stop(&run, Outcome::retryable(text))
+            after_stop(run, Outcome::retryable(text))
         }
     }
 }
@@ -223,6 +261,7 @@ fn meaning_of(run: &RunningAttempt, ended: Ended) -> Outcome {
             Outcome::Failed { message, is_permanent: false, retry_after }
         }
         Ending::Permanent(message) => Outcome::permanent(message),
+        Ending::Suspended(waits) => Outcome::Suspended(waits),
         Ending::Cancel(reason) => Outcome::Cancelled { reason },
         Ending::Reject(reason) => Outcome::nacked(reason),
         Ending::Stopped => {

@@ -25,6 +25,9 @@
 //! | --- | --- |
 //! | submitting, waiting, listing, watching, schedules | [`Client`] |
 //! | running handlers | [`Worker`], [`Attempt`], [`HandlerError`] |
+//! | steps, sleeps, signals, subtasks | [`Attempt::step`], [`Wait`], [`Client::signal`] |
+//! | logs and live output | [`Attempt::log`], [`Attempt::emit`], [`Feed`] |
+//! | submitting in a database transaction | [`outbox_text`] |
 //! | errors | [`Error`], [`ErrorKind`], [`ErrorReason`] |
 //! | other encodings, compression, encryption | [`Codec`], [`Transform`] |
 //! | tests of handlers | `cronoq::testing`, feature `testing` |
@@ -41,9 +44,15 @@ mod columns;
 mod convert;
 mod endpoint;
 mod errors;
+mod feed_reader;
+mod feed_writer;
 #[cfg(test)]
 mod fuzz_tests;
 mod handlers;
+mod journal;
+mod log;
+#[cfg(feature = "log-layer")]
+mod log_layer;
 mod lossless;
 mod msgpack;
 mod options;
@@ -62,6 +71,8 @@ mod search;
 mod session;
 mod shutdown;
 mod spec;
+mod step;
+mod suspend;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod transport;
@@ -72,6 +83,7 @@ mod waits;
 mod watch;
 mod worker;
 mod worker_connection;
+mod worker_host;
 mod worker_run;
 
 /// The wire contract: messages, clients and servers of `cronoq.v1`. Generated; needs no protoc.
@@ -92,7 +104,12 @@ pub use admin::{ResourceSize, ScheduleRef};
 pub use attempt::{Attempt, HandlerError, ParentResult};
 pub use client::{BulkOptions, Client, TaskHandle};
 pub use errors::{Error, ErrorKind, ErrorReason, Result, TaskFailure};
+pub use feed_reader::{Chunk, Feed, LogLine, Position};
 pub use handlers::{Interceptor, Next};
+pub use journal::JournalError;
+pub use log::LogLevel;
+#[cfg(feature = "log-layer")]
+pub use log_layer::log_layer;
 pub use options::{
     Backoff, ClientOptions, Keepalive, OnAbort, OnConnect, OnDisconnect, OnRedirect, OnSubmit,
     OnSubmitted, Submission, TlsOptions, TraceContext, WorkerOptions,
@@ -107,6 +124,7 @@ pub use spec::{
     BulkAction, CatchUp, Dep, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, RetryPolicy,
     ScheduleSpec, TaskFilter, TaskRef, TaskSpec, TaskStatus, new_key,
 };
+pub use suspend::Wait;
 pub use tokio_util::sync::CancellationToken;
 pub use views::{
     AttemptRecord, BackfillOutcome, BulkOutcome, EntryKind, EntryState, Gathered, JournalEntry,

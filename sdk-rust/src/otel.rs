@@ -125,7 +125,8 @@ pub struct Tracing;
 
 /// An interceptor for a worker that makes a span of each attempt. It is the root of a trace of its
 /// own, since an attempt may run long after its submitter's trace has ended, and is linked to the
-/// span that submitted the task. The span is the current one while an async handler runs.
+/// span that submitted the task. The span is the current one while an async handler runs. Each step
+/// that runs is a child span.
 #[must_use]
 pub fn tracing() -> Tracing {
     Tracing
@@ -134,17 +135,52 @@ pub fn tracing() -> Tracing {
 impl Interceptor for Tracing {
     fn around(&self, attempt: Attempt, next: Next) -> BoxFuture<'static, Result<(), HandlerError>> {
         let context = span_of(&attempt);
-        Box::pin(async move {
-            let ended = next.run().with_context(context.clone()).await;
-            let span = context.span();
-            if let Err(error) = &ended {
-                span.set_status(Status::error(error.to_string()));
-                span.set_attribute(KeyValue::new("cronoq.outcome", outcome_of(&error.0)));
-            }
-            span.end();
-            ended
-        })
+        attempt.run.trace.get_or_init(|| context.clone());
+        Box::pin(async move { end_span(&context, next.run().with_context(context.clone()).await) })
     }
+}
+
+fn end_span<T>(context: &Context, ended: Result<T, HandlerError>) -> Result<T, HandlerError> {
+    let span = context.span();
+    if let Err(error) = &ended {
+        if !error.is_suspended() {
+            span.set_status(Status::error(error.to_string()));
+        }
+        span.set_attribute(KeyValue::new("cronoq.outcome", outcome_of(&error.0)));
+    }
+    span.end();
+    ended
+}
+
+pub(crate) async fn step<T>(
+    attempt: &Attempt,
+    name: &str,
+    work: impl Future<Output = Result<T, HandlerError>>,
+) -> Result<T, HandlerError> {
+    let Some(context) = step_span(attempt, name) else { return work.await };
+    end_span(&context, work.with_context(context.clone()).await)
+}
+
+pub(crate) fn step_blocking<T>(
+    attempt: &Attempt,
+    name: &str,
+    work: impl FnOnce() -> Result<T, HandlerError>,
+) -> Result<T, HandlerError> {
+    let Some(context) = step_span(attempt, name) else { return work() };
+    let _attached = context.clone().attach();
+    end_span(&context, work())
+}
+
+/// `None` unless the attempt is traced.
+fn step_span(attempt: &Attempt, name: &str) -> Option<Context> {
+    let (root, current) = (attempt.run.trace.get()?, Context::current());
+    let parent = if current.has_active_span() { &current } else { root };
+    let tracer = global::tracer("cronoq");
+    let span = tracer
+        .span_builder("cronoq.step")
+        .with_attributes([KeyValue::new("cronoq.step", name.to_owned())])
+        .start_with_context(&tracer, parent);
+    Some(parent.with_span(span))
 }
 
 fn span_of(attempt: &Attempt) -> Context {
@@ -172,6 +208,7 @@ fn outcome_of(ending: &Ending) -> &'static str {
         Ending::Cancel(_) => "cancelled",
         Ending::Reject(_) => "rejected",
         Ending::Stopped => "stopped",
+        Ending::Suspended(_) => "suspended",
     }
 }
 

@@ -11,8 +11,8 @@ use crate::running_attempt::Stop;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 32 * 1024;
 const CUT_MARK: &str = " … (cut)";
 
-/// How an attempt ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// How an attempt ended, or a step that it recorded.
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Outcome {
     /// The handler returned a value.
     Completed(Encoded),
@@ -24,6 +24,10 @@ pub(crate) enum Outcome {
     Nacked { reason: String },
     /// The handler cancelled its task, or ended after the server cancelled it.
     Cancelled { reason: String },
+    /// The attempt ended to wait.
+    Suspended(Vec<proto::JournalWait>),
+    /// The attempt finished a step and goes on.
+    Recorded(proto::StepRecord),
 }
 
 impl Outcome {
@@ -37,6 +41,10 @@ impl Outcome {
 
     pub(crate) fn nacked(reason: impl Into<String>) -> Self {
         Self::Nacked { reason: reason.into() }
+    }
+
+    pub(crate) fn is_final(&self) -> bool {
+        !matches!(self, Self::Recorded(_))
     }
 
     /// The report of this outcome for a lease.
@@ -62,6 +70,8 @@ impl Outcome {
                 Report::Nack(proto::Nack { lease, reason: clean_message(&reason).into_owned() })
             }
             Self::Cancelled { .. } => Report::Cancelled(proto::Cancelled { lease }),
+            Self::Suspended(waits) => Report::Suspend(proto::Suspend { lease, waits }),
+            Self::Recorded(record) => Report::Record(record),
         };
         proto::Report { report: Some(told) }
     }

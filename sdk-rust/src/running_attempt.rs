@@ -1,12 +1,14 @@
 //! Decides what is known of one lease in this process, and shared with its handler.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use futures_util::task::AtomicWaker;
 use tokio_util::sync::CancellationToken;
 
 use crate::convert::duration_of;
+use crate::journal::Journal;
 use crate::proto;
 use crate::reconnect::Moment;
 
@@ -39,6 +41,17 @@ pub(crate) struct RunningAttempt {
     pub(crate) ttl: Duration,
     pub(crate) cancelled: CancellationToken,
     shared: Mutex<SharedState>,
+    journal: OnceLock<Box<Journal>>,
+    /// Woken when the attempt is suspended or a step ends, which may happen in another task.
+    pub(crate) handler_waker: AtomicWaker,
+    /// The handler has a thread, so it cannot be dropped.
+    pub(crate) is_blocking: AtomicBool,
+    pub(crate) has_logged: AtomicBool,
+    /// Used under the lock of the feed writer.
+    pub(crate) are_feeds_closed: AtomicBool,
+    /// The attempt's span, if it is traced.
+    #[cfg(feature = "otel")]
+    pub(crate) trace: OnceLock<opentelemetry::Context>,
 }
 
 #[derive(Default)]
@@ -60,11 +73,27 @@ impl RunningAttempt {
             ttl,
             cancelled: CancellationToken::new(),
             shared: Mutex::default(),
+            journal: OnceLock::new(),
+            handler_waker: AtomicWaker::new(),
+            is_blocking: false.into(),
+            has_logged: false.into(),
+            are_feeds_closed: false.into(),
+            #[cfg(feature = "otel")]
+            trace: OnceLock::new(),
         })
     }
 
     fn shared(&self) -> MutexGuard<'_, SharedState> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Made on first use, so that other handlers do not pay for it.
+    pub(crate) fn journal(&self) -> &Journal {
+        self.journal.get_or_init(Box::default)
+    }
+
+    pub(crate) fn used_journal(&self) -> Option<&Journal> {
+        self.journal.get().map(Box::as_ref)
     }
 
     pub(crate) fn lease(&self) -> u64 {

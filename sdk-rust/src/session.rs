@@ -16,6 +16,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::columns::{pack_reports, unpack_leases};
 use crate::convert::duration_of;
+use crate::journal::Limits;
 use crate::options::MESSAGE_ROOM;
 use crate::outcome::{Outcome, single_message};
 use crate::proto;
@@ -23,6 +24,7 @@ use crate::proto::server_message::Message as FromServer;
 use crate::proto::worker_message::Message as FromWorker;
 use crate::reconnect::Moment;
 use crate::running_attempt::{RunningAttempt, Stop};
+use crate::worker_host::SharedSession;
 
 #[path = "heartbeat.rs"]
 mod heartbeat;
@@ -30,7 +32,8 @@ mod heartbeat;
 #[cfg(test)]
 pub(crate) use heartbeat::{BEATS_PER_TTL, PROGRESS_INTERVAL};
 
-pub(crate) const PROTOCOL_VERSION: u32 = 4;
+pub(crate) const PROTOCOL_VERSION: u32 = 5;
+const JOURNALS_SINCE: u32 = 5;
 /// Older servers know no batches, receipts or resume.
 pub(crate) const RECEIPTS_SINCE: u32 = 4;
 /// What a server that names none means.
@@ -52,10 +55,13 @@ pub(crate) struct Received {
 }
 
 /// A Reports message without receipt.
+#[derive(Default)]
 struct Sent {
     reports: Vec<proto::Report>,
-    /// Lease and task of each report.
+    /// Lease and task of each attempt that it ends.
     tasks: Vec<(u64, u64)>,
+    /// The steps that it records, by name.
+    steps: Vec<(Arc<RunningAttempt>, String)>,
 }
 
 pub(crate) type SendQueue = UnboundedSender<proto::WorkerMessage>;
@@ -63,6 +69,7 @@ pub(crate) type SendQueue = UnboundedSender<proto::WorkerMessage>;
 /// One worker's session over all its streams.
 #[expect(clippy::struct_excessive_bools, reason = "facts that do not depend on each other")]
 pub(crate) struct Session {
+    pub(crate) shared: Arc<SharedSession>,
     register: proto::Register,
     send_queue: Option<SendQueue>,
     token: Bytes,
@@ -97,6 +104,7 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn new(register: proto::Register, max_message_bytes: usize) -> Self {
         Self {
+            shared: Arc::default(),
             register,
             send_queue: None,
             token: Bytes::new(),
@@ -170,6 +178,12 @@ impl Session {
         if adopted.is_empty() && answer.reports_seen == 0 {
             self.begin_anew();
         }
+        *self.shared.limits() = Limits {
+            is_supported: self.version >= JOURNALS_SINCE,
+            is_stopping: self.is_draining,
+            max_bytes: self.max_message_bytes.saturating_sub(MESSAGE_ROOM),
+        };
+        self.write_feeds(self.shared.feeds().connected(answer.feeds));
         self.send_again(answer.reports_seen);
         if self.is_draining {
             self.put_no_slots(); // WP-40
@@ -237,6 +251,23 @@ impl Session {
         }
     }
 
+    fn write_feeds(&self, messages: Vec<proto::Feeds>) {
+        for message in messages {
+            self.write(worker_message(FromWorker::Feeds(message)));
+            self.shared.feeds_taken.notify_waiters();
+        }
+    }
+
+    /// Sends the log lines and chunks that are due, and returns when the next are.
+    pub(crate) fn send_feeds(&self, now: Moment) -> Moment {
+        if self.send_queue.is_none() {
+            return Moment::MAX;
+        }
+        let mut feeds = self.shared.feeds();
+        self.write_feeds(feeds.take_due(now));
+        feeds.due()
+    }
+
     /// Takes one message of the server.
     pub(crate) fn receive(&mut self, message: proto::ServerMessage, now: Moment) -> Received {
         let mut received = Received::default();
@@ -296,7 +327,12 @@ impl Session {
     /// WP-22: reports are durable, and this heartbeat was read.
     fn confirm(&mut self, receipt: proto::Receipt) {
         self.confirmed_number = self.confirmed_number.max(receipt.reports);
-        self.sent = self.sent.split_off(&receipt.reports.saturating_add(1));
+        let unconfirmed = self.sent.split_off(&receipt.reports.saturating_add(1));
+        let confirmed = std::mem::replace(&mut self.sent, unconfirmed);
+        for (run, name) in confirmed.values().flat_map(|sent| &sent.steps) {
+            run.journal().confirm(name);
+        }
+        self.shared.feeds().confirm(receipt);
         while let Some((number, sent_at)) = self.beats.front().copied() {
             if number > receipt.heartbeats {
                 break;
@@ -310,43 +346,53 @@ impl Session {
 
     /// Reports how runs ended, in as few messages as fit (WP-20, WP-21).
     pub(crate) fn report(&mut self, ended: Vec<(Arc<RunningAttempt>, Outcome)>, now: Moment) {
-        if ended.iter().any(|(run, _)| run.has_unsent_progress()) {
+        let finished = || ended.iter().filter(|(_, how)| how.is_final()).map(|(run, _)| &**run);
+        if finished().any(RunningAttempt::has_unsent_progress) {
             self.has_progress = true;
             // WP-25: the last progress goes out before the report, in as many as it takes.
             while self.has_progress
                 && self.send_queue.is_some()
-                && ended.iter().any(|(run, _)| run.has_unsent_progress())
+                && finished().any(RunningAttempt::has_unsent_progress)
             {
                 self.beat(now);
             }
         }
+        self.write_feeds(self.shared.feeds().finish(finished())); // WP-60
         self.put_reports(ended);
     }
 
     fn put_reports(&mut self, ended: Vec<(Arc<RunningAttempt>, Outcome)>) {
         let room = self.room();
-        let (mut reports, mut tasks, mut left) = (Vec::new(), Vec::new(), room);
+        let (mut next, mut left) = (Sent::default(), room);
         for (run, outcome) in ended {
             let lease = run.lease();
             let is_ours = self.runs.get(&lease).is_some_and(|held| held.serial == run.serial);
             if !is_ours {
                 continue; // Lost, or reported already by a stop that could not wait for it.
             }
-            self.runs.remove(&lease);
-            self.remember(lease);
+            if outcome.is_final() {
+                self.runs.remove(&lease);
+                self.remember(lease);
+            } else if run.stop() == Some(Stop::Aborted) {
+                continue;
+            }
             let report = self.sendable(&run, outcome).into_report(lease);
-            let size = report.encoded_len() + REPORT_ROOM;
-            if !reports.is_empty() && (size > left || reports.len() >= REPORTS_PER_MESSAGE_MAX) {
-                let full = (std::mem::take(&mut reports), std::mem::take(&mut tasks));
-                self.put_message(full.0, full.1);
+            let (size, count) = (report.encoded_len() + REPORT_ROOM, next.reports.len());
+            if count > 0 && (size > left || count >= REPORTS_PER_MESSAGE_MAX) {
+                self.put_message(std::mem::take(&mut next));
                 left = room;
             }
-            reports.push(report);
-            tasks.push((lease, run.message.task_id));
+            match &report.report {
+                Some(proto::report::Report::Record(step)) => {
+                    next.steps.push((run, step.name.clone()));
+                }
+                _ => next.tasks.push((lease, run.message.task_id)),
+            }
+            next.reports.push(report);
             left = left.saturating_sub(size);
         }
-        if !reports.is_empty() {
-            self.put_message(reports, tasks);
+        if !next.reports.is_empty() {
+            self.put_message(next);
         }
     }
 
@@ -384,16 +430,19 @@ impl Session {
         }
     }
 
-    fn put_message(&mut self, reports: Vec<proto::Report>, tasks: Vec<(u64, u64)>) {
+    fn put_message(&mut self, sent: Sent) {
         if self.version < RECEIPTS_SINCE {
             // Forgotten once written: an old server knows no resume.
-            reports.into_iter().filter_map(single_message).for_each(|message| self.write(message));
+            sent.reports
+                .into_iter()
+                .filter_map(single_message)
+                .for_each(|message| self.write(message));
             return;
         }
         self.report_number += 1;
         let number = self.report_number;
-        self.write_reports(number, &reports);
-        self.sent.insert(number, Sent { reports, tasks });
+        self.write_reports(number, &sent.reports);
+        self.sent.insert(number, sent);
     }
 
     /// Packs anew for each stream: the next server may read no columns.
@@ -408,6 +457,7 @@ impl Session {
     pub(crate) fn drain(&mut self) {
         if !self.is_draining {
             self.is_draining = true;
+            self.shared.limits().is_stopping = true;
             self.is_serving = false;
             self.put_no_slots();
         }

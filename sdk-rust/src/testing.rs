@@ -23,13 +23,14 @@ use std::future::Future;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -38,8 +39,9 @@ use crate::attempt::{Attempt, HandlerError, Host};
 use crate::convert::{missing, read_progress, unix_ns};
 use crate::endpoint::parse_configured;
 use crate::errors::{Error, ErrorKind, Result};
-use crate::handlers::{Handler, Interceptor, execute, typed, typed_blocking};
-use crate::options::{ConnectOptions, WorkerOptions};
+use crate::handlers::{Handler, Interceptor, execute};
+use crate::journal::Limits;
+use crate::options::{ConnectOptions, MESSAGE_ROOM, WorkerOptions};
 use crate::outcome::Outcome;
 use crate::payload::{self, Codec, Content, JsonCodec, Payload};
 use crate::proto;
@@ -49,6 +51,11 @@ use crate::session::LEASE_TTL_DEFAULT;
 use crate::spec::TaskStatus;
 use crate::transport::{call_error, dial};
 use crate::views::Progress;
+
+#[path = "fake_journal.rs"]
+mod fake_journal;
+
+pub use fake_journal::FakeJournal;
 
 /// What a handler under test is told about its attempt; the default is the first attempt of task 1,
 /// of kind `test` in pool `default`, without payload.
@@ -180,6 +187,13 @@ pub struct HandlerOutcome {
     pub is_cancelled: bool,
     /// Reason for which the handler gave the attempt back.
     pub rejection: Option<String>,
+    /// Names of the waits that suspended the attempt.
+    pub waiting_for: Vec<String>,
+    /// Names of the steps that this attempt recorded.
+    pub steps: Vec<String>,
+    /// The attempt's log.
+    pub lines: Vec<String>,
+    chunks: Vec<proto::FeedEntry>,
     codec: Arc<dyn Codec>,
 }
 
@@ -192,6 +206,7 @@ impl fmt::Debug for HandlerOutcome {
             .field("retry_after", &self.retry_after)
             .field("is_cancelled", &self.is_cancelled)
             .field("rejection", &self.rejection)
+            .field("waiting_for", &self.waiting_for)
             .finish_non_exhaustive()
     }
 }
@@ -205,7 +220,13 @@ impl HandlerOutcome {
         payload::decode(self.codec.as_ref(), output, &self.content_type)
     }
 
-    fn new(outcome: Outcome, codec: Arc<dyn Codec>) -> Self {
+    /// The attempt's live output.
+    pub fn chunks<T: DeserializeOwned + 'static>(&self) -> Result<Vec<T>> {
+        let codec = self.codec.as_ref();
+        self.chunks.iter().map(|it| payload::decode(codec, &it.content, &it.content_type)).collect()
+    }
+
+    fn new(outcome: Outcome, codec: Arc<dyn Codec>, written: Written) -> Self {
         let mut told = Self {
             output: None,
             content_type: String::new(),
@@ -214,6 +235,10 @@ impl HandlerOutcome {
             retry_after: None,
             is_cancelled: false,
             rejection: None,
+            waiting_for: Vec::new(),
+            steps: written.steps.into_iter().map(|step| step.name).collect(),
+            lines: written.lines,
+            chunks: written.chunks,
             codec,
         };
         match outcome {
@@ -229,6 +254,10 @@ impl HandlerOutcome {
             Outcome::Interrupted => told.failure = Some(Stop::Stopped.text().to_owned()),
             Outcome::Nacked { reason } => told.rejection = Some(reason),
             Outcome::Cancelled { .. } => told.is_cancelled = true,
+            Outcome::Suspended(waits) => {
+                told.waiting_for = waits.into_iter().map(|wait| wait.name).collect();
+            }
+            Outcome::Recorded(_) => {}
         }
         told
     }
@@ -246,7 +275,7 @@ where
     F: Fn(Attempt, In) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<Out, E>> + Send + 'static,
 {
-    run(typed(handler), fake).await
+    FakeJournal::default().run(handler, fake).await
 }
 
 /// Runs a handler that blocks its thread just as a worker would, and tells how it ended.
@@ -260,15 +289,23 @@ where
     E: Into<HandlerError> + Send + 'static,
     F: Fn(Attempt, In) -> Result<Out, E> + Send + Sync + 'static,
 {
-    run(typed_blocking(handler), fake).await
+    FakeJournal::default().run_blocking(handler, fake).await
 }
 
-async fn run(handler: Handler, fake: FakeAttempt) -> Result<HandlerOutcome> {
-    let run = RunningAttempt::new(fake.lease()?, Duration::ZERO, LEASE_TTL_DEFAULT);
+async fn run(
+    handler: Handler,
+    fake: FakeAttempt,
+    journal: &mut FakeJournal,
+) -> Result<HandlerOutcome> {
+    let entries = journal.encoded(fake.codec.as_ref())?;
+    let lease = proto::Lease { journal: (!entries.is_empty()).into(), ..fake.lease()? };
+    let run = RunningAttempt::new(lease, Duration::ZERO, LEASE_TTL_DEFAULT);
     let codec = Arc::clone(&fake.codec);
     let interceptors = fake.interceptors.as_slice().into();
     let cancelled = fake.cancelled.clone();
-    let attempt = Attempt { run: Arc::clone(&run), host: Arc::new(FakeHost(fake)) };
+    let runtime = Handle::try_current().ok();
+    let host = Arc::new(FakeHost { fake, entries, runtime, written: Mutex::default() });
+    let attempt = Attempt { run: Arc::clone(&run), host: host.clone() };
     let work = execute(handler, attempt, interceptors);
     tokio::pin!(work);
     let outcome = tokio::select! {
@@ -279,25 +316,77 @@ async fn run(handler: Handler, fake: FakeAttempt) -> Result<HandlerOutcome> {
         }
         outcome = &mut work => outcome,
     };
-    Ok(HandlerOutcome::new(outcome, codec))
+    let written = std::mem::take(&mut *host.written());
+    for step in &written.steps {
+        journal.add(step.clone());
+    }
+    Ok(HandlerOutcome::new(outcome, codec, written))
 }
 
-/// Stands for the worker: knows outputs of parents, hears progress.
-struct FakeHost(FakeAttempt);
+/// Stands in for worker and server.
+struct FakeHost {
+    fake: FakeAttempt,
+    entries: Vec<proto::JournalEntry>,
+    runtime: Option<Handle>,
+    written: Mutex<Written>,
+}
+
+#[derive(Default)]
+struct Written {
+    steps: Vec<proto::StepRecord>,
+    lines: Vec<String>,
+    chunks: Vec<proto::FeedEntry>,
+}
+
+impl FakeHost {
+    fn written(&self) -> MutexGuard<'_, Written> {
+        self.written.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl Host for FakeHost {
+    fn runtime(&self) -> Handle {
+        self.runtime.clone().unwrap_or_else(Handle::current)
+    }
+
+    fn fetch_journal(&self, _lease: u64) -> BoxFuture<'_, Result<Vec<proto::JournalEntry>>> {
+        Box::pin(async { Ok(self.entries.clone()) })
+    }
+
+    fn limits(&self) -> Limits {
+        let max_bytes = WorkerOptions::default().max_message_bytes - MESSAGE_ROOM;
+        Limits { is_supported: true, is_stopping: false, max_bytes }
+    }
+
+    fn record(&self, run: &Arc<RunningAttempt>, record: proto::StepRecord) {
+        run.journal().confirm(&record.name);
+        self.written().steps.push(record);
+    }
+
+    fn write_feed(&self, _run: &RunningAttempt, feed: proto::Feed, entry: proto::FeedEntry) {
+        if feed == proto::Feed::Log {
+            self.written().lines.push(String::from_utf8_lossy(&entry.content).into_owned());
+        } else {
+            self.written().chunks.push(entry);
+        }
+    }
+
+    fn live_room<'a>(&'a self, _run: &'a RunningAttempt) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
     fn codec(&self) -> &dyn Codec {
-        self.0.codec.as_ref()
+        self.fake.codec.as_ref()
     }
 
     fn note_progress(&self, progress: &proto::Progress) {
-        if let Some(hear) = &self.0.on_progress {
+        if let Some(hear) = &self.fake.on_progress {
             hear(read_progress(progress.clone()));
         }
     }
 
     fn fetch_output(&self, _lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>> {
-        let found = self.0.outputs.get(&task_id).ok_or_else(|| missing("that parent's output"));
+        let found = self.fake.outputs.get(&task_id).ok_or_else(|| missing("that parent's output"));
         let status = match found {
             Ok(Payload(Content::Absent(status))) => *status,
             _ => TaskStatus::Succeeded,

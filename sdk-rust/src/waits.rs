@@ -28,7 +28,7 @@ const TARGETS_PER_STREAM: usize = 10_000;
 /// How long new waits gather while all streams are in use.
 const GATHER: Duration = Duration::from_millis(5);
 /// The server ends a slice by itself; the call's own limit only guards against one that does not.
-const SLICE_ROOM: Duration = Duration::from_secs(30);
+pub(crate) const SLICE_ROOM: Duration = Duration::from_secs(30);
 /// Single waits at a time toward a server that has no shared ones.
 const SINGLE_MAX: usize = 256;
 

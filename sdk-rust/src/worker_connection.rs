@@ -25,9 +25,11 @@ use crate::transport::{
     SHARD_ENDPOINT_KEY, bearer, call_error, dial, is_broken_connection, request_of,
 };
 
-const OUTPUT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pauses between tries to fetch a parent's output, about 20 s together.
-const OUTPUT_PAUSES_MS: [u64; 10] = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
+/// For all tries together (WP-50).
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pauses between tries of a fetch, about 20 s together.
+const FETCH_PAUSES_MS: [u64; 10] = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
 
 /// What came of the connection's present place.
 pub(crate) enum ConnectionEvent {
@@ -66,11 +68,11 @@ pub(crate) struct WorkerConnection {
     endpoint: Endpoint,
     credential: Option<AsciiMetadataValue>,
     send_queue: Option<SendQueue>,
-    outputs: Arc<Outputs>,
+    fetcher: Arc<Fetcher>,
 }
 
 impl WorkerConnection {
-    pub(crate) fn new(options: ConnectOptions, epoch: Instant, outputs: Arc<Outputs>) -> Self {
+    pub(crate) fn new(options: ConnectOptions, epoch: Instant, fetcher: Arc<Fetcher>) -> Self {
         let endpoint = options.endpoint.clone();
         Self {
             options,
@@ -79,7 +81,7 @@ impl WorkerConnection {
             endpoint,
             credential: None,
             send_queue: None,
-            outputs,
+            fetcher,
         }
     }
 
@@ -149,7 +151,7 @@ impl WorkerConnection {
     fn leave(&mut self) {
         self.state = State::Over;
         self.send_queue = None;
-        self.outputs.set(None);
+        self.fetcher.set(None);
     }
 
     /// Waits for what comes next. The future may be dropped and called for again.
@@ -164,7 +166,7 @@ impl WorkerConnection {
                 State::Opening(opening) => match opening.await {
                     Ok((channel, answer)) => {
                         let (initial, inbound, _) = answer.into_parts();
-                        self.outputs.set(Some((channel, self.credential.clone())));
+                        self.fetcher.set(Some((channel, self.credential.clone())));
                         self.state = State::Open(Box::new(Stream { inbound, initial }));
                         continue;
                     }
@@ -207,44 +209,68 @@ fn event_of(status: &Status, initial: Option<&MetadataMap>) -> Event {
     }
 }
 
-type OutputChannel = (Channel, Option<AsciiMetadataValue>);
+type FetchChannel = (Channel, Option<AsciiMetadataValue>);
 
-/// The way to parents' outputs: the connection of the present stream.
+/// Fetches parents' outputs and journals over the connection of the present stream.
 #[derive(Default)]
-pub(crate) struct Outputs(Mutex<Option<OutputChannel>>);
+pub(crate) struct Fetcher(Mutex<Option<FetchChannel>>);
 
-impl Outputs {
-    fn place(&self) -> MutexGuard<'_, Option<OutputChannel>> {
+impl Fetcher {
+    fn place(&self) -> MutexGuard<'_, Option<FetchChannel>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, way: Option<OutputChannel>) {
+    fn set(&self, way: Option<FetchChannel>) {
         *self.place() = way;
     }
 
-    /// Fetches the output of a parent of a lease; waits out a broken connection.
-    pub(crate) async fn fetch(&self, lease: u64, task_id: u64) -> Result<proto::Output> {
-        let request = proto::GetOutputRequest { lease, task_id };
-        for pause in OUTPUT_PAUSES_MS {
+    pub(crate) async fn output(&self, lease: u64, task_id: u64) -> Result<proto::Output> {
+        let once = |(channel, credential): FetchChannel| async move {
+            let request = proto::GetOutputRequest { lease, task_id };
+            let request = request_of(request, credential.as_ref());
+            Ok(clients::workers(channel).get_output(request).await?.into_inner())
+        };
+        self.fetch(&format!("the output of task {task_id}"), once).await
+    }
+
+    pub(crate) async fn journal(&self, lease: u64) -> Result<Vec<proto::JournalEntry>> {
+        let once = |(channel, credential): FetchChannel| async move {
+            let request = request_of(proto::GetJournalRequest { lease }, credential.as_ref());
+            let mut parts = clients::workers(channel).get_journal(request).await?.into_inner();
+            let mut entries = Vec::new();
+            while let Some(part) = parts.message().await? {
+                entries.extend(part.entries);
+            }
+            Ok(entries)
+        };
+        let fetched = tokio::time::timeout(JOURNAL_TIMEOUT, self.fetch("the journal", once)).await;
+        fetched.map_err(|_| Error::from_code(Code::Unavailable, None, "no server answered"))?
+    }
+
+    /// Waits out a broken connection.
+    async fn fetch<T, Fut: Future<Output = Result<T, Status>>>(
+        &self,
+        what: &str,
+        once: impl Fn(FetchChannel) -> Fut,
+    ) -> Result<T> {
+        for pause in FETCH_PAUSES_MS {
             let way = self.place().clone();
-            if let Some((channel, credential)) = way {
-                let mut client = clients::workers(channel);
-                let call = client.get_output(request_of(request, credential.as_ref()));
-                match tokio::time::timeout(OUTPUT_TIMEOUT, call).await {
-                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            if let Some(way) = way {
+                match tokio::time::timeout(FETCH_TIMEOUT, once(way)).await {
+                    Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) => {
                         let error = call_error(&status, None);
                         if !error.is_unavailable() {
                             return Err(error);
                         }
-                        tracing::debug!(task = task_id, %error, "cannot fetch an output");
+                        tracing::debug!(what, %error, "fetch failed");
                     }
-                    Err(_) => tracing::debug!(task = task_id, "no answer to a fetch of an output"),
+                    Err(_) => tracing::debug!(what, "fetch timed out"),
                 }
             }
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
-        let text = format!("no server answered for the output of task {task_id}");
+        let text = format!("no server answered for {what}");
         Err(Error::from_code(Code::Unavailable, None, &text))
     }
 }

@@ -10,27 +10,25 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::attempt::{Attempt, Host};
-use crate::errors::{Error, ErrorKind, Result, code_name};
+use crate::errors::{Error, ErrorKind, code_name};
 use crate::handlers::{Handlers, execute, text_of};
 use crate::options::{ConnectOptions, WorkerOptions};
 use crate::outage::{self, NO_ANSWER_YET, OutageLog, SLOW_CONNECT};
 use crate::outcome::Outcome;
-use crate::payload::Codec;
 use crate::proto;
 use crate::proto::server_message::Message as FromServer;
 use crate::random::fraction;
 use crate::reconnect::{Decision, Event, FATAL_CODES, Moment, ReconnectPolicy, ReconnectSettings};
 use crate::running_attempt::{RunningAttempt, Stop};
 use crate::session::{PROTOCOL_VERSION, Session};
-use crate::worker_connection::{ConnectionEvent, Outputs, WorkerConnection};
+use crate::worker_connection::{ConnectionEvent, Fetcher, WorkerConnection};
+use crate::worker_host::WorkerHost;
 
 #[path = "drain.rs"]
 mod drain;
@@ -67,6 +65,8 @@ enum Phase {
     Cancelling(Moment),
     /// All has been reported; receipts are awaited.
     Settling(Moment),
+    /// The receipt for log lines is awaited, briefly: a server with a full disk gives none.
+    Flushing(Moment),
     /// A registration is under way. The server returns the leases that are in transit only after
     /// `SetSlots(0)`, which needs its answer.
     Registering(Moment),
@@ -115,7 +115,7 @@ impl WorkerRun {
         state: watch::Sender<State>,
     ) -> Self {
         let epoch = Instant::now();
-        let (progress, outputs) = (Arc::new(Notify::new()), Arc::new(Outputs::default()));
+        let (progress, fetcher) = (Arc::new(Notify::new()), Arc::new(Fetcher::default()));
         let (ends_sender, ends) = mpsc::unbounded_channel();
         let (hooks, hook_queue) = mpsc::unbounded_channel();
         runtime.spawn(call_hooks(hook_queue));
@@ -127,15 +127,19 @@ impl WorkerRun {
             backoff_max: connect.backoff.maximum,
             session_reset: options.session_reset,
         };
+        let session = Session::new(register_of(&options, &handlers), options.max_message_bytes);
         Self {
-            session: Session::new(register_of(&options, &handlers), options.max_message_bytes),
             policy: ReconnectPolicy::new(settings, Box::new(fraction)),
-            connection: WorkerConnection::new(connect, epoch, Arc::clone(&outputs)),
+            connection: WorkerConnection::new(connect, epoch, Arc::clone(&fetcher)),
             host: Arc::new(WorkerHost {
                 codec: Arc::clone(&options.codec),
                 progress: Arc::clone(&progress),
-                outputs,
+                fetcher,
+                runtime: runtime.clone(),
+                session: Arc::clone(&session.shared),
+                reports: ends_sender.clone(),
             }),
+            session,
             options,
             handlers,
             runtime,
@@ -164,7 +168,7 @@ impl WorkerRun {
         self.apply_policy(Event::Started);
         let mut ended = Vec::new();
         while self.phase != Phase::Over {
-            let wake_at = self.epoch + self.wake_at();
+            let wake_at = self.epoch + self.wake_at().min(self.session.send_feeds(self.now()));
             tokio::select! {
                 event = self.connection.next() => self.on_connection(event),
                 _ = self.ends.recv_many(&mut ended, ENDS_MAX) => {
@@ -177,6 +181,7 @@ impl WorkerRun {
                     self.on_command(command.unwrap_or(Command::Abandon));
                 }
                 () = self.progress.notified() => self.session.note_progress(),
+                () = self.session.shared.feeds_due.notified() => {}
                 () = tokio::time::sleep_until(wake_at) => self.on_time(),
             }
             self.advance_stop();
@@ -210,6 +215,7 @@ impl WorkerRun {
             Phase::Draining(until)
             | Phase::Cancelling(until)
             | Phase::Settling(until)
+            | Phase::Flushing(until)
             | Phase::Registering(until)
             | Phase::Closing(until) => tick.min(until),
         }
@@ -288,7 +294,7 @@ impl WorkerRun {
                 redirected
             }
         };
-        if matches!(self.phase, Phase::Registering(_) | Phase::Closing(_)) {
+        if matches!(self.phase, Phase::Flushing(_) | Phase::Registering(_) | Phase::Closing(_)) {
             self.phase = Phase::Over;
         } else {
             self.apply_policy(event);
@@ -407,7 +413,7 @@ impl WorkerRun {
 
     /// Reports all that has ended, together (WP-20).
     fn on_ended(&mut self, ended: Vec<Ended>) {
-        for (run, outcome) in &ended {
+        for (run, outcome) in ended.iter().filter(|(_, outcome)| outcome.is_final()) {
             self.active.remove(&run.serial);
             log_end(run, outcome);
         }
@@ -501,25 +507,5 @@ async fn call_hooks(mut hooks: mpsc::UnboundedReceiver<Hook>) {
         if let Err(thrown) = catch_unwind(AssertUnwindSafe(hook)) {
             tracing::error!(why = text_of(thrown.as_ref()), "a hook panicked");
         }
-    }
-}
-
-struct WorkerHost {
-    codec: Arc<dyn Codec>,
-    progress: Arc<Notify>,
-    outputs: Arc<Outputs>,
-}
-
-impl Host for WorkerHost {
-    fn codec(&self) -> &dyn Codec {
-        self.codec.as_ref()
-    }
-
-    fn note_progress(&self, _progress: &proto::Progress) {
-        self.progress.notify_one();
-    }
-
-    fn fetch_output(&self, lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>> {
-        self.outputs.fetch(lease, task_id).boxed()
     }
 }

@@ -11,11 +11,12 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::emit;
+use crate::script::Script;
 use crate::values::{
     bytes_in, payload_in, seconds_in, sized, text_in, told_instant, told_progress,
 };
 
-type Ended = Result<Payload, HandlerError>;
+pub type Ended = Result<Payload, HandlerError>;
 type Gate = (mpsc::UnboundedSender<Value>, Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<Value>>>);
 
 /// Makes handlers that do what a behaviour says.
@@ -63,7 +64,7 @@ impl Behaviours {
         Handle::current().block_on(self.act(does, &attempt, payload))
     }
 
-    fn act<'a>(
+    pub fn act<'a>(
         &'a self,
         does: &'a Value,
         attempt: &'a Attempt,
@@ -81,6 +82,7 @@ impl Behaviours {
                     };
                     return self.act(&next, attempt, payload).await;
                 }
+                "script" => return Script { behaviours: self, attempt, payload }.run(does).await,
                 "busy" => {
                     let until = Instant::now() + seconds_in(does, "seconds").unwrap_or_default();
                     while Instant::now() < until {
@@ -124,6 +126,7 @@ fn end(does: &Value, payload: Payload) -> Ended {
     let message = text_in(does, "message");
     Err(match does["act"].as_str().unwrap_or_default() {
         "complete" => return Ok(payload_in(does, "output").unwrap_or_default()),
+        "native_values" => return Ok(Payload::new((std::time::UNIX_EPOCH, ()))),
         "echo" => return Ok(payload),
         // JSON has no keys but text.
         "unencodable" => return Ok(Payload::new(BTreeMap::from([((1, 2), 3)]))),

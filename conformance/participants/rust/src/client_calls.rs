@@ -6,13 +6,14 @@ use cronoq::{
     BulkAction, BulkOptions, CancellationToken, Client, ClientOptions, Error, ListOptions, Payload,
     TaskHandle, WatchOptions,
 };
+use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::values::{
-    flag_in, id_of, impossible_duration, list_in, number_in, seconds_in, set_options, sized,
-    target_in, text_in, to_filter, to_schedule, to_spec, told_detail, told_error, told_event,
-    told_info, told_result, told_schedule,
+    flag_in, id_of, impossible_duration, list_in, number_in, payload_in, seconds_in, set_options,
+    sized, target_in, text_in, to_filter, to_schedule, to_spec, told_detail, told_error,
+    told_event, told_info, told_result, told_schedule,
 };
 use crate::{Failure, emit};
 
@@ -44,6 +45,7 @@ impl ClientCalls {
             return Err(Failure::Impossible(field));
         }
         let target = || target_in(&fields["target"]);
+        let after = || fields["after"].as_str().unwrap_or("0-0").parse();
         let specs = || {
             let tasks = list_in(fields, "tasks").iter();
             tasks
@@ -95,6 +97,24 @@ impl ClientCalls {
                     None => client.result(target()).await?,
                 };
                 told_output(&output)
+            }
+            "signal" => {
+                let (name, payload) =
+                    (text_in(fields, "name"), payload_in(fields, "payload").unwrap_or_default());
+                let is_new = match fields["signal_id"].as_str() {
+                    Some(id) => client.signal_with_id(target(), name, payload, id).await?,
+                    None => client.signal(target(), name, payload).await.map(|()| true)?,
+                };
+                json!({"duplicate": !is_new})
+            }
+            "follow" => {
+                let chunks = client.follow(target()).after(after()?).map_ok(told_chunk);
+                json!({"chunks": chunks.try_collect::<Vec<_>>().await?})
+            }
+            "logs" => {
+                let lines = client.logs(target()).after(after()?);
+                let lines = if flag_in(fields, "follow") { lines.follow() } else { lines };
+                json!({"lines": lines.map_ok(told_line).try_collect::<Vec<_>>().await?})
             }
             "cancel" => json!({"changed": client.cancel(target()).await?}),
             "retry" => json!({"changed": client.retry(target()).await?}),
@@ -167,6 +187,16 @@ fn copies(fields: &Value) -> Vec<cronoq::TaskSpec> {
         task
     };
     (1..=number_in(fields, "count")).map(numbered).collect()
+}
+
+fn told_chunk(chunk: cronoq::Chunk<Payload>) -> Value {
+    let position = chunk.position.to_string();
+    json!({"value": chunk.value, "position": position, "first": chunk.first, "missed": chunk.missed})
+}
+
+fn told_line(line: cronoq::LogLine) -> Value {
+    let (level, position) = (line.level.word(), line.position.to_string());
+    json!({"text": line.text, "level": level, "position": position, "missed": line.missed})
 }
 
 fn told_handle(handle: &TaskHandle) -> Value {

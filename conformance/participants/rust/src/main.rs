@@ -4,6 +4,7 @@
 
 mod behaviours;
 mod client_calls;
+mod script;
 mod values;
 
 use std::io::Write;
