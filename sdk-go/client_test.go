@@ -532,3 +532,26 @@ func TestClient_WatchGivesEveryEventACursor(t *testing.T) {
 		t.Errorf("got %q", cursors)
 	}
 }
+
+func TestClient_WaitsOutAnOutboxAndNoticesAnIgnoredSearch(t *testing.T) {
+	ids := make(chan uint64, 2)
+	ids <- 0
+	ids <- 7
+	server := startScripted(t, &scriptedTasks{
+		get: func(context.Context, *pb.GetRequest) (*pb.TaskInfo, error) { return &pb.TaskInfo{Id: <-ids}, nil },
+		list: func(context.Context, *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
+			return &pb.ListTasksResponse{Tasks: []*pb.TaskInfo{{Id: 1}}}, nil
+		},
+	}, nil)
+	client, _ := NewClient(ClientOptions{Endpoint: server.endpoint})
+	defer client.Close()
+	if id, err := client.idOf(within(t), ByKey("k")); id != 7 {
+		t.Fatal(id, err)
+	}
+	var last error
+	for _, last = range client.List(TaskFilter{Text: "x"}, ListOptions{}).All(within(t)) {
+	}
+	if !errors.Is(last, ErrUnsupported) {
+		t.Fatal(last)
+	}
+}

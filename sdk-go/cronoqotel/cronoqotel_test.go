@@ -131,3 +131,22 @@ func TestSubmitting_SharesASpanAmongTasksSubmittedTogether(t *testing.T) {
 		t.Errorf("links are %v", links)
 	}
 }
+
+func TestTracing_StepsThatRunAreSpansAndSuspensionIsNoError(t *testing.T) {
+	recorder := tracetest.NewSpanRecorder()
+	tracer := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(recorder)).Tracer("test")
+	handle := func(ctx context.Context, _ struct{}) (int, error) {
+		for _, name := range []string{"old", "new"} {
+			_, _ = cronoq.Step(ctx, name, func(context.Context) (int, error) { return 1, nil })
+		}
+		return cronoq.Receive[int](ctx, "go").Get()
+	}
+	_, _ = cronoq.TryHandler(t.Context(), handle, nil, cronoq.FakeAttempt{
+		Steps: map[string]any{"old": 1}, Interceptors: []cronoq.Interceptor{Tracing(tracer)},
+	})
+	spans := recorder.Ended()
+	if len(spans) != 2 || spans[0].Attributes()[0].Value.AsString() != "new" ||
+		!spans[0].Parent().Equal(spans[1].SpanContext()) || spans[1].Status().Code == codes.Error {
+		t.Fatal(spans)
+	}
+}

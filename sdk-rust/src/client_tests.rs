@@ -534,3 +534,16 @@ async fn handles_name_their_tasks() {
 
 #[path = "client_failure_tests.rs"]
 mod failures;
+
+#[tokio::test]
+async fn waits_out_an_outbox_and_notices_an_ignored_search() {
+    let server = ScriptedServer::start().await;
+    for id in [0, 7] {
+        server.reply("get", Ok(proto::TaskInfo { id, status: 1, ..Default::default() }));
+    }
+    server.reply("list_tasks", Ok(proto::ListTasksResponse::default()));
+    let client = client_of(&server);
+    assert_eq!(soon(client.id_of("k".to_owned())).await.unwrap(), 7);
+    let found = client.search(&crate::TaskSearch::default().text("x"), ListOptions::default());
+    assert!(soon(found.collect()).await.unwrap_err().is_unsupported());
+}

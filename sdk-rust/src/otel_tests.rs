@@ -94,4 +94,19 @@ async fn submissions_are_spans_and_attempts_are_linked_to_them() {
     let trace = context.span().span_context().trace_id().to_string();
     assert!(told["traceparent"].contains(&trace));
     submissions_are_spans();
+    steps_are_spans_and_suspension_is_no_error().await;
+}
+
+async fn steps_are_spans_and_suspension_is_no_error() {
+    let exporter = exporter();
+    let fake = FakeAttempt { interceptors: vec![Arc::new(tracing())], ..FakeAttempt::default() };
+    let handler = |attempt: Attempt, (): ()| async move {
+        attempt.step("a", || async { Ok(()) }).await?;
+        attempt.receive::<()>("go").await
+    };
+    run_handler(handler, fake).await.unwrap();
+    let spans = exporter.get_finished_spans().unwrap();
+    assert_eq!(attribute(&spans[0], "cronoq.step"), "a");
+    assert_eq!(spans[0].parent_span_id, spans[1].span_context.span_id());
+    assert_eq!(spans[1].status, Status::Unset);
 }

@@ -2,6 +2,8 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
+mod steps;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -82,6 +84,7 @@ impl Bench {
         worker.handler("square", square).unwrap().handler("total", total).unwrap();
         worker.handler("refuse", refuse).unwrap().handler("linger", linger).unwrap();
         worker.handler("third_time", third_time).unwrap();
+        steps::register(&mut worker).unwrap();
         worker.start().unwrap();
         soon(worker.wait_ready()).await.unwrap();
         let client = Client::new(ClientOptions { endpoint, ..ClientOptions::default() }).unwrap();

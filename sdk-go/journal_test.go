@@ -1,0 +1,107 @@
+package cronoq
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+// What is particular to Go; the conformance scenarios cover the protocol.
+
+func tryBody(t *testing.T, fake FakeAttempt, body func(context.Context) error) HandlerOutcome {
+	t.Helper()
+	handle := func(ctx context.Context, _ struct{}) (any, error) { return nil, body(ctx) }
+	result, err := TryHandler(within(t), handle, nil, fake)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return result
+}
+
+func TestWait_EndsOnlyTheHandlersGoroutine(t *testing.T) {
+	var seen []any
+	var deep func(context.Context, int) error
+	deep = func(ctx context.Context, depth int) error {
+		if depth > 0 {
+			return deep(ctx, depth-1)
+		}
+		return All(Receive[int](ctx, "go"))
+	}
+	result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		defer func() { seen = append(seen, "deferred") }()
+		other := make(chan error)
+		go func() { other <- All(Sleep(ctx, "nap", time.Hour)) }()
+		seen = append(seen, <-other)
+		seen = append(seen, deep(ctx, 200))
+		return nil
+	})
+	if !slices.Equal(seen, []any{ErrSuspended, "deferred"}) || fmt.Sprint(result.WaitingFor) != "[nap]" {
+		t.Fatal(seen, result)
+	}
+}
+
+func TestAll_LeavesEachWaitItsResult(t *testing.T) {
+	fake := FakeAttempt{Waits: map[string]any{"a": &SubtaskFailedError{Message: "sunk"}, "b": 7}}
+	got := 0
+	result := tryBody(t, fake, func(ctx context.Context) error {
+		a, b := Subtask[string](ctx, TaskSpec{Kind: "a"}), Receive[int](ctx, "b")
+		err := All[AnyWait](a, b)
+		got, _ = b.Get()
+		return fmt.Errorf("wrapped: %w", err)
+	})
+	if got != 7 || !result.IsPermanent || !strings.Contains(result.Failure, "sunk") {
+		t.Fatal(got, result)
+	}
+}
+
+func TestStep_ReplaysWhatTryHandlerRecorded(t *testing.T) {
+	runs := 0
+	body := func(ctx context.Context) error {
+		_, err := Step(ctx, "a", func(context.Context) (struct{}, error) { runs++; return struct{}{}, nil })
+		return err
+	}
+	if !tryBody(t, FakeAttempt{Steps: tryBody(t, FakeAttempt{}, body).Steps}, body).Succeeded || runs != 1 {
+		t.Fatal(runs)
+	}
+}
+
+func TestStep_APanicFailsTheAttemptAndIsLoggedWithItsStack(t *testing.T) {
+	logger := slog.New(LogHandler(slog.NewJSONHandler(io.Discard, nil))).With("a", 1).WithGroup("g")
+	result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		logger.InfoContext(ctx, "before", "b", "x y")
+		logger.DebugContext(ctx, "disabled")
+		logger.Info("outside")
+		_, _ = Step(ctx, "a", func(context.Context) (int, error) { panic("boom") })
+		return nil
+	})
+	if result.Failure != "panic: boom" || result.IsPermanent || len(result.Lines) != 2 ||
+		result.Lines[0] != `before a=1 g.b="x y"` || !strings.Contains(result.Lines[1], "journal_test.go") {
+		t.Fatal(result)
+	}
+}
+
+func TestFeedWriter_WaitsOnceForRoomThenDropsTheOldest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var firsts []uint64
+		writer := &newSession(nil, 0).feeds
+		writer.connected(func(sent *pb.WorkerMessage) {
+			firsts = append(firsts, sent.GetFeeds().Blocks[0].First)
+		}, true)
+		run, began := newRunningAttempt(lease(1, "k", ""), 0, 0), time.Now()
+		for range 20 {
+			writer.add(feedKey{run, pb.Feed_FEED_LIVE}, &pb.FeedEntry{Content: make([]byte, chunkBytesMax)})
+		}
+		writer.finish([]endedAttempt{{run, completed{}}})
+		if waited := time.Since(began); waited != emitTimeout || !slices.Equal(firsts, []uint64{1, 17, 20}) {
+			t.Fatal(waited, firsts)
+		}
+	})
+}
