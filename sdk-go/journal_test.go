@@ -105,3 +105,39 @@ func TestFeedWriter_WaitsOnceForRoomThenDropsTheOldest(t *testing.T) {
 		}
 	})
 }
+
+// GetJournal gives each lease its number as the result of step "a", but sends only lease 2 along.
+func (s *scriptedWorkers) GetJournal(asked *pb.GetJournalRequest, stream pb.Workers_GetJournalServer) error {
+	entries := func(lease uint64) []*pb.JournalEntry {
+		return []*pb.JournalEntry{{Name: "a", Kind: pb.EntryKind(EntryStep), Content: fmt.Append(nil, lease)}}
+	}
+	answer := &pb.Journal{Entries: entries(asked.Lease)}
+	if slices.Contains(asked.OtherLeases, 2) {
+		answer.Others = []*pb.LeaseJournal{{Lease: 2, Entries: entries(2)}}
+	} else if asked.Lease != 3 {
+		s.t.Errorf("lease %d was fetched alone", asked.Lease)
+	}
+	return stream.Send(answer)
+}
+
+func TestWorker_FetchesJournalsTogetherAndTheRestAlone(t *testing.T) {
+	server := newScriptedServer(t)
+	worker, _ := NewWorker(WorkerOptions{Endpoint: server.endpoint, Slots: 3})
+	Handle(worker, "k", func(ctx context.Context, _ struct{}) (int, error) { return Step[int](ctx, "a", nil) })
+	_ = worker.Start()
+	defer worker.Stop(within(t))
+	stream, _ := server.register(t, &pb.Registered{})
+	stream.lease(each([]uint64{1, 2, 3}, func(id uint64) *pb.Lease {
+		return &pb.Lease{Lease: id, Kind: "k", Journal: 1}
+	})...)
+	for count := 0; count < 3; {
+		message := stream.nextReports()
+		stream.receipt(message.Number)
+		for _, report := range message.Reports {
+			count++
+			if done := report.GetComplete(); string(done.GetOutput()) != fmt.Sprint(done.GetLease()) {
+				t.Error(report)
+			}
+		}
+	}
+}

@@ -74,8 +74,8 @@ func TestReadme_StepsAndFeedsOnAServer(t *testing.T) {
 	label, err := cronoq.Result[string](ctx, tasks[0])
 	check(t, err, label, "paid tea to dock 4")
 	detail, err := client.Detail(ctx, tasks[0].Ref())
-	check(t, err, len(detail.Entries), "3")
-	subtask, err := client.Get(ctx, cronoq.ByID(detail.Entries[2].TaskID))
+	check(t, err, len(detail.Entries), "4")
+	subtask, err := client.Get(ctx, cronoq.ByID(detail.Entries[3].TaskID))
 	check(t, err, subtask.Starter, fmt.Sprint(tasks[0].ID))
 
 	text, err := followed(ctx, client, tasks[1])

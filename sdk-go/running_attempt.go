@@ -36,6 +36,8 @@ type runningAttempt struct {
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
 
+	journalBatch *journalBatch // Until its journal is fetched.
+
 	// Guarded by the session's lock.
 	isAborted     bool
 	progress      *pb.Progress

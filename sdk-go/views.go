@@ -88,7 +88,7 @@ type TaskDetail struct {
 	Attempts []AttemptRecord
 	Parents  []ParentRecord
 	Children []uint64
-	// Entries is its journal, oldest first, unread signals included.
+	// Entries is its journal, oldest first, signals included.
 	Entries []JournalEntry
 	// EntriesOmitted counts the oldest entries that were left out for size.
 	EntriesOmitted int
@@ -111,7 +111,7 @@ type QueuePosition struct {
 // EntryKind is what a journal entry records.
 type EntryKind int32
 
-// The kinds; EntrySignal is an unread signal.
+// The kinds.
 const (
 	EntryStep    EntryKind = 1
 	EntrySleep   EntryKind = 2
@@ -137,7 +137,7 @@ const (
 // String returns the name in lower case.
 func (s EntryState) String() string { return word(pb.EntryState(s).String(), "ENTRY_STATE_") }
 
-// JournalEntry is one step, wait or unread signal of a task.
+// JournalEntry is one step, wait or signal of a task.
 type JournalEntry struct {
 	Name  string
 	Kind  EntryKind

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"sync"
 	"time"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -13,8 +14,9 @@ import (
 // The calls that a worker makes beside its stream.
 
 const (
-	fetchTimeout   = 30 * time.Second // For one try.
-	journalTimeout = 20 * time.Second // For all tries.
+	fetchTimeout    = 30 * time.Second // For one try.
+	journalTimeout  = 20 * time.Second // For all tries.
+	journalsPerCall = 100
 )
 
 // fetchPauses lie between tries, about 20 s together.
@@ -31,21 +33,73 @@ func (c *workerConnection) fetchOutput(ctx context.Context, lease, taskID uint64
 	})
 }
 
-func (c *workerConnection) fetchJournal(ctx context.Context, lease uint64) ([]*pb.JournalEntry, error) {
-	ctx, cancel := context.WithTimeout(ctx, journalTimeout)
+// journals are entries by lease.
+type journals = map[uint64][]*pb.JournalEntry
+
+// journalBatch lets leases that arrived together share one call, which the first to start makes.
+type journalBatch struct {
+	leases []uint64
+	once   sync.Once
+	done   chan struct{}
+	found  journals
+}
+
+func batchJournals(runs []*runningAttempt) {
+	var filling *journalBatch
+	for _, run := range runs {
+		if run.message.GetJournal() == 0 || len(run.message.GetEntries()) > 0 {
+			continue
+		}
+		if filling == nil || len(filling.leases) == journalsPerCall {
+			filling = &journalBatch{done: make(chan struct{})}
+		}
+		filling.leases, run.journalBatch = append(filling.leases, run.message.GetLease()), filling
+	}
+}
+
+// fetchJournal is WP-50. A journal that its batch lacks is fetched alone.
+func (c *workerConnection) fetchJournal(run *runningAttempt) ([]*pb.JournalEntry, error) {
+	if entries := run.message.GetEntries(); len(entries) > 0 {
+		return entries, nil
+	}
+	ctx, cancel := context.WithTimeout(run.ctx, journalTimeout)
 	defer cancel()
-	read := func(ctx context.Context, client pb.WorkersClient) (entries []*pb.JournalEntry, err error) {
-		stream, err := client.GetJournal(ctx, &pb.GetJournalRequest{Lease: lease})
+	lease, shared, isFirst := run.message.GetLease(), run.journalBatch, false
+	run.journalBatch = nil
+	if len(shared.leases) > 1 {
+		if shared.once.Do(func() { isFirst = true }); isFirst {
+			shared.found, _ = c.fetchJournals(ctx, shared.leases...)
+			close(shared.done)
+		}
+		select {
+		case <-shared.done:
+			if entries, isFound := shared.found[lease]; isFound {
+				return entries, nil
+			}
+		case <-ctx.Done():
+		}
+	}
+	found, err := c.fetchJournals(ctx, lease)
+	return found[lease], err
+}
+
+func (c *workerConnection) fetchJournals(ctx context.Context, leases ...uint64) (journals, error) {
+	request := &pb.GetJournalRequest{Lease: leases[0], OtherLeases: leases[1:]}
+	return fetch(ctx, c, "the journal", func(ctx context.Context, client pb.WorkersClient) (journals, error) {
+		found := journals{}
+		stream, err := client.GetJournal(ctx, request)
 		for err == nil {
 			var part *pb.Journal
 			if part, err = stream.Recv(); errors.Is(err, io.EOF) {
-				return entries, nil
+				return found, nil
 			}
-			entries = append(entries, part.GetEntries()...)
+			found[request.Lease] = append(found[request.Lease], part.GetEntries()...)
+			for _, other := range part.GetOthers() {
+				found[other.GetLease()] = other.GetEntries()
+			}
 		}
 		return nil, err
-	}
-	return fetch(ctx, c, "the journal", read)
+	})
 }
 
 // fetch makes a call on the present stream's connection, and waits out a broken one.

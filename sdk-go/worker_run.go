@@ -93,6 +93,7 @@ func (w *workerRun) begin(runs []*runningAttempt) {
 		}
 		return
 	}
+	batchJournals(runs)
 	w.backlog = append(w.backlog, runs...)
 	w.startWaiting()
 }
@@ -250,7 +251,7 @@ func (w *workerRun) unknownKind(of *runningAttempt) outcome {
 func (w *workerRun) execute(found handler, of *runningAttempt) {
 	attempt := &Attempt{run: of, host: w}
 	if of.message.GetJournal() > 0 {
-		entries, err := w.connection.fetchJournal(of.ctx, of.message.GetLease())
+		entries, err := w.connection.fetchJournal(of)
 		if err != nil {
 			w.options.Logger.Warn("cronoq: cannot fetch a journal", "task", attempt.TaskID(), "error", err)
 			w.ended(attempt, nacked{"cannot fetch the journal: " + err.Error()})

@@ -132,7 +132,10 @@ pub(crate) trait Host: Send + Sync {
     fn codec(&self) -> &dyn Codec;
     fn note_progress(&self, progress: &proto::Progress);
     fn fetch_output(&self, lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>>;
-    fn fetch_journal(&self, lease: u64) -> BoxFuture<'_, Result<Vec<proto::JournalEntry>>>;
+    fn fetch_journal<'a>(
+        &'a self,
+        run: &'a RunningAttempt,
+    ) -> BoxFuture<'a, Result<Vec<proto::JournalEntry>>>;
     /// Where handlers run.
     fn runtime(&self) -> Handle;
     fn limits(&self) -> Limits;

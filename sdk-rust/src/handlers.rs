@@ -177,7 +177,7 @@ pub(crate) async fn execute(
     let run = &attempt.run;
     if run.message.journal > 0 {
         // WP-50
-        match run.cancelled.run_until_cancelled(attempt.host.fetch_journal(run.lease())).await {
+        match run.cancelled.run_until_cancelled(attempt.host.fetch_journal(run)).await {
             Some(Ok(entries)) => run.journal().load(entries),
             Some(Err(error)) => {
                 tracing::warn!(task = attempt.task_id(), %error, "cannot fetch a journal");

@@ -83,6 +83,7 @@ mod waits;
 mod watch;
 mod worker;
 mod worker_connection;
+mod worker_fetch;
 mod worker_host;
 mod worker_run;
 

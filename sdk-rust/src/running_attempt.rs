@@ -11,6 +11,7 @@ use crate::convert::duration_of;
 use crate::journal::Journal;
 use crate::proto;
 use crate::reconnect::Moment;
+use crate::worker_fetch::JournalBatch;
 
 /// Why a handler was told to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +43,7 @@ pub(crate) struct RunningAttempt {
     pub(crate) cancelled: CancellationToken,
     shared: Mutex<SharedState>,
     journal: OnceLock<Box<Journal>>,
+    pub(crate) journal_batch: OnceLock<Arc<JournalBatch>>,
     /// Woken when the attempt is suspended or a step ends, which may happen in another task.
     pub(crate) handler_waker: AtomicWaker,
     /// The handler has a thread, so it cannot be dropped.
@@ -74,6 +76,7 @@ impl RunningAttempt {
             cancelled: CancellationToken::new(),
             shared: Mutex::default(),
             journal: OnceLock::new(),
+            journal_batch: OnceLock::new(),
             handler_waker: AtomicWaker::new(),
             is_blocking: false.into(),
             has_logged: false.into(),

@@ -349,7 +349,10 @@ impl Host for FakeHost {
         self.runtime.clone().unwrap_or_else(Handle::current)
     }
 
-    fn fetch_journal(&self, _lease: u64) -> BoxFuture<'_, Result<Vec<proto::JournalEntry>>> {
+    fn fetch_journal<'a>(
+        &'a self,
+        _run: &'a RunningAttempt,
+    ) -> BoxFuture<'a, Result<Vec<proto::JournalEntry>>> {
         Box::pin(async { Ok(self.entries.clone()) })
     }
 

@@ -135,7 +135,7 @@ pub struct TaskDetail {
     pub parents: Vec<ParentRecord>,
     /// Tasks that depend on it, the first ones.
     pub children: Vec<u64>,
-    /// Its journal, oldest first, unread signals included.
+    /// Its journal, oldest first, signals included.
     pub entries: Vec<JournalEntry>,
     /// How many of the oldest entries were left out for size.
     pub entries_omitted: u32,
@@ -169,7 +169,7 @@ wire_enum! {
         Receive = 3, "receive";
         /// A wait for another task.
         Subtask = 4, "subtask";
-        /// An unread signal.
+        /// A signal that was sent to the task.
         Signal = 5, "signal";
     }
 }
@@ -189,7 +189,7 @@ wire_enum! {
     }
 }
 
-/// One step, wait or unread signal of a task.
+/// One step, wait or signal of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JournalEntry {

@@ -3,8 +3,7 @@
 //! One place at a time: waiting, opening a stream, reading one, or over. Each stream has a
 //! connection of its own (RR-08, RR-09).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, pending};
 use tokio::sync::mpsc;
@@ -16,7 +15,7 @@ use tonic::{Code, Response, Status, Streaming};
 
 use crate::calls::clients;
 use crate::endpoint::Endpoint;
-use crate::errors::{Error, ErrorReason, Result};
+use crate::errors::{Error, ErrorReason};
 use crate::options::ConnectOptions;
 use crate::proto;
 use crate::reconnect::{Event, Moment};
@@ -24,12 +23,7 @@ use crate::session::SendQueue;
 use crate::transport::{
     SHARD_ENDPOINT_KEY, bearer, call_error, dial, is_broken_connection, request_of,
 };
-
-/// For all tries together (WP-50).
-const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
-const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pauses between tries of a fetch, about 20 s together.
-const FETCH_PAUSES_MS: [u64; 10] = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
+use crate::worker_fetch::Fetcher;
 
 /// What came of the connection's present place.
 pub(crate) enum ConnectionEvent {
@@ -206,71 +200,5 @@ fn event_of(status: &Status, initial: Option<&MetadataMap>) -> Event {
             not_leader: error.reason() == Some(ErrorReason::NotLeader),
             message: error.message().to_owned(),
         },
-    }
-}
-
-type FetchChannel = (Channel, Option<AsciiMetadataValue>);
-
-/// Fetches parents' outputs and journals over the connection of the present stream.
-#[derive(Default)]
-pub(crate) struct Fetcher(Mutex<Option<FetchChannel>>);
-
-impl Fetcher {
-    fn place(&self) -> MutexGuard<'_, Option<FetchChannel>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn set(&self, way: Option<FetchChannel>) {
-        *self.place() = way;
-    }
-
-    pub(crate) async fn output(&self, lease: u64, task_id: u64) -> Result<proto::Output> {
-        let once = |(channel, credential): FetchChannel| async move {
-            let request = proto::GetOutputRequest { lease, task_id };
-            let request = request_of(request, credential.as_ref());
-            Ok(clients::workers(channel).get_output(request).await?.into_inner())
-        };
-        self.fetch(&format!("the output of task {task_id}"), once).await
-    }
-
-    pub(crate) async fn journal(&self, lease: u64) -> Result<Vec<proto::JournalEntry>> {
-        let once = |(channel, credential): FetchChannel| async move {
-            let request = request_of(proto::GetJournalRequest { lease }, credential.as_ref());
-            let mut parts = clients::workers(channel).get_journal(request).await?.into_inner();
-            let mut entries = Vec::new();
-            while let Some(part) = parts.message().await? {
-                entries.extend(part.entries);
-            }
-            Ok(entries)
-        };
-        let fetched = tokio::time::timeout(JOURNAL_TIMEOUT, self.fetch("the journal", once)).await;
-        fetched.map_err(|_| Error::from_code(Code::Unavailable, None, "no server answered"))?
-    }
-
-    /// Waits out a broken connection.
-    async fn fetch<T, Fut: Future<Output = Result<T, Status>>>(
-        &self,
-        what: &str,
-        once: impl Fn(FetchChannel) -> Fut,
-    ) -> Result<T> {
-        for pause in FETCH_PAUSES_MS {
-            let way = self.place().clone();
-            if let Some(way) = way {
-                match tokio::time::timeout(FETCH_TIMEOUT, once(way)).await {
-                    Ok(Ok(answer)) => return Ok(answer),
-                    Ok(Err(status)) => {
-                        let error = call_error(&status, None);
-                        if !error.is_unavailable() {
-                            return Err(error);
-                        }
-                        tracing::debug!(what, %error, "fetch failed");
-                    }
-                    Err(_) => tracing::debug!(what, "fetch timed out"),
-                }
-            }
-            tokio::time::sleep(Duration::from_millis(pause)).await;
-        }
-        let text = format!("no server answered for {what}");
-        Err(Error::from_code(Code::Unavailable, None, &text))
     }
 }

@@ -15,7 +15,7 @@ use crate::outcome::Outcome;
 use crate::payload::Codec;
 use crate::proto;
 use crate::running_attempt::RunningAttempt;
-use crate::worker_connection::Fetcher;
+use crate::worker_fetch::Fetcher;
 
 /// The part of a session that handlers use.
 #[derive(Default)]
@@ -62,8 +62,11 @@ impl Host for WorkerHost {
         self.fetcher.output(lease, task_id).boxed()
     }
 
-    fn fetch_journal(&self, lease: u64) -> BoxFuture<'_, Result<Vec<proto::JournalEntry>>> {
-        self.fetcher.journal(lease).boxed()
+    fn fetch_journal<'a>(
+        &'a self,
+        run: &'a RunningAttempt,
+    ) -> BoxFuture<'a, Result<Vec<proto::JournalEntry>>> {
+        self.fetcher.journal(run).boxed()
     }
 
     fn limits(&self) -> Limits {

@@ -27,7 +27,8 @@ use crate::random::fraction;
 use crate::reconnect::{Decision, Event, FATAL_CODES, Moment, ReconnectPolicy, ReconnectSettings};
 use crate::running_attempt::{RunningAttempt, Stop};
 use crate::session::{PROTOCOL_VERSION, Session};
-use crate::worker_connection::{ConnectionEvent, Fetcher, WorkerConnection};
+use crate::worker_connection::{ConnectionEvent, WorkerConnection};
+use crate::worker_fetch::{Fetcher, batch_journals};
 use crate::worker_host::WorkerHost;
 
 #[path = "drain.rs"]
@@ -245,6 +246,7 @@ impl WorkerRun {
         }
         let received = self.session.receive(message, self.now());
         if !received.begun.is_empty() {
+            batch_journals(&received.begun);
             self.backlog.extend(received.begun);
             self.start_waiting();
         }

@@ -55,7 +55,7 @@ async fn order_and_follow(client: &cronoq::Client) -> cronoq::Result<()> {
     let task = client.submit(TaskSpec::new("order", "tea")).await?;
     client.signal(&task, "address", "dock 4").await?;
     assert_eq!(task.result::<String>().await?, "paid tea to dock 4");
-    let subtask = client.detail(&task).await?.entries[2].task_id.unwrap();
+    let subtask = client.detail(&task).await?.entries[3].task_id.unwrap();
     assert_eq!(client.get(subtask).await?.starter, Some(task.id()));
 
     let task = client.submit(TaskSpec::new("spell", "tea")).await?;
