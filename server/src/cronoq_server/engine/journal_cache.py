@@ -30,7 +30,7 @@ class JournalCache:
 
     def append(self, task_id: int, number: int, row: JournalEntry) -> None:
         """Adds a row, if all rows before it are here."""
-        rows, size = self._journals.pop(task_id, None) or ([], 0)
+        rows, size = self._journals.pop(task_id, ([], 0))
         self._size -= size
         texts = row.name + row.content_type + row.message + row.signal
         size += _ROW_BYTES + len(row.content) + len(texts) * (1 if texts.isascii() else 4)
