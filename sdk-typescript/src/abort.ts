@@ -31,6 +31,19 @@ export function removeAbortCallback(signal: AbortSignal | undefined, callback: (
   }
 }
 
+/** Settles with the promise, or resolves earlier when the signal is aborted. */
+export function untilAborted(promise: Promise<void>, signal: AbortSignal): Promise<void> {
+  return new Promise((resolve, reject) => {
+    if (signal.aborted) {
+      resolve();
+    }
+    addAbortCallback(signal, resolve);
+    void promise.then(resolve, reject).finally(() => {
+      removeAbortCallback(signal, resolve);
+    });
+  });
+}
+
 function dispatch(this: AbortSignal): void {
   for (const callback of callbacks.get(this) ?? []) {
     callback();

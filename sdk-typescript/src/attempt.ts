@@ -1,9 +1,4 @@
-/**
- * Decides what a handler is given beside its payload, and what it can say beside a value.
- *
- * A handler ends an attempt by returning a value or by throwing: `Retryable`, `Permanent`,
- * `Cancel`, `Reject`, or anything else, which counts as retryable.
- */
+/** What a handler is given beside its payload. */
 
 import { types } from "node:util";
 
@@ -16,95 +11,22 @@ import {
   readStatus,
   wordOf,
 } from "./convert.js";
+import { TooLargeError } from "./errors.js";
+import { CHUNK_BYTES_MAX } from "./feed-writer.js";
 import { Priority as WirePriority } from "./gen/cronoq/v1/task.js";
-import type { Output } from "./gen/cronoq/v1/workers.js";
-import type { Logger } from "./logger.js";
-import { type Codec, decodeWith, type Parser } from "./payload.js";
+import type { Host } from "./host.js";
+import { decodeWith, encodeOutput, type Parser } from "./payload.js";
 import type { RunningAttempt } from "./running-attempt.js";
-import { Priority, type TaskStatus } from "./spec.js";
+import { LogLevel, Priority, type TaskStatus } from "./spec.js";
+import { JournalCalls } from "./steps.js";
 import { textOf } from "./thrown.js";
 import type { Progress } from "./views.js";
 
 export const PROGRESS_BYTES_MAX = 1024;
 const NOTHING = new Uint8Array(0);
-// Found on what is thrown, so that it does not matter which build of this package made it.
-const END = Symbol.for("cronoq.end");
-
-/** What an attempt that ends by an exception comes to. */
-export type End = Retryable | Permanent | Cancel | Reject;
-
-/** How a `Retryable` is made. */
-export interface RetryableOptions extends ErrorOptions {
-  /** Wait before the next attempt, ms; replaces the backoff. */
-  readonly retryAfterMs?: number | undefined;
-}
-
-/** The attempt failed; another may succeed. */
-export class Retryable extends Error {
-  readonly [END] = "retryable";
-  readonly retryAfterMs: number | undefined;
-
-  /** @throws {RangeError} The wait is negative or no number. */
-  constructor(message = "", options: RetryableOptions = {}) {
-    super(textOf(message), options);
-    this.name = "Retryable";
-    const wait = options.retryAfterMs;
-    if (wait !== undefined && !(wait >= 0 && Number.isFinite(wait))) {
-      throw new RangeError(`retryAfterMs: ${wait} is no time to wait`);
-    }
-    this.retryAfterMs = wait;
-  }
-}
-
-/** The task failed for good; no further attempt. */
-export class Permanent extends Error {
-  readonly [END] = "permanent";
-
-  constructor(message = "", options: ErrorOptions = {}) {
-    super(textOf(message), options);
-    this.name = "Permanent";
-  }
-}
-
-/** The handler cancels its task. */
-export class Cancel extends Error {
-  readonly [END] = "cancel";
-
-  constructor(reason = "", options: ErrorOptions = {}) {
-    super(textOf(reason), options);
-    this.name = "Cancel";
-  }
-}
-
-/** The handler gives the attempt back unrun, for another worker. */
-export class Reject extends Error {
-  readonly [END] = "reject";
-
-  constructor(reason = "", options: ErrorOptions = {}) {
-    super(textOf(reason), options);
-    this.name = "Reject";
-  }
-}
-
-/** Returns what was thrown if it is one of the ends above. */
-export function endOf(thrown: unknown): End | undefined {
-  return thrown instanceof Error && END in thrown ? (thrown as End) : undefined;
-}
-
-/** Returns which of the ends it is. */
-export function kindOfEnd(end: End): End[typeof END] {
-  return end[END];
-}
-
-/** What an attempt needs of the worker that runs it. */
-export interface Host {
-  readonly codec: Codec;
-  readonly logger: Logger;
-  /** An attempt has new progress. */
-  noteProgress(run: RunningAttempt): void;
-  /** Fetches a parent's output. */
-  fetchOutput(lease: bigint, taskId: bigint): Promise<Output>;
-}
+// Global, so that tracing from the CommonJS build works with a worker from the ES module one.
+export const AROUND_STEP = Symbol.for("cronoq.aroundStep");
+const LEVELS = Object.values(LogLevel);
 
 /** Goes around every handler; calls `next`, once, and returns what that returned, or throws. */
 export type Interceptor = (attempt: Attempt, next: () => Promise<unknown>) => Promise<unknown>;
@@ -132,7 +54,7 @@ export let insideOf: (attempt: Attempt) => { readonly run: RunningAttempt; reado
  * `taskId` and `number` together are the fencing token toward outside systems: a higher number of
  * the same task is the newer attempt.
  */
-export class Attempt {
+export class Attempt extends JournalCalls {
   static {
     insideOf = (attempt) => ({ run: attempt.#run, host: attempt.#host });
   }
@@ -142,8 +64,14 @@ export class Attempt {
 
   /** Attempts are made by workers, and by `cronoq/testing`. */
   constructor(run: RunningAttempt, host: Host) {
+    super(run, host);
     this.#run = run;
     this.#host = host;
+  }
+
+  /** @internal */
+  [AROUND_STEP](around: RunningAttempt["aroundStep"]): void {
+    this.#run.aroundStep = around;
   }
 
   /** Id of the task. */
@@ -256,6 +184,26 @@ export class Attempt {
     }
     this.#run.setProgress({ data: raw, fraction });
     this.#host.noteProgress(this.#run);
+  }
+
+  /** Adds a line to this attempt's log. Never blocks or throws; cuts a line over 16 KiB. */
+  log(text: string, level: LogLevel = "info"): void {
+    this.#host.log(this.#run, textOf(text), LEVELS.includes(level) ? level : "info");
+  }
+
+  /**
+   * Sends a chunk of live output to the readers of `Client.follow`, encoded like an output. Waits up
+   * to 5 s while the server is behind.
+   *
+   * @throws {PayloadError} The value cannot be encoded.
+   * @throws {TooLargeError} It takes more than 64 KiB.
+   */
+  async emit(value: unknown): Promise<void> {
+    const chunk = encodeOutput(this.#host.codec, value);
+    if (chunk.payload.length > CHUNK_BYTES_MAX) {
+      throw new TooLargeError(`chunk too large (${chunk.payload.length} > ${CHUNK_BYTES_MAX})`);
+    }
+    await this.#host.emit(this.#run, chunk);
   }
 
   /**

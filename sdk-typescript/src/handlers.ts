@@ -5,14 +5,14 @@
  * with the attempt. Whatever it throws is its attempt's end, never the worker's.
  */
 
-import { type Attempt, endOf, type Interceptor, kindOfEnd, type Retryable } from "./attempt.js";
+import type { Attempt, Interceptor } from "./attempt.js";
+import { capture } from "./capture.js";
+import { endOf, kindOfEnd, type Retryable } from "./ends.js";
 import type { Logger } from "./logger.js";
 import { type Completed, failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
-import { type Codec, decodeWith, encodeWith, type Parser } from "./payload.js";
+import { type Codec, decodeWith, encodeOutput, type Parser } from "./payload.js";
 import { type RunningAttempt, Stop, StopError } from "./running-attempt.js";
 import { describe, describeCauses, textOf, traceOf } from "./thrown.js";
-
-const ASCII = /^[\x00-\x7f]*$/;
 
 /** What a user writes: returns a value, or a promise of one, or throws. */
 export type HandlerFunction<T = unknown> = (payload: T, attempt: Attempt) => unknown;
@@ -56,8 +56,17 @@ export class Handler {
       return failedPermanently(textOf(error)); // WP-14
     }
     try {
-      value = await this.#call(0, value, attempt);
+      try {
+        value = await (capture.current === undefined
+          ? this.#call(0, value, attempt, run)
+          : capture.current.run(attempt, async () => await this.#call(0, value, attempt, run)));
+      } finally {
+        if (run.journal !== undefined) {
+          await run.journal.close(); // Its verdict replaces the handler's own end.
+        }
+      }
     } catch (thrown) {
+      run.thrown = thrown;
       try {
         return this.#outcomeOf(thrown, run);
       } catch {
@@ -72,29 +81,23 @@ export class Handler {
     return decodeWith(this.#codec, payload, contentType, this.#wanted);
   }
 
-  #call(depth: number, payload: unknown, attempt: Attempt): unknown {
+  #call(depth: number, payload: unknown, attempt: Attempt, run: RunningAttempt): unknown {
     const interceptor = this.#interceptors[depth];
     if (interceptor === undefined) {
       return this.#function(payload as never, attempt);
     }
     // Its own promise: what the handler throws at once must reach the interceptor's await.
-    return interceptor(attempt, async () => await this.#call(depth + 1, payload, attempt));
+    return interceptor(attempt, async () => {
+      const value = await this.#call(depth + 1, payload, attempt, run);
+      run.journal?.throwVerdict();
+      return value;
+    });
   }
 
   #completed(value: unknown): Outcome {
     try {
-      const { contentType, payload } = encodeWith(this.#codec, value);
-      if (!ASCII.test(contentType)) {
-        // One bad report would take the whole message with it.
-        return failedPermanently("output not encodable: its content type is not ASCII");
-      }
-      // The report is sent later, maybe twice; by then the handler may have reused its buffer.
-      const isBorrowed = payload === value || payload.buffer === value;
-      return {
-        type: "completed",
-        output: isBorrowed ? Buffer.from(payload) : payload,
-        contentType,
-      };
+      const { contentType, payload } = encodeOutput(this.#codec, value);
+      return { type: "completed", output: payload, contentType };
     } catch (error) {
       return failedPermanently(`output not encodable: ${textOf(error)}`);
     }
@@ -104,6 +107,9 @@ export class Handler {
     if (run.stop === Stop.EXPIRED) {
       // WP-24: the task may be another worker's by now; only success counts.
       return failed(run.stop);
+    }
+    if (run.journal?.suspension !== undefined) {
+      return run.journal.suspension;
     }
     const end = endOf(thrown);
     if (end !== undefined) {

@@ -10,18 +10,7 @@
  */
 
 export { AdminCalls } from "./admin.js";
-export {
-  Attempt,
-  Cancel,
-  type End,
-  type Interceptor,
-  type OutputOptions,
-  type ParentResult,
-  Permanent,
-  Reject,
-  Retryable,
-  type RetryableOptions,
-} from "./attempt.js";
+export { Attempt, type Interceptor, type OutputOptions, type ParentResult } from "./attempt.js";
 export type {
   BackfillOptions,
   BulkOptions,
@@ -35,8 +24,21 @@ export type {
   WaitOptions,
   WatchOptions,
 } from "./call-options.js";
+export { captureConsole, logStream } from "./capture.js";
 export { Client, TaskHandle } from "./client.js";
 export { EndpointError } from "./endpoint.js";
+export {
+  Cancel,
+  type End,
+  Permanent,
+  ReceiveTimeoutError,
+  Reject,
+  Retryable,
+  type RetryableOptions,
+  StepFailedError,
+  SubtaskFailedError,
+  Suspended,
+} from "./ends.js";
 export * from "./errors.js";
 export type { Chunk, FeedPosition, FollowOptions, LogLine, LogsOptions } from "./feed-reader.js";
 export type { HandlerFunction } from "./handlers.js";
@@ -102,6 +104,7 @@ export {
   type TaskSpec,
   TaskStatus,
 } from "./spec.js";
+export type { ReceiveOptions, StepOptions, SubtaskOptions, Wait } from "./steps.js";
 export { VERSION } from "./version.js";
 export type {
   AttemptRecord,

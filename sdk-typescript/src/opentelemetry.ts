@@ -17,7 +17,8 @@ import {
   type Tracer,
 } from "@opentelemetry/api";
 
-import type { Attempt, Interceptor } from "./attempt.js";
+import { AROUND_STEP, type Attempt, type Interceptor } from "./attempt.js";
+import { Suspended } from "./ends.js";
 import { CronoqError } from "./errors.js";
 import type { OnSubmit, Submission } from "./options.js";
 import { VERSION } from "./version.js";
@@ -103,7 +104,7 @@ function recordError(span: Span, error: unknown): void {
   span.setStatus({ code: SpanStatusCode.ERROR, message });
 }
 
-/** Returns an interceptor for a worker that traces its attempts. */
+/** Returns an interceptor for a worker that traces its attempts, and each step that runs. */
 export function tracing(options: TracingOptions = {}): Interceptor {
   const tracer = options.tracer ?? trace.getTracer("cronoq", VERSION);
   return async (attempt, next) => {
@@ -113,16 +114,30 @@ export function tracing(options: TracingOptions = {}): Interceptor {
     const attributes = attributesOf(attempt);
     const settings = { attributes, kind: SpanKind.CONSUMER, links, root: true };
     return await tracer.startActiveSpan("cronoq.attempt", settings, submitted, async (span) => {
-      try {
-        return await next();
-      } catch (error) {
-        recordError(span, error);
-        throw error;
-      } finally {
-        span.end();
-      }
+      attempt[AROUND_STEP]((name, work) =>
+        tracer.startActiveSpan(
+          "cronoq.step",
+          { attributes: { "cronoq.step": name } },
+          context.active(),
+          (step) => within(step, work),
+        ),
+      );
+      return await within(span, next);
     });
   };
+}
+
+async function within(span: Span, work: () => Promise<unknown>): Promise<unknown> {
+  try {
+    return await work();
+  } catch (error) {
+    if (!(error instanceof Suspended)) {
+      recordError(span, error);
+    }
+    throw error;
+  } finally {
+    span.end();
+  }
 }
 
 function attributesOf(attempt: Attempt): Record<string, string | number> {

@@ -1,5 +1,7 @@
 /** Decides what a handler's end means for its task: the outcomes a worker can report. */
 
+import type { JournalWait, StepRecord } from "./gen/cronoq/v1/workers.js";
+
 export const MESSAGE_BYTES_MAX = 32 * 1024;
 const CUT_MARK = " … (cut)";
 const PLAIN = /^[\x01-\x7f]*$/;
@@ -33,8 +35,23 @@ export interface Cancelled {
   readonly reason: string;
 }
 
+/** The attempt ends to wait; without waits, the task continues at once elsewhere. */
+export interface Suspension {
+  readonly type: "suspended";
+  readonly waits: JournalWait[];
+  /** Bytes of the waits when encoded. */
+  readonly size: number;
+}
+
+/** A step has finished. It is reported like an outcome, but the attempt goes on. */
+export interface Recorded {
+  readonly type: "recorded";
+  readonly record: StepRecord;
+  readonly onDurable: () => void;
+}
+
 /** How an attempt ended. */
-export type Outcome = Completed | Failed | Nacked | Cancelled;
+export type Outcome = Completed | Failed | Nacked | Cancelled | Suspension;
 
 /** Returns a failure that another attempt may follow. */
 export function failed(message: string, retryAfterMs?: number): Failed {

@@ -20,6 +20,7 @@ import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
 export const BYTES_TYPE = "application/octet-stream";
 export const JSON_TYPE = "application/json";
 export const MSGPACK_TYPE = "application/msgpack";
+const ASCII = /^[\x00-\x7f]*$/;
 const TRANSFORM_MARK = ";transform=";
 
 /** Bytes and what they are. */
@@ -186,6 +187,19 @@ export function encodeWith(codec: Codec, value: unknown): Encoded {
     }
     throw new PayloadError(`cannot encode the value: ${textOf(error)}`, { cause: error });
   }
+}
+
+/** Encodes a value that a worker sends: an output, a step's result or a chunk. */
+export function encodeOutput(codec: Codec, value: unknown): Encoded {
+  const encoded = encodeWith(codec, value);
+  const { contentType, payload } = encoded;
+  if (!ASCII.test(contentType)) {
+    // One bad report would take the whole message with it.
+    throw new PayloadError("its content type is not ASCII");
+  }
+  // It is sent later, maybe twice; by then the handler may have reused its buffer.
+  const isBorrowed = payload === value || payload.buffer === value;
+  return isBorrowed ? { payload: Buffer.from(payload), contentType } : encoded;
 }
 
 /** Decodes with a codec of the user's: whatever it throws is a PayloadError. */

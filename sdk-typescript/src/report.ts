@@ -1,14 +1,18 @@
 /** Decides how an outcome stands in a report, and how much room it takes there. */
 
 import type { Report, WorkerMessage } from "./gen/cronoq/v1/workers.js";
-import { cleanMessage, type Outcome } from "./outcome.js";
+import { cleanMessage, type Outcome, type Recorded } from "./outcome.js";
 
 const REPORT_ROOM = 64; // Bytes around one report in its message.
 const BYTES_PER_CHARACTER = 4; // More than UTF-8 needs for what is one character of a string.
 
 /** Returns an outcome as a report. */
-export function reportOf(lease: bigint, outcome: Outcome): Report {
+export function reportOf(lease: bigint, outcome: Outcome | Recorded): Report {
   switch (outcome.type) {
+    case "recorded":
+      return { report: { $case: "record", value: outcome.record } };
+    case "suspended":
+      return { report: { $case: "suspend", value: { lease, waits: outcome.waits } } };
     case "completed": {
       const { contentType, output } = outcome;
       return { report: { $case: "complete", value: { lease, output, contentType } } };
@@ -30,8 +34,15 @@ export function reportOf(lease: bigint, outcome: Outcome): Report {
 }
 
 /** Returns how many bytes an outcome takes in a message, at most. */
-export function roomOf(outcome: Outcome): number {
+export function roomOf(outcome: Outcome | Recorded): number {
   switch (outcome.type) {
+    case "recorded": {
+      const { contentType, failure = "", name, output } = outcome.record;
+      const characters = name.length + failure.length + contentType.length;
+      return output.length + BYTES_PER_CHARACTER * characters + REPORT_ROOM;
+    }
+    case "suspended":
+      return outcome.size + REPORT_ROOM;
     case "completed":
       return outcome.output.length + outcome.contentType.length + REPORT_ROOM;
     case "failed":

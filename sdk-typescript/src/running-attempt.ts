@@ -1,6 +1,8 @@
 /** Decides what is known of one lease in this process: its message, its progress, its stop. */
 
+import type { JournalEntry } from "./gen/cronoq/v1/task.js";
 import type { Lease } from "./gen/cronoq/v1/workers.js";
+import type { Journal } from "./journal.js";
 import type { Progress } from "./views.js";
 
 /** Why a handler was told to stop, as a report says it. */
@@ -30,6 +32,15 @@ export class RunningAttempt {
   readonly ttlMs: number;
   progress: Progress | undefined;
   progressIsNew = false;
+  /** What the task's journal held when the attempt began. */
+  entries: readonly JournalEntry[] | undefined;
+  journal: Journal | undefined;
+  /** Wraps the function of each step that runs; tracing sets it. */
+  aroundStep: ((name: string, next: () => Promise<unknown>) => Promise<unknown>) | undefined;
+  /** What ended the handler, for the last line of its log. */
+  thrown: unknown;
+  /** Once true, log lines and chunks are dropped. */
+  isEnded = false;
   #stop: Stop | undefined;
   #stopReason = "";
   // Made when somebody looks: most handlers never do.

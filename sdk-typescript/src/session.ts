@@ -8,6 +8,7 @@
  */
 
 import { joinCompletes, leasesOf } from "./columns.js";
+import { FeedWriter } from "./feed-writer.js";
 import type {
   Abort,
   Heartbeats,
@@ -22,11 +23,12 @@ import type {
   WorkerMessage,
 } from "./gen/cronoq/v1/workers.js";
 import { MESSAGE_ROOM } from "./options.js";
-import { failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
+import { failed, failedPermanently, nacked, type Outcome, type Recorded } from "./outcome.js";
 import { reportOf, roomOf, singleOf } from "./report.js";
 import { RunningAttempt, Stop } from "./running-attempt.js";
 
-export const PROTOCOL_VERSION = 4;
+export const PROTOCOL_VERSION = 5;
+const JOURNALS_SINCE = 5;
 export const RECEIPTS_SINCE = 4; // Older servers know no batches, receipts or resume.
 export const LEASE_TTL_MS = 30_000; // What a server that names none means.
 export const BEATS_PER_TTL = 3;
@@ -41,6 +43,9 @@ const PROGRESS_ROOM = 64;
 /** An attempt and how it ended. */
 export type Ended = readonly [RunningAttempt, Outcome];
 
+/** An attempt and a step that it has finished. */
+export type Stepped = readonly [RunningAttempt, Recorded];
+
 /** What one message of the server means for the worker. */
 export interface Received {
   readonly begun: RunningAttempt[];
@@ -51,8 +56,10 @@ export interface Received {
 /** A Reports message without receipt. */
 interface Sent {
   readonly reports: Report[];
-  /** Lease → task id. */
-  readonly tasks: ReadonlyMap<bigint, bigint>;
+  /** Lease → task id, of the attempts that it ends. */
+  readonly tasks: Map<bigint, bigint>;
+  /** Steps that wait for its receipt. */
+  readonly steps: Recorded[];
 }
 
 /** One worker's session over all its streams. */
@@ -81,6 +88,7 @@ export class Session {
   #hasProgress = false;
   #hasColumns = false;
 
+  readonly feeds = new FeedWriter();
   /** Slots that the server granted. */
   granted = 0;
   isRegistered = false;
@@ -91,6 +99,16 @@ export class Session {
   constructor(register: Register, maxMessageBytes: number) {
     this.#register = register;
     this.#maxMessageBytes = maxMessageBytes;
+  }
+
+  /** Whether the server keeps journals. */
+  get hasJournals(): boolean {
+    return this.#version >= JOURNALS_SINCE;
+  }
+
+  /** The most that one report may carry. */
+  get maxOutputBytes(): number {
+    return this.#maxMessageBytes - MESSAGE_ROOM;
   }
 
   // --- the stream -------------------------------------------------------------------------------
@@ -131,6 +149,7 @@ export class Session {
     if (answer.adopted.length === 0 && answer.reportsSeen === 0n) {
       this.#beginAnew();
     }
+    this.feeds.connected(write, answer.feeds); // WP-63: ahead of the reports.
     this.#sendAgain(answer.reportsSeen);
     if (this.#isDraining) {
       this.#putSlots(0); // WP-40
@@ -176,6 +195,7 @@ export class Session {
 
   /** The stream is gone: nothing is written until the next `registered`. */
   broken(): void {
+    this.feeds.broken();
     this.#write = undefined;
     this.isRegistered = false;
     this.isServing = false;
@@ -194,6 +214,7 @@ export class Session {
         break;
       case "receipt":
         this.#confirm(content.value);
+        this.feeds.confirm(content.value);
         break;
       case "lease":
         this.#begin([content.value], received, now);
@@ -252,11 +273,14 @@ export class Session {
     if (receipt.reports > this.#confirmedNumber) {
       this.#confirmedNumber = receipt.reports;
     }
-    for (const number of this.#sent.keys()) {
+    for (const [number, { steps }] of this.#sent) {
       if (number > receipt.reports) {
         break; // Few entries: each is a message, not a task.
       }
       this.#sent.delete(number);
+      for (const step of steps) {
+        step.onDurable();
+      }
     }
     let [beat] = this.#beats;
     while (beat !== undefined && beat.number <= receipt.heartbeats) {
@@ -268,8 +292,8 @@ export class Session {
 
   // --- reports ----------------------------------------------------------------------------------
 
-  /** Reports how attempts ended, in as few messages as fit (WP-20, WP-21). */
-  report(ended: readonly Ended[], now: number): void {
+  /** Reports steps and how attempts ended, in as few messages as fit (WP-20, WP-21). */
+  report(ended: readonly Ended[], now: number, steps: readonly Stepped[] = []): void {
     // WP-25: the last progress goes out before the report, in as many as it takes.
     while (
       this.#hasProgress &&
@@ -278,34 +302,37 @@ export class Session {
     ) {
       this.#beat(now);
     }
-    this.#report(ended);
+    this.feeds.finish(ended.map(([run]) => run)); // WP-60
+    this.#report([...steps, ...ended]);
   }
 
-  #report(ended: readonly Ended[]): void {
+  #report(news: readonly (Ended | Stepped)[]): void {
     const room = this.#room;
-    let reports: Report[] = [];
-    let tasks = new Map<bigint, bigint>();
+    let sent: Sent = { reports: [], tasks: new Map(), steps: [] };
     let left = room;
-    for (const [run, told] of ended) {
+    for (const [run, told] of news) {
       if (this.#attempts.get(run.lease) !== run) {
         continue; // Lost, or reported already by a stop that could not wait for it.
       }
-      this.#attempts.delete(run.lease);
-      this.#remember(run.lease);
-      const outcome = this.#sendable(run, told);
+      const outcome = told.type === "recorded" ? told : this.#sendable(run, told);
       const size = roomOf(outcome);
-      if (reports.length > 0 && (size > left || reports.length >= REPORTS_PER_MESSAGE)) {
-        this.#putReports(reports, tasks);
-        reports = [];
-        tasks = new Map();
+      if (sent.reports.length > 0 && (size > left || sent.reports.length >= REPORTS_PER_MESSAGE)) {
+        this.#putReports(sent);
+        sent = { reports: [], tasks: new Map(), steps: [] };
         left = room;
       }
-      reports.push(reportOf(run.lease, outcome));
-      tasks.set(run.lease, run.taskId);
+      sent.reports.push(reportOf(run.lease, outcome));
       left -= size;
+      if (outcome.type === "recorded") {
+        sent.steps.push(outcome); // WP-51: the lease goes on.
+      } else {
+        this.#attempts.delete(run.lease);
+        this.#remember(run.lease);
+        sent.tasks.set(run.lease, run.taskId);
+      }
     }
-    if (reports.length > 0) {
-      this.#putReports(reports, tasks);
+    if (sent.reports.length > 0) {
+      this.#putReports(sent);
     }
   }
 
@@ -323,7 +350,7 @@ export class Session {
       return { ...failed(Stop.STOPPED), interrupted: true };
     }
     if (outcome.type === "completed") {
-      const limit = this.#maxMessageBytes - MESSAGE_ROOM;
+      const limit = this.maxOutputBytes;
       if (outcome.output.length > limit) {
         return failedPermanently(`output too large (${outcome.output.length} > ${limit})`); // WP-18
       }
@@ -339,7 +366,8 @@ export class Session {
     }
   }
 
-  #putReports(reports: Report[], tasks: ReadonlyMap<bigint, bigint>): void {
+  #putReports(sent: Sent): void {
+    const { reports } = sent;
     if (this.#version < RECEIPTS_SINCE) {
       for (const report of reports) {
         this.#write?.(singleOf(report));
@@ -348,7 +376,7 @@ export class Session {
     }
     this.#reportNumber += 1n;
     const number = this.#reportNumber;
-    this.#sent.set(number, { reports, tasks });
+    this.#sent.set(number, sent);
     this.#writeReports(number, reports);
   }
 

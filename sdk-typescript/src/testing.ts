@@ -7,21 +7,36 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { createInterface } from "node:readline";
 
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
-import { Attempt, type Host, type Interceptor } from "./attempt.js";
+import { Attempt, type Interceptor } from "./attempt.js";
 import { clamped } from "./clock.js";
 import { checkedId, numberOf, unixNs, writeMap } from "./convert.js";
 import { parseConfigured } from "./endpoint.js";
+import { StepFailedError, SubtaskFailedError } from "./ends.js";
 import { checkFields, type Shape } from "./fields.js";
-import { Priority as WirePriority, TaskStatus as WireStatus } from "./gen/cronoq/v1/task.js";
+import {
+  EntryKind,
+  EntryState,
+  JournalEntry,
+  Priority as WirePriority,
+  TaskStatus as WireStatus,
+} from "./gen/cronoq/v1/task.js";
 import { TestingService } from "./gen/cronoq/v1/testing.js";
-import { Lease, type Output } from "./gen/cronoq/v1/workers.js";
+import { Lease, type Output, type StepRecord } from "./gen/cronoq/v1/workers.js";
 import { Handler, type HandlerFunction } from "./handlers.js";
+import type { Host } from "./host.js";
 import { CONSOLE, type Logger } from "./logger.js";
 import { clientSettings } from "./options.js";
 import type { Outcome } from "./outcome.js";
-import { type Codec, decodeWith, encodeWith, JsonCodec, type Parser } from "./payload.js";
+import {
+  type Codec,
+  decodeWith,
+  type Encoded,
+  encodeWith,
+  JsonCodec,
+  type Parser,
+} from "./payload.js";
 import { RunningAttempt, Stop } from "./running-attempt.js";
-import type { Instant, Priority, TaskStatus } from "./spec.js";
+import type { Instant, LogLevel, Priority, TaskStatus } from "./spec.js";
 import { TEST_CLOCKS, TestClock } from "./test-clock.js";
 import { type Channel, Dialer } from "./transport.js";
 import type { Progress } from "./views.js";
@@ -53,6 +68,10 @@ export interface FakeAttempt<T = unknown> {
   readonly outputs?: ReadonlyMap<bigint, unknown> | undefined;
   /** Statuses of parents by task id; those in `outputs` have succeeded. */
   readonly parentStatuses?: ReadonlyMap<bigint, TaskStatus> | undefined;
+  /** Results of recorded steps, by name. An error stands for a step that failed. */
+  readonly steps?: Readonly<Record<string, unknown>> | undefined;
+  /** Results of waits that are over, by name. An error stands for a timeout or a failed subtask. */
+  readonly waits?: Readonly<Record<string, unknown>> | undefined;
   /** Called with each progress that the handler tells. */
   readonly onProgress?: ((progress: Progress) => void) | undefined;
   /** Tells the handler to stop when aborted. */
@@ -60,6 +79,13 @@ export interface FakeAttempt<T = unknown> {
   /** JSON if not given. */
   readonly codec?: Codec | undefined;
   readonly interceptors?: readonly Interceptor[] | undefined;
+}
+
+/** What a handler wrote while it ran. */
+class Written {
+  readonly steps = new Map<string, unknown>();
+  readonly logs: { readonly level: LogLevel; readonly text: string }[] = [];
+  readonly chunks: unknown[] = [];
 }
 
 /** How a handler ended. */
@@ -79,9 +105,20 @@ export class HandlerOutcome {
   readonly isCancelled: boolean;
   /** Reason for which the handler gave the attempt back; undefined if it did not. */
   readonly rejection: string | undefined;
+  /** Names of the waits that suspended the attempt; empty if it was not suspended. */
+  readonly waitingFor: readonly string[];
+  /** Results of the steps that ran, in the form of `FakeAttempt.steps`. */
+  readonly steps: Readonly<Record<string, unknown>>;
+  readonly logs: Readonly<Written["logs"]>;
+  /** What it emitted, decoded. */
+  readonly chunks: readonly unknown[];
 
   /** Made by `runHandler`. */
-  constructor(outcome: Outcome, codec: Codec) {
+  constructor(outcome: Outcome, codec: Codec, written = new Written()) {
+    this.waitingFor = outcome.type === "suspended" ? outcome.waits.map(({ name }) => name) : [];
+    this.steps = Object.fromEntries(written.steps);
+    this.logs = written.logs;
+    this.chunks = written.chunks;
     this.#codec = codec;
     this.output = outcome.type === "completed" ? outcome.output : undefined;
     this.contentType = outcome.type === "completed" ? outcome.contentType : "";
@@ -99,7 +136,10 @@ export class HandlerOutcome {
    */
   value<T = unknown>(as?: Parser<T>): T {
     if (this.output === undefined) {
-      const what = this.failure ?? this.rejection ?? "it cancelled its task";
+      const otherwise = this.isCancelled
+        ? "it cancelled its task"
+        : `it waits for ${this.waitingFor.join(", ")}`;
+      const what = this.failure ?? this.rejection ?? otherwise;
       throw new Error(`the handler did not succeed: ${what}`);
     }
     return decodeWith(this.#codec, this.output, this.contentType, as) as T;
@@ -114,19 +154,36 @@ export async function runHandler<T = unknown>(
 ): Promise<HandlerOutcome> {
   const codec = fake.codec ?? new JsonCodec();
   const run = new RunningAttempt(leaseOf(payload, fake, codec), 0, Infinity);
+  run.entries = [
+    ...entriesOf(fake.steps, EntryKind.STEP, codec),
+    ...entriesOf(fake.waits, EntryKind.UNSPECIFIED, codec),
+  ];
+  const host = new FakeHost(codec, fake);
   const onAbort = (): void => {
     run.tell(Stop.ABORTED);
   };
   addAbortCallback(fake.signal, onAbort);
   const called = new Handler(fake.as, handler, codec, fake.interceptors ?? [], SILENT);
   try {
-    return new HandlerOutcome(
-      await called.run(new Attempt(run, new FakeHost(codec, fake)), run),
-      codec,
-    );
+    return new HandlerOutcome(await called.run(new Attempt(run, host), run), codec, host.written);
   } finally {
     removeAbortCallback(fake.signal, onAbort);
   }
+}
+
+function entriesOf(results: FakeAttempt["steps"], kind: EntryKind, codec: Codec): JournalEntry[] {
+  return Object.entries(results ?? {}).map(([name, result]) => {
+    const entry = { ...JournalEntry.create(), name, kind, state: EntryState.FAILED };
+    if (result instanceof SubtaskFailedError) {
+      const status = numberOf(WireStatus, result.status, "status");
+      return { ...entry, message: result.taskMessage, status, taskId: result.taskId };
+    }
+    if (result instanceof Error) {
+      return { ...entry, message: result.message };
+    }
+    const { contentType, payload } = encodeWith(codec, result);
+    return { ...entry, state: EntryState.DONE, content: payload, contentType };
+  });
 }
 
 function leaseOf<T>(payload: unknown, fake: FakeAttempt<T>, codec: Codec): Lease {
@@ -154,6 +211,8 @@ function leaseOf<T>(payload: unknown, fake: FakeAttempt<T>, codec: Codec): Lease
 /** Stands for the worker: knows outputs of parents, hears progress. */
 class FakeHost<T> implements Host {
   readonly logger = SILENT;
+  readonly limits = { hasJournals: true, maxOutputBytes: Infinity, stopping: new Int32Array(1) };
+  readonly written = new Written();
 
   constructor(
     readonly codec: Codec,
@@ -164,6 +223,25 @@ class FakeHost<T> implements Host {
     if (run.progress !== undefined) {
       this.fake.onProgress?.(run.progress);
     }
+  }
+
+  record(_run: RunningAttempt, { contentType, failure, name, output }: StepRecord): Promise<void> {
+    this.written.steps.set(
+      name,
+      failure === undefined
+        ? decodeWith(this.codec, output, contentType, undefined)
+        : new StepFailedError(failure, name),
+    );
+    return Promise.resolve();
+  }
+
+  log(_run: RunningAttempt, text: string, level: LogLevel): void {
+    this.written.logs.push({ level, text });
+  }
+
+  emit(_run: RunningAttempt, { contentType, payload }: Encoded): Promise<void> {
+    this.written.chunks.push(decodeWith(this.codec, payload, contentType, undefined));
+    return Promise.resolve();
   }
 
   fetchOutput(_lease: bigint, taskId: bigint): Promise<Output> {

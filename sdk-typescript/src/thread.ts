@@ -8,44 +8,32 @@
  * busy loop.
  */
 
+import { AsyncResource } from "node:async_hooks";
 import { availableParallelism } from "node:os";
 import { parentPort, Worker as Thread } from "node:worker_threads";
 
-import { Attempt, Cancel, type Host, insideOf, Permanent, Reject, Retryable } from "./attempt.js";
+import { Attempt, insideOf } from "./attempt.js";
+import { capture, captureConsole } from "./capture.js";
 import { clamped, monotonicMs } from "./clock.js";
-import { CronoqError, errorFor, type ErrorReason, UnavailableError } from "./errors.js";
+import { Cancel, Permanent, Reject, Retryable } from "./ends.js";
 import { checkFields, type Shape } from "./fields.js";
-import type { Lease, Output } from "./gen/cronoq/v1/workers.js";
+import type { Lease } from "./gen/cronoq/v1/workers.js";
 import { EncodedOutput, Handler, type HandlerFunction, RUNS_ELSEWHERE } from "./handlers.js";
+import { journalOf } from "./journal.js";
 import { CONSOLE, type Logger } from "./logger.js";
-import type { Outcome } from "./outcome.js";
 import { type Codec, JsonCodec, type Parser } from "./payload.js";
 import { RunningAttempt, Stop } from "./running-attempt.js";
+import {
+  type FromThread,
+  HostRelay,
+  takeAnswer,
+  type ThreadEnd,
+  ThreadHost,
+  type ToThread,
+} from "./thread-host.js";
 import { describeCauses, textOf, traceOf } from "./thrown.js";
-import type { Progress } from "./views.js";
 
 const STOPPED = 1;
-
-/** What the worker tells a thread. */
-type ToThread =
-  | { readonly type: "run"; readonly lease: Lease; readonly flag: SharedArrayBuffer }
-  | { readonly type: "stop"; readonly lease: bigint; readonly stop: Stop; readonly reason: string }
-  | { readonly type: "output"; readonly request: number; readonly answer: Answer };
-
-/** A parent's output, or why there is none. */
-type Answer =
-  | { readonly output: Output }
-  | {
-      readonly error: string;
-      readonly reason: ErrorReason | undefined;
-      readonly isUnavailable: boolean;
-    };
-
-/** What a thread tells the worker. */
-type FromThread =
-  | { readonly type: "progress"; readonly progress: Progress }
-  | { readonly type: "fetch"; readonly request: number; readonly taskId: bigint }
-  | { readonly type: "ended"; readonly outcome: Outcome };
 
 // --- in the worker ------------------------------------------------------------------------------
 
@@ -114,7 +102,7 @@ class ThreadPool {
     thread.ref();
     let isAlive = true;
     try {
-      return outputOrThrow(await runIn(thread, attempt, this.#options.terminateAfterMs));
+      return outputOrThrow(await runIn(thread, attempt, this.#options.terminateAfterMs), attempt);
     } catch (error) {
       isAlive = !(error instanceof ThreadEndedError);
       throw error;
@@ -196,14 +184,21 @@ class ThreadEndedError extends Error {
 }
 
 /** What a thread came to, as a handler says it. */
-function outputOrThrow(outcome: Outcome): EncodedOutput {
+function outputOrThrow({ outcome, trace }: ThreadEnd, attempt: Attempt): EncodedOutput {
   switch (outcome.type) {
     case "completed":
       return new EncodedOutput(outcome);
-    case "failed":
-      throw outcome.permanent
+    case "suspended": {
+      const { host, run } = insideOf(attempt);
+      return journalOf(run, host).suspend(outcome);
+    }
+    case "failed": {
+      const error = outcome.permanent
         ? new Permanent(outcome.message)
         : new Retryable(outcome.message, { retryAfterMs: outcome.retryAfterMs });
+      error.stack = trace ?? outcome.message;
+      throw error;
+    }
     case "nacked":
       throw new Reject(outcome.reason);
     case "cancelled":
@@ -215,16 +210,18 @@ function runIn(
   thread: Thread,
   attempt: Attempt,
   terminateAfterMs: number | undefined,
-): Promise<Outcome> {
+): Promise<ThreadEnd> {
   const { host, run } = insideOf(attempt);
   const flag = new SharedArrayBuffer(4);
   const tell = (message: ToThread): void => {
     thread.postMessage(message);
   };
+  const relay = new HostRelay(host, run, tell);
   return new Promise((resolve, reject) => {
     let termination: NodeJS.Timeout | undefined;
     const end = (): void => {
       clearTimeout(termination);
+      relay.close();
       run.signal.removeEventListener("abort", onStop);
       thread.off("message", onMessage);
       thread.off("error", onError);
@@ -245,22 +242,15 @@ function runIn(
         termination = setTimeout(() => void thread.terminate(), clamped(terminateAfterMs));
       }
     };
-    const onMessage = (message: FromThread): void => {
-      switch (message.type) {
-        case "progress":
-          run.setProgress(message.progress);
-          host.noteProgress(run);
-          break;
-        case "fetch":
-          void fetchFor(host, run, message.taskId).then((answer) => {
-            tell({ type: "output", request: message.request, answer });
-          });
-          break;
-        case "ended":
-          end();
-          resolve(message.outcome);
+    // Bound, so that the spans of steps become children of this attempt's.
+    const onMessage = AsyncResource.bind((message: FromThread): void => {
+      if (message.type === "ended") {
+        end();
+        resolve(message);
+      } else {
+        relay.take(message);
       }
-    };
+    });
     const onError = (error: unknown): void => {
       end();
       reject(new ThreadEndedError(textOf(error) + describeCauses(error)));
@@ -273,7 +263,15 @@ function runIn(
     thread.on("error", onError);
     thread.on("exit", onExit);
     run.signal.addEventListener("abort", onStop, { once: true });
-    tell({ type: "run", lease: alone(run.message), flag });
+    tell({
+      type: "run",
+      lease: alone(run.message),
+      flag,
+      entries: run.entries,
+      limits: host.limits,
+      tracesSteps: run.aroundStep !== undefined,
+      capturesConsole: capture.restoreConsole !== undefined,
+    });
     if (run.isStopped()) {
       onStop();
     }
@@ -288,18 +286,6 @@ function alone(lease: Lease): Lease {
     payload: new Uint8Array(payload),
     lastProgress: lastProgress && { ...lastProgress, data: new Uint8Array(lastProgress.data) },
   };
-}
-
-async function fetchFor(host: Host, run: RunningAttempt, taskId: bigint): Promise<Answer> {
-  try {
-    return { output: await host.fetchOutput(run.lease, taskId) };
-  } catch (error) {
-    return {
-      error: textOf(error),
-      reason: error instanceof CronoqError ? error.reason : undefined,
-      isUnavailable: error instanceof UnavailableError,
-    };
-  }
 }
 
 // --- in the thread ------------------------------------------------------------------------------
@@ -327,16 +313,21 @@ export function serveThread<T = unknown>(
   const say = (message: FromThread): void => {
     port.postMessage(message);
   };
-  const host = new ThreadHost(codec, say);
   let current: RunningAttempt | undefined;
   port.on("message", (message: ToThread) => {
     switch (message.type) {
       case "run": {
         const run = new ThreadAttempt(message.lease, message.flag);
+        const host = new ThreadHost(codec, message.limits, say);
+        run.entries = message.entries;
+        run.aroundStep = message.tracesSteps ? host.aroundStep : undefined;
+        if (message.capturesConsole) {
+          captureConsole();
+        }
         current = run;
         void called.run(new Attempt(run, host), run).then((outcome) => {
           current = undefined;
-          say({ type: "ended", outcome });
+          host.end(outcome, run.thrown === undefined ? undefined : traceOf(run.thrown));
         });
         break;
       }
@@ -345,8 +336,8 @@ export function serveThread<T = unknown>(
           current.tell(message.stop, message.reason);
         }
         break;
-      case "output":
-        host.answer(message.request, message.answer);
+      case "answer":
+        takeAnswer(message.id, message.answer);
     }
   });
 }
@@ -367,42 +358,5 @@ class ThreadAttempt extends RunningAttempt {
   override get stopText(): string {
     const text = super.stopText;
     return text === "" && this.isStopped() ? Stop.STOPPED : text;
-  }
-}
-
-class ThreadHost implements Host {
-  readonly codec: Codec;
-  readonly logger = CONSOLE;
-  readonly #say: (message: FromThread) => void;
-  #requests = 0;
-  readonly #asked = new Map<number, (answer: Answer) => void>();
-
-  constructor(codec: Codec, say: (message: FromThread) => void) {
-    this.codec = codec;
-    this.#say = say;
-  }
-
-  noteProgress(run: RunningAttempt): void {
-    if (run.progress !== undefined) {
-      this.#say({ type: "progress", progress: run.progress });
-    }
-  }
-
-  async fetchOutput(_lease: bigint, taskId: bigint): Promise<Output> {
-    const request = ++this.#requests;
-    const answer = await new Promise<Answer>((resolve) => {
-      this.#asked.set(request, resolve);
-      this.#say({ type: "fetch", request, taskId });
-    });
-    if ("output" in answer) {
-      return answer.output;
-    }
-    const code = answer.isUnavailable ? "UNAVAILABLE" : "INTERNAL";
-    throw errorFor(code, answer.error, { reason: answer.reason });
-  }
-
-  answer(request: number, answer: Answer): void {
-    this.#asked.get(request)?.(answer);
-    this.#asked.delete(request);
   }
 }

@@ -9,8 +9,10 @@ import type { ClientDuplexStream, Metadata, StatusObject } from "@grpc/grpc-js";
 
 import { clamped, monotonicMs, sleep } from "./clock.js";
 import type { Endpoint } from "./endpoint.js";
-import { ErrorReason, UnavailableError } from "./errors.js";
+import { ErrorReason, ExhaustedError, UnavailableError } from "./errors.js";
+import type { JournalEntry } from "./gen/cronoq/v1/task.js";
 import {
+  GetJournalRequest,
   type Output,
   type Registered,
   type ServerMessage,
@@ -25,6 +27,8 @@ import type { Session } from "./session.js";
 import { callError, codeOf, isConnectFailure, SHARD_ENDPOINT_KEY } from "./status.js";
 import type { Channel, Dialer } from "./transport.js";
 
+const JOURNAL_TIMEOUT_MS = 20_000;
+const JOURNAL_PAUSE_MS = 250;
 const OUTPUT_TIMEOUT_MS = 30_000;
 // Pauses between tries to fetch a parent's output, about 20 s together.
 const OUTPUT_PAUSES_MS = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
@@ -375,7 +379,36 @@ export class WorkerConnection {
     this.#stream?.cancel();
   }
 
-  // --- parents' outputs -------------------------------------------------------------------------
+  // --- journals and parents' outputs ------------------------------------------------------------
+
+  /** WP-50: fetches the journal of a lease; waits out a broken connection. */
+  async fetchJournal({ lease, signal }: RunningAttempt): Promise<JournalEntry[]> {
+    const request = { ...GetJournalRequest.create(), lease };
+    const endsAt = monotonicMs() + JOURNAL_TIMEOUT_MS;
+    while (monotonicMs() < endsAt) {
+      // Before the resume, a new leader does not know that the lease is ours.
+      if (this.#channel !== undefined && this.#session.isRegistered) {
+        try {
+          const bounds = { timeoutMs: endsAt - monotonicMs(), signal };
+          const parts: JournalEntry[][] = [];
+          for await (const part of this.#channel.stream(
+            WorkersService.getJournal,
+            request,
+            bounds,
+          )) {
+            parts.push(part.entries);
+          }
+          return parts.flat();
+        } catch (error) {
+          if (!(error instanceof UnavailableError || error instanceof ExhaustedError)) {
+            throw error;
+          }
+        }
+      }
+      await sleep(JOURNAL_PAUSE_MS, signal);
+    }
+    throw new UnavailableError("no server answered");
+  }
 
   /** Fetches the output of a parent of a lease; waits out a broken connection. */
   async fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {

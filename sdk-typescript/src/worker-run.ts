@@ -5,20 +5,26 @@
  * cannot be killed, so its slot is taken until it has really ended.
  */
 
+import { AsyncResource } from "node:async_hooks";
+
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
-import { Attempt, type Host } from "./attempt.js";
+import { Attempt } from "./attempt.js";
+import { capture } from "./capture.js";
 import { clamped, monotonicMs } from "./clock.js";
 import type { Endpoint } from "./endpoint.js";
 import { ClosedError, type CronoqError, GaveUpError } from "./errors.js";
-import type { Output } from "./gen/cronoq/v1/workers.js";
-import type { Handlers } from "./handlers.js";
+import type { Output, StepRecord } from "./gen/cronoq/v1/workers.js";
+import type { Handler, Handlers } from "./handlers.js";
+import type { Host, JournalLimits } from "./host.js";
 import { WorkerConnection, type Listener } from "./worker-connection.js";
 import type { WorkerSettings } from "./options.js";
 import { failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
+import type { Encoded } from "./payload.js";
 import { ReconnectPolicy } from "./reconnect.js";
 import { type RunningAttempt, Stop } from "./running-attempt.js";
-import { type Ended, PROTOCOL_VERSION, Session } from "./session.js";
-import { textOf } from "./thrown.js";
+import { type Ended, PROTOCOL_VERSION, Session, type Stepped } from "./session.js";
+import type { LogLevel } from "./spec.js";
+import { textOf, traceOf } from "./thrown.js";
 import { Dialer } from "./transport.js";
 import { VERSION } from "./version.js";
 
@@ -42,6 +48,10 @@ export class WorkerRun implements Listener, Host {
   readonly #backlog: RunningAttempt[] = [];
   readonly #running = new Set<RunningAttempt>();
   #ended: Ended[] = [];
+  readonly #steps: Stepped[] = [];
+  readonly #stoppingCell = new Int32Array(new SharedArrayBuffer(4));
+  // What a handler schedules here must not inherit its async context, with its log and its span.
+  readonly #scope = new AsyncResource("cronoq.worker");
   #isFlushing = false;
   #isStarting = false;
   readonly #unknown = new Set<bigint>();
@@ -154,7 +164,29 @@ export class WorkerRun implements Listener, Host {
   // --- what attempts want -----------------------------------------------------------------------
 
   noteProgress(): void {
-    this.#connection.noteProgress();
+    this.#scope.runInAsyncScope(() => {
+      this.#connection.noteProgress();
+    });
+  }
+
+  get limits(): JournalLimits {
+    const { hasJournals, maxOutputBytes } = this.session;
+    return { hasJournals, maxOutputBytes, stopping: this.#stoppingCell };
+  }
+
+  record(run: RunningAttempt, record: StepRecord): Promise<void> {
+    return new Promise((onDurable) => {
+      this.#steps.push([run, { type: "recorded", record, onDurable }]);
+      this.#flushSoon();
+    });
+  }
+
+  log(run: RunningAttempt, text: string, level: LogLevel): void {
+    this.session.feeds.log(run, text, level);
+  }
+
+  emit(run: RunningAttempt, chunk: Encoded): Promise<void> {
+    return this.session.feeds.emit(run, chunk);
   }
 
   fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {
@@ -193,9 +225,28 @@ export class WorkerRun implements Listener, Host {
       return;
     }
     this.#running.add(run);
-    void handler.run(new Attempt(run, this), run).then((outcome) => {
+    const running =
+      run.message.journal > 0
+        ? this.#resume(handler, run)
+        : handler.run(new Attempt(run, this), run);
+    void running.then((outcome) => {
       this.#end(run, outcome);
     });
+  }
+
+  /** WP-50: the journal comes before the handler. */
+  async #resume(handler: Handler, run: RunningAttempt): Promise<Outcome> {
+    try {
+      run.entries = await this.#connection.fetchJournal(run);
+      run.signal.throwIfAborted();
+    } catch (error) {
+      const reason = `cannot fetch the journal: ${textOf(error)}`;
+      if (!run.isStopped()) {
+        this.logger.warn(`task ${run.taskId}: ${reason}`);
+      }
+      return nacked(reason);
+    }
+    return await handler.run(new Attempt(run, this), run);
   }
 
   /** WP-13: given back the first time, since another worker may know it; permanent the second. */
@@ -213,11 +264,22 @@ export class WorkerRun implements Listener, Host {
   }
 
   #end(run: RunningAttempt, outcome: Outcome): void {
+    const { feeds } = this.session;
+    if (outcome.type === "failed" && (capture.current !== undefined || feeds.hasLogged(run))) {
+      feeds.log(run, traceOf(run.thrown ?? outcome.message), "error"); // WP-61
+    }
+    run.isEnded = true;
     this.#ended.push([run, outcome]);
+    this.#flushSoon();
+  }
+
+  #flushSoon(): void {
     if (!this.#isFlushing) {
       this.#isFlushing = true;
       setImmediate(() => {
-        this.#flush();
+        this.#scope.runInAsyncScope(() => {
+          this.#flush();
+        });
       });
     }
   }
@@ -230,7 +292,7 @@ export class WorkerRun implements Listener, Host {
     for (const [run] of ended) {
       this.#running.delete(run);
     }
-    this.session.report(ended, monotonicMs());
+    this.session.report(ended, monotonicMs(), this.#steps.splice(0));
     this.#startWaiting();
     if (this.#stopping !== undefined) {
       this.changed();
@@ -268,6 +330,7 @@ export class WorkerRun implements Listener, Host {
 
   async #stop(): Promise<void> {
     this.session.drain();
+    Atomics.store(this.#stoppingCell, 0, 1);
     if (this.failure !== undefined) {
       // No server takes what handlers come to, so nothing is worth waiting for.
       this.#drainEndsAt = monotonicMs();
@@ -284,6 +347,7 @@ export class WorkerRun implements Listener, Host {
     // Leases may be on their way already; they go back unused only after SetSlots(0).
     await this.#briefly(() => !this.#connection.isRegistering);
     await this.#untilDrained(() => this.session.isSettled || this.#connection.isOver); // WP-43
+    await this.#briefly(() => this.session.feeds.isSettled);
     await this.#closeConnection();
     this.isStopped = true;
     this.changed();
@@ -326,7 +390,11 @@ export class WorkerRun implements Listener, Host {
     const rest = this.session.openAttempts();
     if (rest.length > 0) {
       const tasks = rest.map((run) => run.taskId).join(", ");
-      this.logger.warn(`handlers of tasks ${tasks} do not end`);
+      this.logger.warn(
+        `handlers of tasks ${tasks} do not end: they ignore attempt.signal. The tasks were given ` +
+          "back, but the handlers may keep this process alive; pass the signal to what they " +
+          "await, or call process.exit() once the worker has stopped",
+      );
       const outcome = failed(Stop.STOPPED);
       this.session.report(
         rest.map((run) => [run, outcome]),

@@ -515,7 +515,7 @@ class Results {
 }
 
 function ended(...ids: bigint[]): TaskResults {
-  return { results: ids.map((id) => makeResult(id, String(id))), errors: [] };
+  return { results: ids.map((id) => makeResult(id, String(id))), succeeded: [], errors: [] };
 }
 
 describe("waits", () => {
@@ -557,7 +557,7 @@ describe("waits", () => {
   it("survive a broken stream, and the end of a slice", async () => {
     const wait = client.result(1n);
     (await results.opened.take()).put(undefined);
-    (await results.opened.take()).put({ results: [], errors: [] });
+    (await results.opened.take()).put({ results: [], succeeded: [], errors: [] });
     (await results.opened.take()).put(ended(1n));
     assert.equal(await soon(wait), 1);
   });
@@ -567,7 +567,11 @@ describe("waits", () => {
     const good = client.wait(2n);
     const stream = await results.opened.take();
     const status = makeStatus(Code.NOT_FOUND, "no such task", "TASK_UNKNOWN");
-    stream.put({ results: [], errors: [{ task: { ref: { $case: "id", value: 1n } }, status }] });
+    stream.put({
+      results: [],
+      succeeded: [],
+      errors: [{ task: { ref: { $case: "id", value: 1n } }, status }],
+    });
     await soon(assert.rejects(bad, TaskUnknownError));
     stream.put(ended(2n));
     await soon(good);
@@ -645,7 +649,11 @@ describe("waits", () => {
   it("for a task without success are an error that tells how it ended", async () => {
     const wait = client.result(1n);
     const failed = { ...makeResult(1n), status: WireStatus.DEAD_LETTERED, message: "no luck" };
-    (await results.opened.take()).put({ results: [{ ...failed, output: undefined }], errors: [] });
+    (await results.opened.take()).put({
+      results: [{ ...failed, output: undefined }],
+      succeeded: [],
+      errors: [],
+    });
     await soon(
       assert.rejects(wait, (error) => {
         assert.ok(error instanceof TaskFailedError);
@@ -661,7 +669,7 @@ describe("waits", () => {
   it("for an output that is gone are an error", async () => {
     const wait = client.result(1n);
     const gone = { ...makeResult(1n), output: undefined, outputAvailable: false };
-    (await results.opened.take()).put({ results: [gone], errors: [] });
+    (await results.opened.take()).put({ results: [gone], succeeded: [], errors: [] });
     await soon(assert.rejects(wait, OutputUnavailableError));
   });
 
@@ -789,7 +797,7 @@ describe("calls", () => {
     }
     for (const method of ["waitMany", "watchBatches"]) {
       server.on(method, async function* () {
-        yield { results: [], errors: [], events: [], cursor: Buffer.from("c") };
+        yield { results: [], succeeded: [], errors: [], events: [], cursor: Buffer.from("c") };
         heard.put(method);
         await new Promise(() => undefined);
       });

@@ -245,7 +245,7 @@ export class WorkStream {
 
   /** Confirms reports and heartbeats. */
   receipt(reports: bigint, heartbeats = 0n): void {
-    this.send({ $case: "receipt", value: { reports, heartbeats } });
+    this.send({ $case: "receipt", value: { reports, heartbeats, feeds: 0n, feedsRead: 0n } });
   }
 
   /** Ends the stream, in order or with an error. */

@@ -138,7 +138,7 @@ describe("work", () => {
       assert.equal(outputOf(report), '"WORD"');
     });
     const { kinds, labels, pool, protocolVersion, sdk, slots, workerName } = stream.register;
-    assert.deepEqual([pool, slots, workerName, protocolVersion], ["p", 4, "w", 4]);
+    assert.deepEqual([pool, slots, workerName, protocolVersion], ["p", 4, "w", 5]);
     assert.deepEqual([...labels], [["gpu", "1"]]);
     assert.deepEqual(kinds, ["echo"]);
     assert.match(sdk, /^typescript\//);
@@ -475,7 +475,10 @@ describe("work", () => {
       while (performance.now() < until);
     });
     await running(worker, async (stream) => {
-      stream.send({ $case: "receipt", value: { reports: 0n, heartbeats: 0n } });
+      stream.send({
+        $case: "receipt",
+        value: { reports: 0n, heartbeats: 0n, feeds: 0n, feedsRead: 0n },
+      });
       stream.lease(...Array.from({ length: 40 }, (_, n) => makeLease(n + 1, { leaseTtlS: 0.15 })));
       const first = await stream.next();
       assert.ok(first !== undefined);
@@ -942,7 +945,9 @@ describe("stopping", () => {
     stream.end();
     await soon(stopping);
     stubborn.open();
-    assert.ok(said.some((text) => text === "handlers of tasks 1002 do not end"));
+    assert.ok(
+      said.some((text) => /^handlers of tasks 1002 do not end.*keep this process alive/.test(text)),
+    );
   });
 
   it("twice is stopping once", async () => {

@@ -2,6 +2,7 @@
 
 import { Cancel, Permanent, Reject, Retryable } from "../../../sdk-typescript/dist/esm/index.js";
 import { threadHandler } from "../../../sdk-typescript/dist/esm/thread.js";
+import { Script } from "./scripts.mjs";
 import { b64, sized, told, toValue } from "./values.mjs";
 
 /** Where handlers wait until they are told how to end, by task. */
@@ -69,6 +70,10 @@ export class Behaviours {
         switch (behaviour.act) {
             case "block":
                 return await this.#act(await this.#block(behaviour, attempt), payload, attempt);
+            case "script": {
+                const act = (does) => this.#act(does, payload, attempt);
+                return await new Script(attempt, act, this.#emit).run(behaviour);
+            }
             case "busy":
                 await this.#busy(behaviour, payload, attempt);
                 return await this.#act(following, payload, attempt);
@@ -164,6 +169,8 @@ function end(behaviour, payload) {
     switch (behaviour.act) {
         case "complete":
             return toValue(behaviour, "output") ?? null;
+        case "native_values":
+            return [new Date(), null];
         case "echo":
             return payload;
         case "fail":

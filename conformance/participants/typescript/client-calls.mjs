@@ -1,7 +1,7 @@
 // Decides which call of the client each command of the participant protocol makes.
 
 import { Client, TaskHandle } from "../../../sdk-typescript/dist/esm/index.js";
-import { ms, sized, told, toldError, toOptions, toSchedule, toSpec, toTarget } from "./values.mjs";
+import { ms, sized, told, toldError, toOptions, toSchedule, toSpec, toTarget, toValue } from "./values.mjs";
 
 const bounds = (fields) => ({ callDeadlineMs: ms(fields.call_deadline) });
 const patience = (fields) => ({ timeoutMs: ms(fields.timeout) });
@@ -14,6 +14,14 @@ function copies(task, count) {
     return Array.from({ length: count }, (_, n) =>
         task.key === undefined ? task : { ...task, key: `${task.key}-${n + 1}` },
     );
+}
+
+async function collect(entries) {
+    const found = [];
+    for await (const entry of entries) {
+        found.push({ ...told(entry), value: entry.value });
+    }
+    return found;
 }
 
 /** The commands for clients, by name. */
@@ -50,6 +58,18 @@ export function clientCommands(emit) {
             const value = await client.result(toTarget(f.target), patience(f));
             return value instanceof Uint8Array ? sized("output", value) : { output: value };
         },
+        signal: async (f) => {
+            const options = { ...bounds(f), id: f.signal_id };
+            const payload = toValue(f, "payload");
+            const isNew = await client.signal(toTarget(f.target), f.name, payload, options);
+            return { duplicate: !isNew };
+        },
+        follow: async ({ after, target }) => ({
+            chunks: await collect(client.follow(toTarget(target), { after })),
+        }),
+        logs: async ({ after, follow, target }) => ({
+            lines: await collect(client.logs(toTarget(target), { after, follow })),
+        }),
         cancel: async (f) => ({ changed: await client.cancel(toTarget(f.target), bounds(f)) }),
         retry: async (f) => ({ changed: await client.retry(toTarget(f.target), bounds(f)) }),
         delete: async (f) => ({ changed: await client.delete(toTarget(f.target), bounds(f)) }),

@@ -1,0 +1,269 @@
+/**
+ * One attempt's view of its task's journal: replays recorded entries and records new ones.
+ *
+ * The first failed step, misuse, stop or suspension becomes the attempt's verdict. Every later call
+ * throws it again, and it replaces whatever the handler returns (WP-53 to WP-55).
+ */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { setImmediate as nextTurn } from "node:timers/promises";
+
+import { untilAborted } from "./abort.js";
+import { endOf, kindOfEnd, Permanent, StepFailedError, Suspended } from "./ends.js";
+import { UnsupportedError } from "./errors.js";
+import { EntryKind, EntryState, type JournalEntry } from "./gen/cronoq/v1/task.js";
+import { type JournalWait, type StepRecord, Suspend } from "./gen/cronoq/v1/workers.js";
+import type { Host } from "./host.js";
+import { cleanMessage, type Suspension } from "./outcome.js";
+import { decodeWith, encodeOutput, type Parser } from "./payload.js";
+import { type RunningAttempt, StopError } from "./running-attempt.js";
+import { describeCauses, textOf } from "./thrown.js";
+
+const NAME = /^[^\p{Cc}\p{Cs}]{1,256}$/u;
+const NO_WAITS: Suspension = { type: "suspended", waits: [], size: 0 };
+const inside = new AsyncLocalStorage<{ readonly journal: Journal; readonly step: string }>();
+
+/** Returns an attempt's journal, made on first use. */
+export function journalOf(run: RunningAttempt, host: Host): Journal {
+  return (run.journal ??= new Journal(run, host));
+}
+
+/** The journal of one running attempt. */
+export class Journal {
+  readonly #run: RunningAttempt;
+  readonly #host: Host;
+  readonly #entries = new Map<string, JournalEntry>();
+  readonly #used = new Set<string>();
+  readonly #running = new Set<string>();
+  #onIdle: (() => void) | undefined;
+  #isClosed = false;
+  #open: Suspension | undefined;
+  #verdict: { readonly thrown: unknown; readonly suspension?: Suspension } | undefined;
+
+  constructor(run: RunningAttempt, host: Host) {
+    this.#run = run;
+    this.#host = host;
+    for (const entry of run.entries ?? []) {
+      if (entry.kind !== EntryKind.SIGNAL && entry.state !== EntryState.OPEN) {
+        this.#entries.set(
+          labelOf(entry.kind === EntryKind.STEP ? "step" : "wait", entry.name),
+          entry,
+        );
+      }
+    }
+  }
+
+  /** The attempt's outcome, if its verdict is a suspension. */
+  get suspension(): Suspension | undefined {
+    return this.#verdict?.suspension;
+  }
+
+  /** Throws the verdict, if there is one. */
+  throwVerdict(): void {
+    if (this.#verdict !== undefined) {
+      throw this.#verdict.thrown;
+    }
+  }
+
+  /** Fails the task permanently, unless there is a verdict already. */
+  fail(message: string): never {
+    this.#decide(new Permanent(message));
+  }
+
+  /** Suspends the attempt, unless there is a verdict already. */
+  suspend(suspension: Suspension): never {
+    this.#verdict ??= { thrown: new Suspended(), suspension };
+    throw this.#verdict.thrown;
+  }
+
+  #decide(thrown: unknown): never {
+    this.#verdict ??= { thrown };
+    throw this.#verdict.thrown;
+  }
+
+  /** A verdict too: a handler that catches it must not succeed with steps left out. */
+  #throwIfStopped(): void {
+    if (this.#run.isStopped()) {
+      this.#decide(new StopError(this.#run.stopText));
+    }
+  }
+
+  /** Fails the task unless a server accepts this name. */
+  checkName(what: string, name: unknown): void {
+    if (typeof name !== "string" || !NAME.test(name)) {
+      const label = labelOf(what, textOf(name).slice(0, 300));
+      this.fail(`${label}: a name has 1 to 256 characters and no control characters`);
+    }
+  }
+
+  /** The checks that every call begins with; returns the recorded entry. */
+  #claim(what: "step" | "wait", name: string): JournalEntry | undefined {
+    this.throwVerdict();
+    this.#throwIfStopped();
+    if (this.#isClosed) {
+      throw new StopError("the attempt has ended");
+    }
+    this.checkName(what, name);
+    const label = labelOf(what, name);
+    if (!this.#host.limits.hasJournals) {
+      const text = `${label}: unsupported: this server or its store keeps no journals`;
+      this.#verdict = { thrown: new Permanent(text) };
+      throw new UnsupportedError(text);
+    }
+    const outer = inside.getStore();
+    if (outer?.journal === this && this.#running.has(outer.step)) {
+      this.fail(`${label} is inside step '${outer.step}': steps do not nest`);
+    }
+    const open = this.#open?.waits[0];
+    if (open !== undefined) {
+      this.fail(`${label} began beside wait '${open.name}': one wait at a time, or attempt.all()`);
+    }
+    if (this.#used.has(label)) {
+      this.fail(`${label}: the name is used twice; in a loop, add the index to it`);
+    }
+    this.#used.add(label);
+    return this.#entries.get(label);
+  }
+
+  /** Decodes the content of an entry, or fails the task. */
+  decode(
+    entry: Pick<JournalEntry, "name" | "content" | "contentType">,
+    as?: Parser<unknown>,
+  ): unknown {
+    try {
+      return decodeWith(this.#host.codec, entry.content, entry.contentType, as);
+    } catch (error) {
+      this.fail(`the result of '${entry.name}' is not decodable: ${textOf(error)}`);
+    }
+  }
+
+  /** See `Attempt.step`. */
+  async step(name: string, work: () => unknown, as?: Parser<unknown>): Promise<unknown> {
+    const entry = this.#claim("step", name);
+    if (typeof work !== "function") {
+      this.fail(`step '${name}': pass a function, not its result`);
+    }
+    if (entry?.state === EntryState.FAILED) {
+      throw new StepFailedError(entry.message, name);
+    }
+    if (entry !== undefined) {
+      return this.decode(entry, as);
+    }
+    if (Atomics.load(this.#host.limits.stopping, 0) !== 0) {
+      this.suspend(NO_WAITS); // WP-57
+    }
+    this.#running.add(name);
+    try {
+      return await this.#runStep(name, work, as);
+    } finally {
+      this.#running.delete(name);
+      if (this.#running.size === 0) {
+        this.#onIdle?.();
+      }
+    }
+  }
+
+  async #runStep(name: string, work: () => unknown, as?: Parser<unknown>): Promise<unknown> {
+    const { aroundStep, lease } = this.#run;
+    const call = async (): Promise<unknown> =>
+      await inside.run({ journal: this, step: name }, work);
+    let value: unknown;
+    try {
+      value = await (aroundStep === undefined ? call() : aroundStep(name, call));
+    } catch (thrown) {
+      const end = endOf(thrown);
+      // A misuse inside the step is not the step's result.
+      if (end === undefined || kindOfEnd(end) !== "permanent" || thrown === this.#verdict?.thrown) {
+        this.#decide(thrown);
+      }
+      this.#throwIfStopped();
+      const failure = cleanMessage(textOf(end) + describeCauses(end)) || "failed";
+      await this.#record({ lease, name, output: new Uint8Array(0), contentType: "", failure });
+      throw new StepFailedError(failure, name);
+    }
+    const { contentType, payload } = this.orFail(`step '${name}': result not encodable`, () =>
+      encodeOutput(this.#host.codec, value),
+    );
+    this.#checkSize(`step '${name}': result`, payload.length);
+    const decoded = this.decode({ name, content: payload, contentType }, as);
+    await this.#record({ lease, name, output: payload, contentType });
+    return decoded;
+  }
+
+  async #record(record: StepRecord): Promise<void> {
+    await untilAborted(this.#host.record(this.#run, record), this.#run.signal);
+    this.#throwIfStopped(); // WP-52: after a stop, a receipt does not mean that it was taken.
+  }
+
+  /** Returns what `make` returns; its error fails the task. */
+  orFail<T>(what: string, make: () => T): T {
+    try {
+      return make();
+    } catch (error) {
+      this.fail(`${what}: ${textOf(error)}`);
+    }
+  }
+
+  #checkSize(what: string, size: number): void {
+    const limit = this.#host.limits.maxOutputBytes;
+    if (size > limit) {
+      this.fail(`${what} too large (${size} > ${limit})`);
+    }
+  }
+
+  /** Returns each wait with its entry if all are over; else suspends the attempt. */
+  async wait<T extends { readonly message: JournalWait }>(
+    wanted: readonly T[],
+  ): Promise<[T, JournalEntry][]> {
+    const over: [T, JournalEntry][] = [];
+    const waits: JournalWait[] = [];
+    for (const wait of wanted) {
+      const entry = this.#claim("wait", wait.message.name);
+      if (entry === undefined) {
+        waits.push(wait.message);
+      } else if (isOfKind(entry, wait.message)) {
+        over.push([wait, entry]);
+      } else {
+        this.fail(`wait '${entry.name}' is recorded as another kind; give it a new name`);
+      }
+    }
+    if (waits[0] === undefined) {
+      return over;
+    }
+    const [step] = this.#running;
+    if (step !== undefined) {
+      this.fail(`wait '${waits[0].name}' began while step '${step}' is running`);
+    }
+    const size = Suspend.encode({ lease: 0n, waits }).finish().length;
+    this.#checkSize("waits", size);
+    this.#open = { type: "suspended", waits, size };
+    // Calls in the same Promise.all or race get to fail, instead of silently running in sequence.
+    await nextTurn();
+    this.suspend(this.#open);
+  }
+
+  /** Waits for steps that outlive the handler, so that no retry overlaps them; throws the verdict. */
+  async close(): Promise<void> {
+    this.#isClosed = true;
+    // Up to megabytes, and a socket that a step opened keeps this object as its async context.
+    this.#entries.clear();
+    this.#run.entries = undefined;
+    if (this.#running.size > 0) {
+      await new Promise<void>((resolve) => (this.#onIdle = resolve));
+    }
+    if (this.#open !== undefined) {
+      this.suspend(this.#open);
+    }
+    this.throwVerdict();
+  }
+}
+
+function labelOf(what: string, name: string): string {
+  return `${what} '${name}'`;
+}
+
+/** The waits that a test gives to `runHandler` have no kind. */
+function isOfKind({ kind }: JournalEntry, { what }: JournalWait): boolean {
+  const kinds = { sleep: EntryKind.SLEEP, signal: EntryKind.RECEIVE, subtask: EntryKind.SUBTASK };
+  return kind === EntryKind.UNSPECIFIED || kind === kinds[what?.$case ?? "sleep"];
+}
