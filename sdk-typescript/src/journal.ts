@@ -43,7 +43,7 @@ export class Journal {
   constructor(run: RunningAttempt, host: Host) {
     this.#run = run;
     this.#host = host;
-    for (const entry of run.entries ?? []) {
+    for (const entry of run.entries) {
       if (entry.kind !== EntryKind.SIGNAL && entry.state !== EntryState.OPEN) {
         this.#entries.set(
           labelOf(entry.kind === EntryKind.STEP ? "step" : "wait", entry.name),
@@ -247,7 +247,7 @@ export class Journal {
     this.#isClosed = true;
     // Up to megabytes, and a socket that a step opened keeps this object as its async context.
     this.#entries.clear();
-    this.#run.entries = undefined;
+    this.#run.entries = [];
     if (this.#running.size > 0) {
       await new Promise<void>((resolve) => (this.#onIdle = resolve));
     }

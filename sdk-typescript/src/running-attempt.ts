@@ -33,7 +33,7 @@ export class RunningAttempt {
   progress: Progress | undefined;
   progressIsNew = false;
   /** What the task's journal held when the attempt began. */
-  entries: readonly JournalEntry[] | undefined;
+  entries: readonly JournalEntry[];
   journal: Journal | undefined;
   /** Wraps the function of each step that runs; tracing sets it. */
   aroundStep: ((name: string, next: () => Promise<unknown>) => Promise<unknown>) | undefined;
@@ -49,6 +49,7 @@ export class RunningAttempt {
   /** `ttlMs` is the session's, for leases that name none. */
   constructor(message: Lease, arrivedAt: number, ttlMs: number) {
     this.message = message;
+    this.entries = message.entries;
     this.lease = message.lease;
     this.taskId = message.taskId;
     this.arrivedAt = arrivedAt;

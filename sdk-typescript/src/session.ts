@@ -186,9 +186,14 @@ export class Session {
       this.#sent.clear();
       return;
     }
-    for (const [number, { reports }] of this.#sent) {
+    for (const [number, { reports, steps }] of this.#sent) {
       if (number > seen) {
         this.#writeReports(number, reports);
+      } else {
+        // Durable already; their receipt would come only with the next heartbeat.
+        for (const step of steps.splice(0)) {
+          step.onDurable();
+        }
       }
     }
   }

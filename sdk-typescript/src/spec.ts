@@ -103,7 +103,7 @@ export const LogLevel = {
 /** One of the levels. */
 export type LogLevel = (typeof LogLevel)[keyof typeof LogLevel];
 
-/** What a journal entry records; `signal` is one that was not received yet. */
+/** What a journal entry records; a `signal` is `open` until it is received. */
 export const EntryKind = {
   STEP: "step",
   SLEEP: "sleep",

@@ -2,7 +2,6 @@
 
 import { untilAborted } from "./abort.js";
 import { CronoqError, errorFor, type ErrorReason, UnavailableError } from "./errors.js";
-import type { JournalEntry } from "./gen/cronoq/v1/task.js";
 import type { Lease, Output, StepRecord } from "./gen/cronoq/v1/workers.js";
 import type { Host, JournalLimits } from "./host.js";
 import { CONSOLE } from "./logger.js";
@@ -18,7 +17,6 @@ export interface Start {
   readonly type: "run";
   readonly lease: Lease;
   readonly flag: SharedArrayBuffer;
-  readonly entries: readonly JournalEntry[] | undefined;
   readonly limits: JournalLimits;
   readonly tracesSteps: boolean;
   readonly capturesConsole: boolean;

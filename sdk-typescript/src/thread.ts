@@ -265,9 +265,8 @@ function runIn(
     run.signal.addEventListener("abort", onStop, { once: true });
     tell({
       type: "run",
-      lease: alone(run.message),
+      lease: alone(run),
       flag,
-      entries: run.entries,
       limits: host.limits,
       tracesSteps: run.aroundStep !== undefined,
       capturesConsole: capture.restoreConsole !== undefined,
@@ -279,10 +278,11 @@ function runIn(
 }
 
 /** A lease whose bytes are its own: a view would take the whole message along that it came with. */
-function alone(lease: Lease): Lease {
+function alone({ entries, message: lease }: RunningAttempt): Lease {
   const { lastProgress, payload } = lease;
   return {
     ...lease,
+    entries: entries.map((entry) => ({ ...entry, content: new Uint8Array(entry.content) })),
     payload: new Uint8Array(payload),
     lastProgress: lastProgress && { ...lastProgress, data: new Uint8Array(lastProgress.data) },
   };
@@ -319,7 +319,6 @@ export function serveThread<T = unknown>(
       case "run": {
         const run = new ThreadAttempt(message.lease, message.flag);
         const host = new ThreadHost(codec, message.limits, say);
-        run.entries = message.entries;
         run.aroundStep = message.tracesSteps ? host.aroundStep : undefined;
         if (message.capturesConsole) {
           captureConsole();

@@ -86,7 +86,7 @@ export interface TaskDetail {
   readonly attempts: readonly AttemptRecord[];
   readonly parents: readonly ParentRecord[];
   readonly children: readonly bigint[];
-  /** Its journal, oldest first, with unread signals. */
+  /** Its journal, oldest first. */
   readonly entries: readonly JournalEntry[];
   /** How many of the oldest entries did not fit into the response. */
   readonly entriesOmitted: number;
@@ -96,7 +96,7 @@ export interface TaskDetail {
   readonly signature: string;
 }
 
-/** A step, a wait or an unread signal, in its latest state. */
+/** A step, a wait or a signal, in its latest state. */
 export interface JournalEntry {
   readonly name: string;
   readonly kind: EntryKind;

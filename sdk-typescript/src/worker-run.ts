@@ -226,7 +226,7 @@ export class WorkerRun implements Listener, Host {
     }
     this.#running.add(run);
     const running =
-      run.message.journal > 0
+      run.message.journal > 0 && run.entries.length === 0
         ? this.#resume(handler, run)
         : handler.run(new Attempt(run, this), run);
     void running.then((outcome) => {
@@ -234,7 +234,7 @@ export class WorkerRun implements Listener, Host {
     });
   }
 
-  /** WP-50: the journal comes before the handler. */
+  /** WP-50: fetches a journal that was too large to come with its lease. */
   async #resume(handler: Handler, run: RunningAttempt): Promise<Outcome> {
     try {
       run.entries = await this.#connection.fetchJournal(run);

@@ -983,3 +983,35 @@ describe("a watch", () => {
     await open.come();
   });
 });
+
+describe("tasks in an outbox", () => {
+  it("are waited for by key until they have an id", async () => {
+    const ids = [0n, 7n];
+    server.on("get", () => ({ ...WireInfo.create(), id: ids.shift(), status: WireStatus.BLOCKED }));
+    server.on("waitMany", () => [{ results: [makeResult(7n)], errors: [], succeeded: [] }]);
+    assert.equal(await soon(client.result("k")), "done");
+  });
+});
+
+describe("a search at a server that would ignore it", () => {
+  it("lists nothing and changes nothing", async () => {
+    server.on("listTasks", () => ({
+      tasks: [],
+      nextAfter: 0n,
+      unavailableShards: [],
+      searched: false,
+    }));
+    for (const filter of [
+      { text: "a" },
+      { endedSince: 0n },
+      { endedBefore: 0n },
+      { signature: "a" },
+      { resource: "a" },
+    ]) {
+      await assert.rejects(client.list(filter)[Symbol.asyncIterator]().next(), UnsupportedError);
+      await assert.rejects(client.bulk("cancel", filter));
+      const sent = server.requests<BulkRequest>("bulk").at(-1);
+      assert.deepEqual([sent?.action, sent?.searchAction], [0, 1]);
+    }
+  });
+});

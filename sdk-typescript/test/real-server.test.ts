@@ -15,6 +15,7 @@ import {
   Worker,
 } from "../src/index.js";
 import { type Advance, startTestServer, type TestServer } from "../src/testing.js";
+import { threadHandler } from "../src/thread.js";
 import { ROOT, runProgram, SKIP_SERVER } from "./real-server.js";
 import { Fact, soon } from "./scripted-server.js";
 
@@ -66,6 +67,56 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     });
   });
 
+  it("keeps the journal, chunks and log of a handler in a thread", async () => {
+    const worker = new Worker({ endpoint: server.endpoint });
+    worker.handler("threaded", threadHandler(new URL("./thread-handler.js", import.meta.url)));
+    await withWorker(worker, async () => {
+      // Too large a journal to come with the lease.
+      const task = await client.submit("threaded", { act: "steps", n: 300_000 });
+      assert.equal(await client.signal(task, "go", "it", { id: "once" }), true);
+      const chunks = [];
+      for await (const { first, position, value } of client.follow(task)) {
+        chunks.push([position, first, value]);
+      }
+      assert.deepEqual(chunks, [
+        ["1-1", true, 1],
+        ["2-1", false, 1],
+      ]);
+      const lines = [];
+      for await (const { level, text } of client.logs(task, { attempt: 2 })) {
+        lines.push(`${level} ${text}`);
+      }
+      assert.match(lines.join("|"), /^info got it\|error .*enough\n.*thread-handler[^|]*$/);
+      const { entries } = await client.detail(task);
+      assert.deepEqual(
+        entries.map(({ kind, name, state }) => `${kind} ${name} ${state}`).sort(),
+        ["receive go done", "signal go done", "step count done", "step large done"],
+      );
+    });
+  });
+
+  it("takes a batch in columns, and finds and deletes tasks by text", async () => {
+    const specs = Array.from({ length: 12 }, (_, n) => ({
+      kind: "unhandled",
+      key: `column-${n}`,
+      payload: n,
+      tags: { third: String(n >> 2) },
+      retry: { maxAttempts: n < 6 ? 2 : 3 },
+      deps: n > 9 ? [`column-${n - 1}`] : [],
+    }));
+    const handles = await client.submitBatch(specs);
+    for (const [n, handle] of handles.entries()) {
+      const { parents, spec } = await client.detail(handle);
+      assert.deepEqual(
+        [String(spec.payload), spec.tags, spec.retry?.maxAttempts, parents.length],
+        [String(n), specs[n]?.tags, specs[n]?.retry.maxAttempts, specs[n]?.deps.length],
+      );
+    }
+    assert.ok((await client.submitBatch(specs)).every(({ duplicate }) => duplicate));
+    await client.bulk("cancel", { text: "COLUMN-" });
+    assert.equal((await client.bulk("delete", { text: "column-3" })).changed, 1);
+  });
+
   it("runs the program that the README shows", async () => {
     const [, program = ""] =
       /```ts\n([\s\S]*?)```/.exec(readFileSync(`${ROOT}README.md`, "utf8")) ?? [];
@@ -89,6 +140,8 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
       assert.deepEqual([ended.stdout, ended.code], [said, 0], ended.stderr);
     };
     await prints("threads", "499500\n");
+    await prints("steps", "charging 1000\npayment-1, approved by sales: A B\n");
+    await prints("live", "warning the cache is cold\nforty-two\n");
     await prints("traces", "false\n");
     await prints("testing", "tested\n");
     // Its backoffs pass when the clock is moved, by little, since leases run out as well.

@@ -52,7 +52,12 @@ function abort(number: number): RunningAttempt[] {
 }
 
 function receipt(reports: number, heartbeats = 0): void {
-  const value = { reports: BigInt(reports), heartbeats: BigInt(heartbeats) };
+  const value = {
+    reports: BigInt(reports),
+    heartbeats: BigInt(heartbeats),
+    feeds: 0n,
+    feedsRead: 0n,
+  };
   session.receive({ message: { $case: "receipt", value } }, now);
 }
 
@@ -81,6 +86,21 @@ function resumed(): bigint[] | undefined {
 }
 
 describe("reports", () => {
+  it("of steps that a resumed server has seen need no further receipt", () => {
+    const durable: bigint[] = [];
+    for (const run of lease(1, 2)) {
+      const record = { lease: run.lease, name: "a", output: Buffer.alloc(0), contentType: "" };
+      session.report([], now, [
+        [run, { type: "recorded", record, onDurable: () => durable.push(run.lease) }],
+      ]);
+    }
+    session.broken();
+    register({ adopted: [1n, 2n], reportsSeen: 1n });
+    assert.deepEqual(durable, [1n]);
+    receipt(2);
+    assert.deepEqual(durable, [1n, 2n]);
+  });
+
   it("of attempts that end together are one message, numbered (WP-20, WP-21)", () => {
     finish(lease(1, 2, 3));
     finish(lease(4));

@@ -15,6 +15,13 @@ serveThread(
         const [parent = 0n] = attempt.parents;
         return { n, parent: await attempt.output(parent), given: workerData as unknown };
       }
+      case "steps": {
+        const counted = await attempt.step("count", () => attempt.number);
+        await attempt.step("large", () => "x".repeat(n ?? 0));
+        await attempt.emit(counted);
+        attempt.log(`got ${await attempt.receive<string>("go")}`);
+        throw new Permanent("enough");
+      }
       case "room":
         return attempt.payload.buffer.byteLength - attempt.payload.length;
       case "retryable":
