@@ -4,7 +4,6 @@ Start `cronoq-server`, then run `python examples/agent.py` (CRONOQ_ENDPOINT name
 Leave its question unanswered (Enter) and start it again: no model call and no tool runs twice.
 """
 
-# ruff: noqa: T201, ERA001
 import asyncio
 import sys
 from dataclasses import dataclass, field
