@@ -101,6 +101,9 @@ def test_a_sync_handler_is_played_wait_by_wait():
         (lambda task: task.step("a\n", int), "control characters"),
         (lambda task: task.step("a", str, as_type=int), "not decodable"),
         (lambda task: task.step("a", 5), "pass the function"),
+        (lambda task: task.receive("ok", 60), "pass timeout="),
+        (lambda task: task.subtask(App().task(pack)), "function.spec"),
+        (lambda task: task.receive("ok") and task.step("refund", int), "never awaited"),
     ],
 )
 async def test_a_mistake_fails_the_task_and_records_nothing(call, says):
@@ -112,6 +115,74 @@ async def test_a_mistake_fails_the_task_and_records_nothing(call, says):
     outcome = await run_handler(handler)
     assert says in outcome.failure
     assert (outcome.is_permanent, outcome.journal) == (True, {})
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+@pytest.mark.parametrize("call", [("sleep", 1), ("receive", bool), ("subtask", 1)])
+async def test_a_wait_without_await_fails_the_task(call, has_step):
+    """Neither the next step nor the handler's success skips it."""
+    method, argument = call
+
+    async def on_loop(task: Attempt):
+        getattr(task, method)("a", argument)
+        if has_step:
+            await task.step("refund", int)
+
+    def in_thread(task: Attempt):
+        getattr(task, method)("a", argument)
+        if has_step:
+            task.step_blocking("refund", int)
+
+    for handler in (on_loop, in_thread):
+        outcome = await run_handler(handler)
+        assert "'a' was never awaited" in outcome.failure
+        assert (outcome.is_permanent, outcome.journal) == (True, {})
+
+
+async def test_waits_that_an_error_leaves_unused_are_no_mistake():
+    """A compensation still runs, and a passing error is still retried."""
+
+    async def compensates(task: Attempt):
+        try:
+            await task.all(task.sleep("a", 1), task.sleep("b", await task.step("pay", decline)))
+        except StepFailedError:
+            return await task.step("undo", str, "undone")
+
+    async def raises(task: Attempt):
+        await task.all(task.sleep("a", 1), task.sleep("b", int("soon")))
+
+    assert (await run_handler(compensates)).value() == "undone"
+    outcome = await run_handler(raises)
+    assert ("ValueError" in outcome.failure, outcome.is_permanent) == (True, False)
+
+
+async def test_a_step_in_a_thread_keeps_its_return_hint():
+    """The hint is that of the function given to `to_thread`."""
+
+    def slow() -> Parcel:
+        return PARCEL
+
+    async def handler(task: Attempt):
+        return await task.step("a", asyncio.to_thread, slow) == PARCEL
+
+    assert (await run_handler(handler)).value() is True
+
+
+async def test_a_task_function_is_played_like_a_handler():
+    """Its arguments come as a spec."""
+
+    @App().task
+    async def ship(parcel: Parcel, count: int, task: Attempt):
+        return [parcel == PARCEL, count, task.kind, await task.receive("ok", bool)]
+
+    call = ship.spec(PARCEL, 2)
+    with pytest.raises(AssertionError, match=r"waits for \['ok'\]"):
+        (await run_handler(ship, call)).value()
+    outcome = await run_handler(ship, call, journal={"ok": False})
+    assert outcome.value() == [True, 2, "ship", False]
+    assert "a new name" in (await run_handler(ship, call, journal={"ok": "yes"})).failure
+    with pytest.raises(TypeError, match=r"ship\.spec"):
+        await run_handler(ship, PARCEL)
 
 
 async def test_a_wait_in_a_task_group_suspends():

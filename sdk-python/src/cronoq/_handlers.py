@@ -111,8 +111,8 @@ class Handler:
                 CURRENT.reset(token)
         if run.journal is not None:
             await run.journal.close()
-            if run.journal.verdict is not None:
-                return _raised(run.journal.verdict, attempt, run)
+            if (verdict := run.journal.check()) is not None:
+                return _raised(verdict, attempt, run)
         return self._completed(run.task_id, value)
 
     def run_blocking(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
@@ -138,8 +138,8 @@ class Handler:
                 CURRENT.reset(token)
         if run.journal is not None:
             run.journal.close_blocking()
-            if run.journal.verdict is not None:
-                return _raised(run.journal.verdict, attempt, run)
+            if (verdict := run.journal.check()) is not None:
+                return _raised(verdict, attempt, run)
         return self._completed(run.task_id, value)
 
 

@@ -71,6 +71,8 @@ class Journal:
         self.codec = host.codec
         self.verdict: BaseException | None = None
         self.open_waits: Sequence[workers_pb2.JournalWait] = ()
+        self.calls = 0
+        self.dropped_wait: str | None = None
         self._run = run
         self._host = host
         self._steps: dict[str, Entry] = {}
@@ -91,6 +93,19 @@ class Journal:
         """Fails the task for good, unless there is a verdict already; returns what to raise."""
         return self._decide(Permanent(message))
 
+    def fail_unawaited(self, name: str) -> BaseException:
+        """Fails the task, which would otherwise skip a wait such as an approval."""
+        return self.fail(
+            f"wait {name!r} was never awaited: add await, or in a sync handler use "
+            "sleep_blocking, receive_blocking or subtask_blocking"
+        )
+
+    def check(self) -> BaseException | None:
+        """Returns the verdict that keeps the handler from going on or succeeding, if any."""
+        if self.dropped_wait is not None:
+            return self.fail_unawaited(self.dropped_wait)
+        return self.verdict
+
     def _decide(self, verdict: BaseException) -> BaseException:
         with self._lock:
             if self.verdict is None:
@@ -99,8 +114,9 @@ class Journal:
 
     def _claim(self, what: str, name: str) -> None:
         """The checks that every call begins with."""
-        if self.verdict is not None:
-            raise self.verdict
+        self.calls += 1
+        if (verdict := self.check()) is not None:
+            raise verdict
         if self._run.stop is not None or self._is_closed:
             raise asyncio.CancelledError
         if not self._host.has_journals:
@@ -121,12 +137,14 @@ class Journal:
             raise self.fail(f"{what} name {name!r} is used twice; in a loop, add the index to it")
         self._used.add((what, name))
 
-    def decode(self, name: str, content: bytes, content_type: str, as_type: Any) -> Any:
+    def decode(
+        self, name: str, content: bytes, content_type: str, as_type: Any, remedy: str = ""
+    ) -> Any:
         """Decodes the content of an entry, or fails the task."""
         try:
             return self.codec.decode(content, content_type, as_type)
         except Exception as error:
-            raise self.fail(f"the result of {name!r} is not decodable: {error}") from error
+            raise self.fail(f"the result of {name!r} is not decodable: {error}{remedy}") from error
 
     # --- steps ----------------------------------------------------------------------------------
 
@@ -180,8 +198,9 @@ class Journal:
         """Returns the step's entry if it has one, and the type of its result."""
         with self._lock:
             self._claim("step", name)
+            function = call.args[0] if call.func is asyncio.to_thread and call.args else call.func
             try:
-                as_type = return_type(call.func) if as_type is INFER else as_type
+                as_type = return_type(function) if as_type is INFER else as_type
             except NameError as error:
                 raise self.fail(f"step {name!r}: return hint: {error}; pass as_type") from error
             if name not in self._steps:

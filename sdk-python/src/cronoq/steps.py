@@ -10,7 +10,7 @@ import asyncio
 import functools
 import math
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Generic, TypeVar, Unpack, overload
 
 from ._convert import fill_spec, make_spec, read_status, unix_ns
@@ -25,17 +25,28 @@ from .spec import NO_PAYLOAD, TaskOptions, TaskSpec
 __all__ = ["JournalCalls", "Wait"]
 
 T = TypeVar("T")
+_SIGNAL_REMEDY = "; a redrive keeps this signal: to wait for another, give the receive a new name"
 
 
 class Wait(Generic[T]):
-    """A sleep, receive or subtask. Does nothing until it is awaited or passed to `Attempt.all`."""
+    """A sleep, receive or subtask. Must be awaited or passed to `Attempt.all`."""
 
-    __slots__ = ("_as_type", "_journal", "_message")
+    __slots__ = ("_as_type", "_calls_before", "_journal", "_message")
 
     def __init__(self, journal: Journal, message: workers_pb2.JournalWait, as_type: Any) -> None:
         self._journal = journal
         self._message = message
         self._as_type = as_type
+        self._calls_before = journal.calls
+
+    def __del__(self) -> None:
+        # A wait that was kept across a journal call is either used, or was collected for an
+        # `all` that a failed step prevented.
+        if self._journal.calls == self._calls_before:
+            self._journal.dropped_wait = self._message.name
+
+    def __bool__(self) -> bool:
+        raise self._journal.fail_unawaited(self._message.name)
 
     def __repr__(self) -> str:
         return f"Wait({self._message.name!r})"
@@ -48,8 +59,9 @@ class Wait(Generic[T]):
         if entry.kind == task_pb2.ENTRY_KIND_SLEEP:
             return None
         if entry.state == task_pb2.ENTRY_STATE_DONE:
+            remedy = _SIGNAL_REMEDY if entry.kind == task_pb2.ENTRY_KIND_RECEIVE else ""
             return self._journal.decode(
-                entry.name, entry.content, entry.content_type, self._as_type
+                entry.name, entry.content, entry.content_type, self._as_type, remedy
             )
         if entry.kind == task_pb2.ENTRY_KIND_RECEIVE:
             raise ReceiveTimeoutError(f"no signal {self._message.signal!r} in time", entry.name)
@@ -204,6 +216,8 @@ class JournalCalls:
         """
         if not is_name(signal):
             raise self._journal.fail(f"signal {signal!r:.300}: {NAME_RULE}")
+        if isinstance(as_type, int | float | timedelta | datetime):
+            raise self._journal.fail(f"signal {signal!r}: {as_type} is not a type; pass timeout=")
         wait = self._make_wait(signal if name is None else name, as_type, limit=timeout)
         wait._message.signal = signal
         return wait
@@ -241,6 +255,8 @@ class JournalCalls:
         Raises:
             SubtaskFailedError: It ended without success.
         """
+        if callable(task):
+            raise self._journal.fail(f"subtask {task!r}: pass a kind, or function.spec(arguments)")
         spec = make_spec(task, payload, options)
         return self._make_wait(spec.kind if name is None else name, as_type, spec=spec)
 

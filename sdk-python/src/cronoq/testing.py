@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from ._calls import Caller
-from ._convert import instant_of, read_spec
+from ._convert import encode_payload, instant_of, read_spec
 from ._endpoint import parse_configured
 from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from ._handlers import AnyHandler, Handler
@@ -30,6 +30,7 @@ from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, Suspension
 from ._payload import Codec, JsonCodec
 from ._proto import task_pb2, testing_pb2, workers_pb2
 from ._running import RunningAttempt
+from ._task_function import TaskFunction
 from ._transport import Connection, Method
 from .attempt import Attempt
 from .options import ClientOptions, Seconds, seconds
@@ -84,21 +85,38 @@ class HandlerOutcome:
         Raises:
             AssertionError: The handler did not return.
         """
+        if self.waits:
+            raise AssertionError(f"the handler waits for {list(self.waits)}: add them to journal=")
         if self.output is None:
             raise AssertionError(f"the handler did not succeed: {self.failure or self}")
         return self.codec.decode(self.output, self.content_type, as_type)
+
+
+def _default_codec(handler: AnyHandler, payload: Any) -> Codec:
+    if isinstance(handler, TaskFunction) and isinstance(payload, TaskSpec):
+        return handler._app.codec
+    return JsonCodec()
 
 
 def _prepare(
     handler: AnyHandler, payload: Any, host: LocalHost, fields: dict[str, Any]
 ) -> tuple[Handler, Attempt, RunningAttempt]:
     lease = workers_pb2.Lease(lease=1, task_id=1, attempt=1, kind="test", pool="default")
-    if payload is not NO_PAYLOAD:
+    if isinstance(handler, TaskFunction) and isinstance(payload, TaskSpec):
+        lease.kind, handler = handler.kind, handler.handler()
+        lease.payload, content_type = encode_payload(payload.payload, host.codec)
+        lease.content_type = payload.content_type or content_type
+    elif payload is not NO_PAYLOAD:
         lease.payload, lease.content_type = host.codec.encode(payload)
     names = {"number": "attempt"}
     lease.MergeFrom(workers_pb2.Lease(**{names.get(k, k): v for k, v in fields.items()}))
     run = host.begin(lease)
-    return Handler(handler, host.codec, ()), Attempt(run, host), run
+    try:
+        return Handler(handler, host.codec, ()), Attempt(run, host), run
+    except TypeError as error:
+        if isinstance(handler, TaskFunction):
+            raise TypeError(f"pass {handler.__name__}.spec(arguments) as the payload") from error
+        raise
 
 
 def _told(outcome: Outcome, host: LocalHost) -> HandlerOutcome:
@@ -140,9 +158,9 @@ async def run_handler(
     """Runs a handler as a worker would: a sync one in a thread.
 
     Args:
-        handler: The function.
-        payload: What a client would submit.
-        codec: JSON when None.
+        handler: A handler, or a task function of an `App`.
+        payload: What a client would submit; for a task function, `function.spec(...)`.
+        codec: When None, the app's or JSON.
         outputs: Outputs of parents by task id; a `ParentResult` for one that did not succeed.
         on_progress: Called with each progress the handler tells.
         journal: Results of steps and waits by name: a value, None for a sleep that is over, or a
@@ -150,7 +168,9 @@ async def run_handler(
             name of an earlier step is given as `wait:NAME`.
         fields: What the attempt tells: `task_id`, `number`, `kind`, `key`, `tags` and so on.
     """
-    host = LocalHost(codec or JsonCodec(), outputs or {}, on_progress, journal or {})
+    host = LocalHost(
+        codec or _default_codec(handler, payload), outputs or {}, on_progress, journal or {}
+    )
     prepared, attempt, run = _prepare(handler, payload, host, fields)
     if not prepared.is_async:
         return _told(await asyncio.to_thread(prepared.run_blocking, attempt, run), host)
@@ -168,7 +188,9 @@ def run_handler_blocking(
     **fields: Any,
 ) -> HandlerOutcome:
     """Runs a sync handler as a worker would, on the calling thread; see `run_handler`."""
-    host = LocalHost(codec or JsonCodec(), outputs or {}, on_progress, journal or {})
+    host = LocalHost(
+        codec or _default_codec(handler, payload), outputs or {}, on_progress, journal or {}
+    )
     prepared, attempt, run = _prepare(handler, payload, host, fields)
     return _told(prepared.run_blocking(attempt, run), host)
 
