@@ -54,10 +54,13 @@ async def test_term_is_confirmed_though_nothing_is_written(store: FaultyStore) -
     await end(keeping)
 
 
-async def test_trust_lapses_while_the_store_is_away_and_comes_back(store: FaultyStore) -> None:
+async def test_trust_lapses_while_the_store_is_away_and_comes_back(
+    store: FaultyStore, caplog: pytest.LogCaptureFixture
+) -> None:
     """Without confirmations the belief ends in time; the term itself is not given up."""
     clock = ManualClock()
     keeper, keeping = await kept(store, clock)
+    caplog.set_level("INFO")
     store.add_faults(*[Fault.OUTAGE] * 7)
     await clock.advance(4 * SECOND)
     assert keeper.is_trusted()
@@ -65,6 +68,7 @@ async def test_trust_lapses_while_the_store_is_away_and_comes_back(store: Faulty
     assert not keeper.is_trusted()
     await clock.advance(2 * SECOND)
     assert keeper.is_trusted()
+    assert [record.action for record in caplog.records] == ["store_late", "store_recovered"]
     await end(keeping)
 
 

@@ -271,3 +271,20 @@ class TestEnds:
         with pytest.raises(Refused) as caught:
             desk.sessions.open(worker)
         assert caught.value.refusal == STOPPING
+
+
+async def test_a_lost_worker_is_logged_once_by_name(caplog: pytest.LogCaptureFixture) -> None:
+    """A clean stop of the worker or the server is no loss."""
+    desk = Desk(slots=1)
+    broken, drained, remaining = desk.open(), desk.open(), desk.open()
+    desk.dispatch(1, 2)
+    desk.session.lost(clean=False)
+    broken.lost(clean=False)
+    broken.lost(clean=False)
+    drained.lost(clean=True)
+    desk.sessions.shutdown("stopped", not_leader=True)
+    remaining.lost(clean=False)
+    assert [(r.levelname, r.action, r.worker, r.pool) for r in caplog.records] == [
+        ("WARNING", "worker_cut_off", "worker-1", "default"),
+        ("WARNING", "worker_lost", "worker-2", "default"),
+    ]

@@ -124,6 +124,8 @@ class Keeper:
                 )
             self._is_late = True
         else:
+            if self._is_late:
+                log.info("the leadership is confirmed again", extra={"action": "store_recovered"})
             self._confirmed = began
             self._is_late = False
 

@@ -81,7 +81,9 @@ class Session:
         "_inbox",
         "_joined",
         "_leases_queued",
+        "_name",
         "_over",
+        "_pool",
         "_queue",
         "_receipt",
         "_reports_durable",
@@ -94,7 +96,7 @@ class Session:
     )
 
     def __init__(
-        self, sessions: Sessions, inbox: Inbox, number: int, token: bytes, slots: int
+        self, sessions: Sessions, inbox: Inbox, number: int, token: bytes, worker: WorkerJoined
     ) -> None:
         self.number = number
         self.token = token
@@ -107,7 +109,9 @@ class Session:
         self._reports_durable = self._beat_seen = 0
         self._leases_queued = 0
         self._aborts_queued = 0
-        self._slots = slots
+        self._slots = worker.slots
+        self._name = worker.name
+        self._pool = worker.pool
         self._over = False
         self._waiter: asyncio.Future[None] | None = None
 
@@ -154,6 +158,19 @@ class Session:
             clean: Whether the worker closed it in order, or cannot resume it.
             unsent: Leases taken from `outbound` that were not written.
         """
+        if not clean and not self._over:
+            log.warning(
+                "lost the connection to worker %r of pool %s",
+                self._name,
+                self._pool,
+                extra={"action": "worker_lost", **self._log_fields()},
+            )
+        self._close(clean, unsent)
+
+    def _log_fields(self) -> dict[str, object]:
+        return {"session": self.number, "worker": self._name, "pool": self._pool}
+
+    def _close(self, clean: bool, unsent: Sequence[int]) -> None:
         if self._over:
             return
         self._over = True
@@ -236,10 +253,11 @@ class Session:
 
     def _cut_off(self, effect: Outbound) -> None:
         log.warning(
-            "a worker was cut off: it does not read what it is sent",
-            extra={"action": "worker_cut_off", "session": self.number},
+            "worker %r was cut off: it does not read what it is sent",
+            self._name,
+            extra={"action": "worker_cut_off", **self._log_fields()},
         )
-        self.lost(clean=False, unsent=leases_of(effect))
+        self._close(clean=False, unsent=leases_of(effect))
         self._queue.append(Dropped(self.number))
         self._receipt = None
         self._wake()
@@ -287,7 +305,7 @@ class Sessions:
         token = secrets.token_bytes(TOKEN_BYTES)
         event = joined(self._number, token)
         # Fewer may be granted at first, but as many as were asked for may come later.
-        session = Session(self, self._inbox, self._number, token, event.slots)
+        session = Session(self, self._inbox, self._number, token, event)
         self._open[session.number] = session
         self._inbox.tell(event)
         return session

@@ -233,7 +233,8 @@ class Peer:
             await asyncio.sleep(AGAIN_AFTER_S)
         found = self.leader is not None
         if found != self.answers:
-            log.info(
+            log.log(
+                logging.INFO if found else logging.WARNING,
                 "shard %s %s",
                 self.shard.name,
                 "answers" if found else "does not answer",
