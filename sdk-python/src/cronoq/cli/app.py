@@ -47,6 +47,11 @@ CODES: tuple[tuple[type[BaseException], int], ...] = (
     (OSError, WRONG),  # of a file that the command line or a profile names
     (CronoqError, FAILED),
 )
+HINTS = {
+    "not_leader": "if no server leads, the store may be down: see store_late in the servers' logs",
+    "unsupported": "the server may be older than this command",
+}
+"""What to check, for reasons whose message does not name the cause."""
 
 
 class Session:
@@ -161,6 +166,8 @@ def _told(error: Exception) -> int:
     reason = getattr(error, "reason", None)
     named = f" ({reason.value})" if reason is not None else ""
     print(f"cronoq: {error}{named}", file=sys.stderr)
+    if reason is not None and reason.value in HINTS:
+        print(f"hint: {HINTS[reason.value]}", file=sys.stderr)
     return next(code for kind, code in CODES if isinstance(error, kind))
 
 

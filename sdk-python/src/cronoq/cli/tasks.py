@@ -180,7 +180,8 @@ def _detail(output: Output, known: TaskDetail) -> None:
     _about(output, known.task, _outlook(known))
     output.say(f"payload  {dumped(known.spec.payload)}")
     for one in known.attempts:
-        output.say(f"attempt {one.number} on {one.worker}: {one.outcome}: {one.message}")
+        where = f" on {one.worker}" if one.worker else ""
+        output.say(f"attempt {one.number}{where}: {one.outcome}: {one.message}")
     for parent in known.parents:
         how = parent.status.name.lower() if parent.status is not None else "no longer known"
         output.say(f"after {parent.target} ({parent.cond.name.lower()}): {how}")

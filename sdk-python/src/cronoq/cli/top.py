@@ -195,5 +195,6 @@ def top(
             here.output.value(view)
         else:
             here.output.table(POOL_HEAD, pool_rows(view.pools))
+        here.output.missing(view.unavailable_shards)
         return
     Top(here).run()
