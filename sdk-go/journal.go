@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"reflect"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"unicode"
@@ -47,6 +48,7 @@ type journal struct {
 	mu        sync.Mutex
 	used      map[entryKey]bool
 	running   map[string]bool
+	unawaited map[*pb.JournalWait]bool
 	openWaits []*pb.JournalWait
 	verdict   error
 	isClosed  bool
@@ -57,7 +59,7 @@ func (a *Attempt) journal() *journal {
 	if a.run.journal.Load() == nil {
 		a.run.journal.CompareAndSwap(nil, &journal{
 			attempt: a, entries: map[entryKey]*pb.JournalEntry{},
-			used: map[entryKey]bool{}, running: map[string]bool{},
+			used: map[entryKey]bool{}, running: map[string]bool{}, unawaited: map[*pb.JournalWait]bool{},
 		})
 	}
 	return a.run.journal.Load()
@@ -135,6 +137,10 @@ func (j *journal) beginStep(ctx context.Context, name string) (*pb.JournalEntry,
 	if err := j.claim(ctx, stepKey(name), limits); err != nil {
 		return nil, err
 	}
+	// Subtasks may be collected between steps, for one All.
+	if err := j.failUnawaited(EntrySleep, EntryReceive); err != nil {
+		return nil, err
+	}
 	if entry := j.entries[stepKey(name)]; entry != nil {
 		return entry, nil
 	}
@@ -169,6 +175,30 @@ func (j *journal) record(step *pb.StepRecord) error {
 	return nil
 }
 
+func (j *journal) expectAwait(made *pb.JournalWait) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.unawaited[made] = true
+}
+
+// excuseUnawaited is for a failed step, after which a handler may give up the subtasks it collected.
+func (j *journal) excuseUnawaited() {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	clear(j.unawaited)
+}
+
+// failUnawaited keeps a forgotten Get from skipping a wait, such as an approval; the lock is held.
+func (j *journal) failUnawaited(kinds ...EntryKind) error {
+	for each := range j.unawaited {
+		if slices.Contains(kinds, kindOfWait(each)) {
+			return j.decideLocked(Permanent(
+				"wait %q was never awaited: call its Get, or All, before going on", each.Name))
+		}
+	}
+	return nil
+}
+
 // await returns nil if all waits are over, and otherwise suspends the attempt.
 func (j *journal) await(ctx context.Context, waits []*pb.JournalWait) error {
 	limits := j.attempt.host.journalLimits()
@@ -176,6 +206,7 @@ func (j *journal) await(ctx context.Context, waits []*pb.JournalWait) error {
 	defer j.mu.Unlock()
 	var open []*pb.JournalWait
 	for _, each := range waits {
+		delete(j.unawaited, each)
 		key := waitKey(each.GetName())
 		if err := j.claim(ctx, key, limits); err != nil {
 			return err
@@ -224,6 +255,9 @@ func (j *journal) decode(name string, content []byte, contentType string, into a
 func (j *journal) close(how outcome) outcome {
 	j.mu.Lock()
 	j.isClosed = true
+	if _, isCompleted := how.(completed); isCompleted {
+		_ = j.failUnawaited(EntrySleep, EntryReceive, EntrySubtask)
+	}
 	j.mu.Unlock()
 	j.steps.Wait()
 	switch verdict := j.decide(nil); {

@@ -141,3 +141,19 @@ func TestWorker_FetchesJournalsTogetherAndTheRestAlone(t *testing.T) {
 		}
 	}
 }
+
+func TestWait_AForgottenGetFailsTheTask(t *testing.T) {
+	for steps, forget := range []func(context.Context){
+		func(ctx context.Context) { Receive[int](ctx, "approval") },
+		func(ctx context.Context) { Subtask[int](ctx, TaskSpec{}) },
+	} {
+		result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+			forget(ctx)
+			_, _ = Step(ctx, "pay", func(context.Context) (int, error) { return 1, nil })
+			return nil
+		})
+		if !result.IsPermanent || !strings.Contains(result.Failure, "never awaited") || len(result.Steps) != steps {
+			t.Error(result)
+		}
+	}
+}

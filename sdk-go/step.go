@@ -53,6 +53,7 @@ func Step[T any](ctx context.Context, name string, function func(context.Context
 		err = j.decode(name, entry.GetContent(), entry.GetContentType(), &result)
 	}
 	if err != nil {
+		j.excuseUnawaited()
 		return zero, unwind(err)
 	}
 	return result, nil

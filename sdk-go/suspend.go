@@ -30,7 +30,8 @@ func (e *SubtaskFailedError) Error() string {
 func (e *SubtaskFailedError) Unwrap() error { return Permanent("%s", e.Error()) }
 
 // Wait is a sleep, receive or subtask with a result of type T. It does nothing until [Wait.Get] or
-// [All] is called, and belongs to one goroutine.
+// [All] is called, and belongs to one goroutine. Forgetting that call fails the task: when the handler
+// returns a value, and for a sleep or receive already at the next step.
 type Wait[T any] struct {
 	waitState
 	value T
@@ -51,6 +52,9 @@ type waitState struct {
 func (w *waitState) state() *waitState { return w }
 
 func newWait[T any](ctx context.Context, message *pb.JournalWait, invalid error) *Wait[T] {
+	if attempt := AttemptFrom(ctx); attempt != nil {
+		attempt.journal().expectAwait(message)
+	}
 	made := &Wait[T]{}
 	made.waitState = waitState{ctx: ctx, message: message, into: &made.value, invalid: invalid}
 	return made

@@ -147,6 +147,8 @@ async fn requests_are_split_by_count_and_size() {
         ..options(&server)
     };
     let client = Client::new(bounded).unwrap();
+    // The script answers in order, which a fallback from columns would change.
+    client.caller.lacks_columns.store(true, std::sync::atomic::Ordering::Relaxed);
     let sizes = [10, 10, 400_000, 400_000];
     let tasks = sizes.map(|size| TaskSpec::new("k", vec![0u8; size]));
     let outcomes = soon(client.submit_many(tasks)).await;
