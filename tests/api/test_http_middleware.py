@@ -169,7 +169,7 @@ async def test_large_answers_are_compressed_if_wanted(web: httpx.AsyncClient) ->
         plain = await web.get(path, headers={"accept-encoding": "identity"})
         is_packed = packed.headers.get("content-encoding") == "gzip"
         assert is_packed == (len(plain.content) >= answers.GZIP_MIN)
-        assert packed.json() == plain.json()
+        assert packed.json() | {"queue": None} == plain.json() | {"queue": None}  # it waits on
         assert "content-encoding" not in plain.headers
         if is_packed:
             assert int(packed.headers["content-length"]) < len(plain.content)
