@@ -47,6 +47,10 @@ class Authority:
             _begun(subject, self.certificate.subject, key.public_key(), valid_for)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs=False), critical=True)
+            .add_extension(
+                x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()),
+                critical=False,
+            )
             .add_extension(x509.ExtendedKeyUsage([use]), critical=False)
             .add_extension(
                 x509.SubjectAlternativeName([_general_name(name) for name in names]),
@@ -72,6 +76,8 @@ def _begun(
         .serial_number(x509.random_serial_number())
         .not_valid_before(min(now, now + valid_for) - CLOCK_SLACK)
         .not_valid_after(now + valid_for)
+        # Strict verifiers, such as Python's since 3.13, demand key identifiers.
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
