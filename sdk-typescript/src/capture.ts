@@ -36,7 +36,9 @@ export const capture: {
 export function captureConsole(): () => void {
   const current = (capture.current ??= new AsyncLocalStorage());
   if (capture.restoreConsole === undefined) {
-    const originals = { ...console };
+    const originals: Record<(typeof CONSOLE_LEVELS)[number][0], (...args: unknown[]) => void> = {
+      ...console,
+    };
     for (const [method, level] of CONSOLE_LEVELS) {
       console[method] = (...args: unknown[]) => {
         originals[method].apply(console, args);

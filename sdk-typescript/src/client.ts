@@ -17,13 +17,11 @@ import {
   type ResultOptions,
   type SendSignalOptions,
   SIGNAL_OPTIONS,
-  WAIT_OPTIONS,
   type WaitOptions,
   WATCH_OPTIONS,
   type WatchOptions,
 } from "./call-options.js";
 import { Caller } from "./calls.js";
-import { clamped } from "./clock.js";
 import { type Admitted, type Member, SubmitCoalescer } from "./coalesce.js";
 import { columnsOf, rowOf, TaskSplitter } from "./columns.js";
 import {
@@ -43,7 +41,6 @@ import {
   InvalidFieldError,
   OutputUnavailableError,
   TaskFailedError,
-  WaitTimeoutError,
 } from "./errors.js";
 import {
   type Chunk,
@@ -60,7 +57,6 @@ import { TaskPages } from "./pages.js";
 import { decodeWith, encodeWith, type Parser } from "./payload.js";
 import {
   type BulkAction,
-  type HasId,
   newKey,
   type Target,
   type TaskFilter,
@@ -68,9 +64,10 @@ import {
   type TaskSpec,
   TaskStatus,
 } from "./spec.js";
+import { TaskHandle } from "./task-handle.js";
 import { Connection } from "./transport.js";
 import type { BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult } from "./views.js";
-import { SharedWaits } from "./waits.js";
+import { bounded, SharedWaits } from "./waits.js";
 import { watchEvents } from "./watch.js";
 
 // For the part of a wait that is a call, since waits have no deadline of their own.
@@ -79,43 +76,6 @@ const FOREVER_MS = 365 * 86_400_000;
 const FILL_AHEAD = 2;
 const OUTBOX_POLL_MS = 100;
 const NOTHING = new Uint8Array(0);
-
-/** A submitted task. */
-export class TaskHandle implements HasId {
-  readonly #client: Client;
-
-  /** Made by `Client.submit` and its like. */
-  constructor(
-    client: Client,
-    readonly id: bigint,
-    /** Its key, empty if it has none. */
-    readonly key: string,
-    /** True if the key was known and this submission changed nothing. */
-    readonly duplicate: boolean,
-  ) {
-    this.#client = client;
-  }
-
-  /** Waits for success and returns the decoded output; see `Client.result`. */
-  result<T = unknown>(options: ResultOptions<T> = {}): Promise<T> {
-    return this.#client.result(this.id, options);
-  }
-
-  /** Waits until the task has ended, however; see `Client.wait`. */
-  wait(options: WaitOptions = {}): Promise<TaskResult> {
-    return this.#client.wait(this.id, options);
-  }
-
-  /** Cancels the task; true if it is cancelled now. */
-  cancel(options: CallOptions = {}): Promise<boolean> {
-    return this.#client.cancel(this.id, options);
-  }
-
-  /** For `JSON.stringify`, with the id in decimal. A client takes this form in place of a handle. */
-  toJSON(): { id: string; key: string; duplicate: boolean } {
-    return { id: String(this.id), key: this.key, duplicate: this.duplicate };
-  }
-}
 
 /**
  * A client of one cronoq server (or of the balancer in front of several).
@@ -624,33 +584,5 @@ export class Client extends AdminCalls implements AsyncDisposable {
       request.after = answer.nextAfter;
     } while (request.limit === 0 && request.after !== 0n);
     return { matched, changed, nextAfter: request.after, unavailableShards: [...unavailable] };
-  }
-}
-
-/** Does some work that listens to a signal, at most for so long. */
-async function bounded<T>(
-  what: string,
-  options: WaitOptions,
-  work: (signal: AbortSignal | undefined) => Promise<T>,
-): Promise<T> {
-  checkFields(options, WAIT_OPTIONS);
-  const { signal, timeoutMs } = options;
-  signal?.throwIfAborted();
-  if (timeoutMs === undefined) {
-    return await work(signal);
-  }
-  const ending = new AbortController();
-  const onAbort = (): void => {
-    ending.abort(signal?.reason);
-  };
-  const timer = setTimeout(() => {
-    ending.abort(new WaitTimeoutError(what));
-  }, clamped(timeoutMs));
-  addAbortCallback(signal, onAbort);
-  try {
-    return await work(ending.signal);
-  } finally {
-    clearTimeout(timer);
-    removeAbortCallback(signal, onAbort);
   }
 }

@@ -60,6 +60,7 @@ export class Handler {
         value = await (capture.current === undefined
           ? this.#call(0, value, attempt, run)
           : capture.current.run(attempt, async () => await this.#call(0, value, attempt, run)));
+        run.journal?.checkAwaited();
       } finally {
         if (run.journal !== undefined) {
           await run.journal.close(); // Its verdict replaces the handler's own end.

@@ -25,7 +25,7 @@ export type {
   WatchOptions,
 } from "./call-options.js";
 export { captureConsole, logStream } from "./capture.js";
-export { Client, TaskHandle } from "./client.js";
+export { Client } from "./client.js";
 export { EndpointError } from "./endpoint.js";
 export {
   Cancel,
@@ -105,6 +105,7 @@ export {
   TaskStatus,
 } from "./spec.js";
 export type { ReceiveOptions, StepOptions, SubtaskOptions, Wait } from "./steps.js";
+export { TaskHandle } from "./task-handle.js";
 export { VERSION } from "./version.js";
 export type {
   AttemptRecord,

@@ -35,6 +35,10 @@ export class Journal {
   readonly #entries = new Map<string, JournalEntry>();
   readonly #used = new Set<string>();
   readonly #running = new Set<string>();
+  /** Names of sleeps and receives that were made and not awaited yet. */
+  readonly #unawaited = new Set<string>();
+  /** The same for subtasks, which may be collected across steps for one `all`. */
+  readonly #unawaitedSubtasks = new Set<string>();
   #onIdle: (() => void) | undefined;
   #isClosed = false;
   #open: Suspension | undefined;
@@ -140,11 +144,12 @@ export class Journal {
   /** See `Attempt.step`. */
   async step(name: string, work: () => unknown, as?: Parser<unknown>): Promise<unknown> {
     const entry = this.#claim("step", name);
+    this.#checkAwaited(`step '${name}'`);
     if (typeof work !== "function") {
       this.fail(`step '${name}': pass a function, not its result`);
     }
     if (entry?.state === EntryState.FAILED) {
-      throw new StepFailedError(entry.message, name);
+      throw this.#stepFailed(entry.message, name);
     }
     if (entry !== undefined) {
       return this.decode(entry, as);
@@ -179,7 +184,7 @@ export class Journal {
       this.#throwIfStopped();
       const failure = cleanMessage(textOf(end) + describeCauses(end)) || "failed";
       await this.#record({ lease, name, output: new Uint8Array(0), contentType: "", failure });
-      throw new StepFailedError(failure, name);
+      throw this.#stepFailed(failure, name);
     }
     const { contentType, payload } = this.orFail(`step '${name}': result not encodable`, () =>
       encodeOutput(this.#host.codec, value),
@@ -211,6 +216,27 @@ export class Journal {
     }
   }
 
+  /** Notes a new wait. One that is never awaited would silently be skipped. */
+  expect({ name, what }: JournalWait): void {
+    (what?.$case === "subtask" ? this.#unawaitedSubtasks : this.#unawaited).add(name);
+  }
+
+  /** Fails the task if a wait was never awaited; for a handler that has returned. */
+  checkAwaited(): void {
+    this.#checkAwaited("the handler returned", [...this.#unawaited, ...this.#unawaitedSubtasks]);
+  }
+
+  #checkAwaited(event: string, [name]: Iterable<string> = this.#unawaited): void {
+    if (name !== undefined) {
+      this.fail(`wait '${name}' was never awaited before ${event}: await it where it is made`);
+    }
+  }
+
+  #stepFailed(message: string, name: string): StepFailedError {
+    this.#unawaitedSubtasks.clear(); // The handler has a reason to leave their `all` out.
+    return new StepFailedError(message, name);
+  }
+
   /** Returns each wait with its entry if all are over; else suspends the attempt. */
   async wait<T extends { readonly message: JournalWait }>(
     wanted: readonly T[],
@@ -219,6 +245,8 @@ export class Journal {
     const waits: JournalWait[] = [];
     for (const wait of wanted) {
       const entry = this.#claim("wait", wait.message.name);
+      this.#unawaited.delete(wait.message.name);
+      this.#unawaitedSubtasks.delete(wait.message.name);
       if (entry === undefined) {
         waits.push(wait.message);
       } else if (isOfKind(entry, wait.message)) {
@@ -239,6 +267,7 @@ export class Journal {
     this.#open = { type: "suspended", waits, size };
     // Calls in the same Promise.all or race get to fail, instead of silently running in sequence.
     await nextTurn();
+    this.#checkAwaited(`wait '${waits[0].name}'`);
     this.suspend(this.#open);
   }
 

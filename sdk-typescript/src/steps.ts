@@ -37,7 +37,7 @@ export interface SubtaskOptions<T> extends StepOptions<T>, Omit<TaskOptions, "ke
   readonly name?: string | undefined;
 }
 
-/** A sleep, receive or subtask. Does nothing until it is awaited or passed to `Attempt.all`. */
+/** A sleep, receive or subtask. It must be awaited or passed to `Attempt.all`, and begins then. */
 export interface Wait<T> extends Promise<T> {
   readonly name: string;
 }
@@ -57,6 +57,7 @@ class LazyWait<T> implements Wait<T> {
   ) {
     this.#journal = journal;
     this.#as = as;
+    journal.expect(message);
   }
 
   get name(): string {

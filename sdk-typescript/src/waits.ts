@@ -8,10 +8,13 @@
  * allows.
  */
 
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
+import { WAIT_OPTIONS, type WaitOptions } from "./call-options.js";
 import { BackoffSeries, type Caller, cronoqErrorOf } from "./calls.js";
-import { monotonicMs } from "./clock.js";
+import { clamped, monotonicMs } from "./clock.js";
 import { readResult } from "./convert.js";
-import { type CronoqError, DeadlineError, UnsupportedError } from "./errors.js";
+import { type CronoqError, DeadlineError, UnsupportedError, WaitTimeoutError } from "./errors.js";
+import { checkFields } from "./fields.js";
 import { type TaskResults, TasksService } from "./gen/cronoq/v1/tasks.js";
 import { statusError } from "./status.js";
 import { TEST_CLOCKS } from "./test-clock.js";
@@ -379,4 +382,32 @@ function newWaiter(): Waiter {
   // Whoever waits hears of it; who has gone does not want to.
   promise.catch(() => undefined);
   return { promise, resolve, reject };
+}
+
+/** Does some work that listens to a signal, at most for so long. */
+export async function bounded<T>(
+  what: string,
+  options: WaitOptions,
+  work: (signal: AbortSignal | undefined) => Promise<T>,
+): Promise<T> {
+  checkFields(options, WAIT_OPTIONS);
+  const { signal, timeoutMs } = options;
+  signal?.throwIfAborted();
+  if (timeoutMs === undefined) {
+    return await work(signal);
+  }
+  const ending = new AbortController();
+  const onAbort = (): void => {
+    ending.abort(signal?.reason);
+  };
+  const timer = setTimeout(() => {
+    ending.abort(new WaitTimeoutError(what));
+  }, clamped(timeoutMs));
+  addAbortCallback(signal, onAbort);
+  try {
+    return await work(ending.signal);
+  } finally {
+    clearTimeout(timer);
+    removeAbortCallback(signal, onAbort);
+  }
 }

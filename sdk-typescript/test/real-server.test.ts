@@ -88,10 +88,12 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
       }
       assert.match(lines.join("|"), /^info got it\|error .*enough\n.*thread-handler[^|]*$/);
       const { entries } = await client.detail(task);
-      assert.deepEqual(
-        entries.map(({ kind, name, state }) => `${kind} ${name} ${state}`).sort(),
-        ["receive go done", "signal go done", "step count done", "step large done"],
-      );
+      assert.deepEqual(entries.map(({ kind, name, state }) => `${kind} ${name} ${state}`).sort(), [
+        "receive go done",
+        "signal go done",
+        "step count done",
+        "step large done",
+      ]);
     });
   });
 

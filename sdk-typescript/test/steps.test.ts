@@ -71,7 +71,7 @@ describe("steps", () => {
         _: unknown,
         call: (span: Span) => unknown,
       ) => {
-        const label = String(options.attributes?.["cronoq.step"] ?? name);
+        const label = (options.attributes?.["cronoq.step"] ?? name) as string;
         return call(
           new Proxy({} as Span, {
             get: (_span, method) => () => heard.push(`${label} ${String(method)}`),
@@ -90,16 +90,25 @@ describe("steps", () => {
 });
 
 describe("waits", () => {
-  it("do nothing until awaited, and may be awaited twice", async () => {
+  it("may be awaited twice", async () => {
     const outcome = await play(
       async (attempt) => {
-        void attempt.sleep("unused", 1);
         const wait = attempt.receive("go");
         return [await wait, await wait];
       },
       { waits: { go: 7 } },
     );
     assert.deepEqual(outcome.value(), [7, 7]);
+  });
+
+  it("for subtasks may be collected across steps, of which one may fail", async () => {
+    const handler = async (attempt: Attempt): Promise<unknown> => {
+      const first = attempt.subtask("a");
+      const isPacked = await attempt.step("pack", () => true).catch(() => false);
+      return isPacked && (await attempt.all([first, attempt.subtask("b")]));
+    };
+    assert.deepEqual((await play(handler)).waitingFor, ["a", "b"]);
+    assert.equal((await play(handler, { steps: { pack: new Error() } })).value(), false);
   });
 
   it("throw the errors that a test gives", async () => {
@@ -119,8 +128,17 @@ describe("waits", () => {
 
   const misuses: [RegExp, (attempt: Attempt) => unknown][] = [
     [/one wait at a time/, (a) => Promise.race([a.receive("go"), a.sleep("nap", 1)])],
-    [/beside wait|while step/, (a) => Promise.all([a.receive("go"), a.step("a", () => 1)])],
+    [/never awaited before step/, (a) => Promise.all([a.receive("go"), a.step("a", () => 1)])],
     [/takes an array/, (a) => a.all([a.step("a", () => 1) as never])],
+    [/'go' was never awaited/, (a) => void a.receive("go")],
+    [
+      /never awaited before wait/,
+      (a) => {
+        void a.sleep("nap", 1);
+        return a.subtask("ship");
+      },
+    ],
+    [/'ship' was never awaited/, (a) => void a.subtask("ship")],
     [/pass a function/, (a) => a.step("a", Promise.resolve() as never)],
     [/NaN is not a number of milliseconds/, (a) => a.sleep("nap", NaN)],
     [/did you mean timeoutMs/, (a) => a.receive("go", { timeout: 1 } as never)],

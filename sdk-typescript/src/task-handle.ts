@@ -1,0 +1,43 @@
+/** What a submit returns. */
+
+import type { CallOptions, ResultOptions, WaitOptions } from "./call-options.js";
+import type { Client } from "./client.js";
+import type { HasId } from "./spec.js";
+import type { TaskResult } from "./views.js";
+
+/** A submitted task. */
+export class TaskHandle implements HasId {
+  readonly #client: Client;
+
+  /** Made by `Client.submit` and its like. */
+  constructor(
+    client: Client,
+    readonly id: bigint,
+    /** Its key, empty if it has none. */
+    readonly key: string,
+    /** True if the key was known and this submission changed nothing. */
+    readonly duplicate: boolean,
+  ) {
+    this.#client = client;
+  }
+
+  /** Waits for success and returns the decoded output; see `Client.result`. */
+  result<T = unknown>(options: ResultOptions<T> = {}): Promise<T> {
+    return this.#client.result(this.id, options);
+  }
+
+  /** Waits until the task has ended, however; see `Client.wait`. */
+  wait(options: WaitOptions = {}): Promise<TaskResult> {
+    return this.#client.wait(this.id, options);
+  }
+
+  /** Cancels the task; true if it is cancelled now. */
+  cancel(options: CallOptions = {}): Promise<boolean> {
+    return this.#client.cancel(this.id, options);
+  }
+
+  /** For `JSON.stringify`, with the id in decimal. A client takes this form in place of a handle. */
+  toJSON(): { id: string; key: string; duplicate: boolean } {
+    return { id: String(this.id), key: this.key, duplicate: this.duplicate };
+  }
+}
