@@ -218,6 +218,8 @@ async def test_a_task_with_as_many_tags_as_may_be_is_told_by_every_server(
     trigger = admin_pb2.TriggerRecurringRequest(name="full")
     task_id = (await cluster.edges["cpu"].admin.TriggerRecurring(trigger)).task_id
     told = [await edge.tasks.Describe(get(by_id(task_id))) for edge in cluster.edges.values()]
+    for detail in told:
+        detail.ClearField("queue")  # it has waited longer with each call
     assert told == [told[0]] * len(told)
     assert len(told[0].spec.tags) > 32
 
