@@ -113,6 +113,8 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
     )
     if old is not None:
         stored = _carry_over(old.stored, stored)
+    elif (removal := ScheduleRemoved(spec.name)) in unit.others:  # removed earlier in this step
+        unit.others.remove(removal)
     _save(unit, Schedule(stored, event.calendar))
     unit.reply(event.call, Done(True))
 
@@ -138,8 +140,6 @@ def _save(unit: UnitOfWork, schedule: Schedule) -> None:
     name = schedule.stored.spec.name
     unit.state.schedules[name] = schedule
     unit.saved[name] = schedule
-    # One removed in this step and put again is there.
-    unit.others = [each for each in unit.others if each != ScheduleRemoved(name)]
     arm(unit.state, schedule)
 
 
