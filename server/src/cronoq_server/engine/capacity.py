@@ -158,7 +158,12 @@ def prune(unit: UnitOfWork, event: Prune) -> None:
     All but those that it could not forget since a live task depends on them: a later leader has
     to find them as well.
     """
-    unit.others.append(TasksPruned(event.before, event.limit, tuple(unit.state.spared)))
+    state = unit.state
+    # `spared` lacks an old parent whose retention began anew when an earlier child ended.
+    ended = state.pinned.keys() & state.finished.keys()
+    old = {parent for parent in ended if state.finished[parent].finished_at < event.before}
+    keep = tuple(sorted(old.union(state.spared)))
+    unit.others.append(TasksPruned(event.before, event.limit, keep))
     unit.reply(event.call, Done(True))
 
 

@@ -17,8 +17,8 @@ from typing import Any, Final, TypeAlias, TypeVar, get_args
 from msgspec.structs import replace
 
 from cronoq_server.engine.engine import Engine
-from cronoq_server.engine.events import Bulk, Delete, Event, Redrive
-from cronoq_server.engine.model import BulkAction, TaskRef
+from cronoq_server.engine.events import Bulk, Delete, Event, Prune, Redrive
+from cronoq_server.engine.model import BulkAction, Instant, TaskRef
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.queries import within
 from cronoq_server.engine.redrive import REDRIVABLE
@@ -59,6 +59,7 @@ class Lookups:
         self._names: set[TaskRef] = set()
         self._query: asyncio.Task[Found] | None = None
         self._pages: dict[asyncio.Task[Page], Bulk] = {}
+        self._pruned_before: Instant | None = None  # of a prune that overtook a held event
 
     def __len__(self) -> int:
         """How many events are held back."""
@@ -75,6 +76,8 @@ class Lookups:
         Returns:
             What may enter the engine now.
         """
+        if not len(self):
+            self._pruned_before = None
         entering = self._answered() if self._asked or self._pages else []
         for event in events:
             if self._is_held(event):
@@ -82,6 +85,8 @@ class Lookups:
                 self._held.append((made if type(event) in AFTER_COMMIT else 0, event))
             else:
                 entering.append(event)
+                if type(event) is Prune:
+                    self._pruned_before = event.before
         if self._held:
             self._ask(durable)
         return entering
@@ -182,6 +187,7 @@ class Lookups:
                 if names.issuperset((*ids, *keys)):
                     mine = {name: found[name] for name in (*ids, *keys) if name in found}
                     if type(event) is Redrive:
+                        mine = {name: t for name, t in mine.items() if self._is_retained(t)}
                         mine = _with_parents(mine, found)
                     entering += self._released(replace(event, found=mine))
                 else:
@@ -190,9 +196,16 @@ class Lookups:
         for task in [task for task in self._pages if task.done()]:
             bulk = self._pages.pop(task)
             tasks, following, parents = task.result()
+            if bulk.action is not BulkAction.DELETE:
+                tasks = list(filter(self._is_retained, tasks))
             page = replace(bulk, found=tuple(tasks), found_next=following, parents=parents)
             entering += self._released(page)
         return entering
+
+    def _is_retained(self, task: StoredTask) -> bool:
+        """False if it may have been pruned since it was read: a store would reject its redrive."""
+        before = self._pruned_before
+        return before is None or task.change is None or task.change.at >= before
 
     def _released(self, event: Any) -> list[Event]:
         """The event on its way into the engine, unless its caller has gone."""
