@@ -50,8 +50,8 @@ LOOKED_AT_MAX = 10_000
 _PLAIN_WORDS = {f"label {JOURNAL_LABEL}": f"a worker that reads journals ({JOURNAL_LABEL})"}
 
 
-def task_view(state: State, task: Task) -> TaskView:
-    """A live task."""
+def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) -> TaskView:
+    """A live task; `lacks` is its `waiting_for`, if the caller knows that."""
     return TaskView(
         task.id,
         task.spec,
@@ -65,7 +65,7 @@ def task_view(state: State, task: Task) -> TaskView:
         False,
         task.due_at if task.status == Status.SCHEDULED else task.retry_at,
         task.progress,
-        waiting_for(state, task),
+        waiting_for(state, task) if lacks is None else lacks,
         state.journal_rows(task.id),
         worker=state.sessions[task.session].name if task.status == Status.RUNNING else "",
     )
@@ -331,8 +331,16 @@ def live_page(
     """The live tasks of a page, in id order from the cursor on."""
     finished = not wanted.statuses or any(s >= FIRST_TERMINAL for s in wanted.statuses)
     found, following = scan(state, wanted, after, limit, newest_first)
-    views = tuple(task_view(state, task) for task in found)
-    return PartPage(views, following, wanted, after, limit, newest_first, finished)
+    views = []
+    known: dict[object, tuple[str, ...]] = {}  # ready tasks that ask alike lack the same
+    for task in found:
+        if task.status != Status.READY or task.spec.tenant or task.refusals or task.held:
+            views.append(task_view(state, task))
+            continue
+        if task.demand not in known:
+            known[task.demand] = waiting_for(state, task)
+        views.append(task_view(state, task, known[task.demand]))
+    return PartPage(tuple(views), following, wanted, after, limit, newest_first, finished)
 
 
 def scan(

@@ -7,6 +7,7 @@ their form. Fields that the JSON struct does not have are left out.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from operator import itemgetter
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -20,6 +21,8 @@ from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.sharding.answers import read_status
 
 T = TypeVar("T")
+
+_as_list: Final = itemgetter(slice(None))  # several times quicker than iterating a repeated field
 
 
 def converter(
@@ -59,7 +62,7 @@ def _usual(name: str, default: object) -> Callable[[Any], Any] | None:
         return str
     if isinstance(default, str | bytes | int | float):
         return None
-    return _sorted_dict if hasattr(default, "items") else list
+    return _sorted_dict if hasattr(default, "items") else _as_list
 
 
 def _sorted_dict(entries: Any) -> dict[str, Any]:

@@ -98,10 +98,12 @@ def _fill_marks(target: task_pb2.TaskInfo, view: TaskView) -> None:
         target.tags[name] = value
         if name == SCHEDULE_TAG:
             target.schedule = value
-    fill_pairs(target.labels, spec.labels)
+    if spec.labels:
+        fill_pairs(target.labels, spec.labels)
     if view.progress is not None:
         fill_progress(target.progress, view.progress)
-    target.waiting_for.extend(view.waiting_for)
+    if view.waiting_for:
+        target.waiting_for.extend(view.waiting_for)
 
 
 def fill_result(target: task_pb2.TaskResult, result: Result, *, with_output: bool = True) -> None:
