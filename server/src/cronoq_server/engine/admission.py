@@ -27,6 +27,7 @@ from cronoq_server.engine.overflow import queue_full, shed_for
 from cronoq_server.engine.policies import effective_retry
 from cronoq_server.engine.readiness import settle
 from cronoq_server.engine.records import Pool, Task, TimerKind, Total
+from cronoq_server.engine.runs import admit_like, outside_runs
 from cronoq_server.engine.starts import (
     Stretch,
     book_all,
@@ -63,11 +64,21 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     duplicates: list[int] = []
     refusals: list[tuple[int, Refusal]] = []
     valid_resources: tuple[tuple[str, int], ...] = ()
-    for index, spec in enumerate(event.specs):
+    model: Task | None = None
+
+    def take_run(start: int) -> int:
+        run = [] if model is None else admit_like(unit, model, event.specs, start, event.found)
+        ids.extend(run)
+        return len(run)
+
+    for index in outside_runs(len(event.specs), take_run, first=1):
+        spec = event.specs[index]
         if _is_simple(unit.state, spec, event.found, valid_resources):
             valid_resources = spec.resources
-            ids.append(_admit_simple(unit, spec))
+            model = _admit_simple(unit, spec)
+            ids.append(model.id)
             continue
+        model = None
         outcome = _enter(unit, [spec], event)
         if isinstance(outcome, Pool):
             outcome = queue_full(outcome)
@@ -102,10 +113,10 @@ def _is_simple(
     )
 
 
-def _admit_simple(unit: UnitOfWork, spec: TaskSpec) -> int:
+def _admit_simple(unit: UnitOfWork, spec: TaskSpec) -> Task:
     task = new_task(unit, unit.state.ids.take(), spec)
     settle(unit, task)
-    return task.id
+    return task
 
 
 def _admit_together(
@@ -114,7 +125,7 @@ def _admit_together(
     """All or none; a `Pool` means that it is full and that the call may wait for room."""
     specs = event.specs
     if len(specs) == 1 and _is_simple(unit.state, specs[0], event.found):
-        return Admitted([_admit_simple(unit, specs[0])])
+        return Admitted([_admit_simple(unit, specs[0]).id])
     outcome = _enter(unit, specs, event, was_parked)
     if isinstance(outcome, Pool) and outcome.settings.overflow != Overflow.WAIT:
         return queue_full(outcome)

@@ -2,8 +2,8 @@
 
 Rules a change must keep:
 
-1. An attempt ends once, through `end_attempt`, which gives slot and resources back; whatever comes
-   for its lease later is stale: ignored, counted, never an error.
+1. An attempt ends once, through `end_attempt` or in a run, which gives slot and resources back;
+   whatever comes for its lease later is stale: ignored, counted, never an error.
 2. A lease's clocks start when its dispatch has been released, not when it was decided.
 3. A handler that was told to stop keeps its slot and permits until it has ended (`aborted`);
    protocol 3 can't report that, so there they are free at once.
@@ -67,9 +67,9 @@ def dispatch(unit: UnitOfWork) -> None:
     started = cast("list[tuple[Task, int]]", state.placement.run(unit.now.mono))
     if not started:
         return
-    _count_starts(unit, started)
+    by_pool: defaultdict[str, list[Task]] = defaultdict(list)
     sessions, lease, wall, mono = state.sessions, state.lease, unit.now.wall, unit.now.mono
-    pools, transition, changed = state.pools, unit.transition, unit.changed
+    pools, changed = state.pools, unit.changed
     dispatches, attempts, journals = unit.dispatches, unit.attempts, state.journals
     for task, number in started:
         if task.same_attempt:
@@ -92,10 +92,10 @@ def dispatch(unit: UnitOfWork) -> None:
         task.started_at = wall
         task.retry_at = None
         task.message = ""
-        transition(task, _STARTED)
         changed[task.id] = task
         spec = task.spec
         pool = pools[spec.pool]
+        by_pool[spec.pool].append(task)
         waited = mono - task.since
         journal_rows = 0
         if journals and (journal := journals.get(task.id)) and journal.used:
@@ -123,13 +123,16 @@ def dispatch(unit: UnitOfWork) -> None:
             offers.append(offer)
     state.lease = lease
     state.totals[Total.DISPATCHED] += len(started)
+    _count_starts(unit, by_pool)
+    if len(by_pool) == 1:
+        unit.transition_all(by_pool.popitem()[1], _STARTED)
+    else:
+        for task, _ in started:
+            unit.transition(task, _STARTED)
 
 
-def _count_starts(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
+def _count_starts(unit: UnitOfWork, by_pool: dict[str, list[Task]]) -> None:
     """Counts per pool the dispatches, their waits, and how many came in the order of scores."""
-    by_pool: defaultdict[str, list[Task]] = defaultdict(list)
-    for task, _ in started:
-        by_pool[task.spec.pool].append(task)
     mono = unit.now.mono
     for name, tasks in by_pool.items():
         in_order = len(tasks)
@@ -237,7 +240,7 @@ def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
 
 
 def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
-    """The one way out of a lease: slot, resources and clocks go back."""
+    """The way out of a lease: slot, resources and clocks go back."""
     state = unit.state
     task = attempt.task
     del session.leases[attempt.lease]

@@ -1,8 +1,9 @@
 """How a task ends, and what its end means to others.
 
-`finish` is the only way out for a live task: it leaves every index, tells those who wait, decides
+`finish` is the way out for a live task: it leaves every index, tells those who wait, decides
 its children's fate, and stays behind as a slim entry. The cascade of skipped children runs over a
 list, not by recursion: chains may be as long as memory allows.
+Successes that concern no other task take a shorter way to the same end (`runs`).
 """
 
 from __future__ import annotations

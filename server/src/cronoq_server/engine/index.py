@@ -46,6 +46,19 @@ class IdIndex:
         else:
             self._begin(len(blocks), [task_id])
 
+    def add_all(self, ids: list[int]) -> None:
+        """`add` for ids in rising order."""
+        done = 0
+        while done < len(ids):
+            self.add(ids[done])
+            done += 1
+            block = self._blocks[-1]
+            if block[-1] == ids[done - 1]:
+                fitting = ids[done : done + max(0, self._block_max - len(block))]
+                block += fitting
+                self._live += len(fitting)
+                done += len(fitting)
+
     def _begin(self, at: int, ids: list[int]) -> None:
         self._blocks.insert(at, ids)
         self._firsts.insert(at, ids[0])
@@ -74,6 +87,19 @@ class IdIndex:
         self._dead[at] += 1
         if self._dead[at] * 2 > len(self._blocks[at]):
             self._rebuild(at)
+        return self._live
+
+    def all_left(self, ids: list[int]) -> int:
+        """`left` for ids in rising order."""
+        end = len(ids)
+        self._live -= end
+        while end:
+            at = bisect_right(self._firsts, ids[end - 1]) - 1
+            start = bisect_left(ids, self._firsts[at], hi=end)
+            self._dead[at] += end - start
+            if self._dead[at] * 2 > len(self._blocks[at]):
+                self._rebuild(at)
+            end = start
         return self._live
 
     def _rebuild(self, at: int) -> None:
@@ -139,6 +165,19 @@ class Postings:
         for fact in _facts(spec):
             if not lists[fact].left(task_id):
                 del lists[fact]
+
+    def add_all(self, ids: list[int], spec: TaskSpec) -> None:
+        """`add` for like tasks, in rising order."""
+        for fact in _facts(spec):
+            if fact not in self._lists:
+                self._lists[fact] = IdIndex(self._living)
+            self._lists[fact].add_all(ids)
+
+    def all_left(self, ids: list[int], spec: TaskSpec) -> None:
+        """`left` for like tasks, in rising order."""
+        for fact in _facts(spec):
+            if not self._lists[fact].all_left(ids):
+                del self._lists[fact]
 
     def narrowest(self, wanted: TaskFilter) -> IdIndex | None:
         """The shortest list that holds all that a filter lets through; None = there is no list.

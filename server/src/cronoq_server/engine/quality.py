@@ -63,6 +63,11 @@ class Histogram:
         self._counts[bisect_left(self._bounds, value)] += times
         self._total += value * times
 
+    def count_all(self, values: list[int]) -> None:
+        """Adds values, of which neighbours are often equal."""
+        for value, equal in groupby(values):
+            self.count(value, len(list(equal)))
+
     def spread(self) -> Spread:
         """All that has been counted."""
         return Spread(self._bounds, tuple(self._counts), self._total)
@@ -118,8 +123,7 @@ class Quality:
     def count_waits(self, waits: list[Duration]) -> None:
         """Adds dispatches that came so long after their tasks were ready."""
         self.waits.extend(waits)
-        for wait, equal in groupby(waits):
-            self.waited.count(wait, len(list(equal)))
+        self.waited.count_all(waits)
 
     def wait_quantiles(self) -> tuple[float, float, float]:
         """Median, 90th and 99th percentile of the waits, in seconds; 0 without any."""

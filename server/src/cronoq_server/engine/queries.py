@@ -133,6 +133,9 @@ def wait(unit: UnitOfWork, event: Wait) -> None:
     unknown: list[TaskRef] = []
     named: tuple[TaskRef, ...] = (*event.ids, *event.keys)
     for target in dict.fromkeys(named):
+        if event.scope is None and type(target) is int and target in state.tasks:
+            live[target] = None
+            continue
         found = state.resolve(target, event.scope)
         if isinstance(found, Task):
             live[found.id] = None

@@ -48,6 +48,13 @@ def became_ready(unit: UnitOfWork, task: Task, since: int) -> None:
     unit.newly_ready.append(task)
 
 
+def all_became_ready(unit: UnitOfWork, tasks: list[Task]) -> None:
+    """`became_ready` for new tasks of one pool, each with its `since` set."""
+    unit.state.pools[tasks[0].spec.pool].arrived += len(tasks)
+    unit.transition_all(tasks, _BECAME_READY)
+    unit.newly_ready += tasks
+
+
 def settle_unblocked(unit: UnitOfWork) -> None:
     """Moves on the tasks whose last edge was satisfied in this step."""
     for task in unit.unblocked:
@@ -68,12 +75,22 @@ def line_up(unit: UnitOfWork) -> None:
     mono = unit.now.mono
     to_mono = mono - unit.now.wall
     pools, placement = unit.state.pools, unit.state.placement
-    push = placement.push
+    last: Task | None = None  # was pushed; `run` has the like tasks that follow it
+    run: list[Task] = []
     for task in ready:
         if task.status != _READY:
             continue
         spec = task.spec
         expected = spec.duration_hint
+        is_plain = expected is None and task.deadline_at is None and not task.refusals
+        if is_plain and last is not None and task.demand is last.demand:
+            task.expected = last.expected
+            run.append(task)
+            continue
+        if run:
+            placement.push_run(run, mono, run[0].expected)
+            run = []
+        last = task if is_plain else None
         if expected is None:
             pool = pools[spec.pool]
             expected = pool.means.get(spec.kind, pool.settings.default_duration)
@@ -83,7 +100,9 @@ def line_up(unit: UnitOfWork) -> None:
         if task.refusals:
             placement.push_back(task, mono, latest, expected, task.avoids(mono))
         else:
-            push(task, mono, latest, expected)
+            placement.push(task, mono, latest, expected)
+    if run:
+        placement.push_run(run, mono, run[0].expected)
     ready.clear()
 
 

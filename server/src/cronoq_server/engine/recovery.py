@@ -8,6 +8,7 @@ changes is part of its step's mutations, and committed before anything is served
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 
 from cronoq_server.engine.admission import arm_instants, derive_instants, drop_past
@@ -23,8 +24,9 @@ from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredTask
 from cronoq_server.engine.policies import effective_retry, remaining
-from cronoq_server.engine.readiness import became_ready, settle
+from cronoq_server.engine.readiness import all_became_ready, became_ready, settle
 from cronoq_server.engine.records import Finished, Task, TimerKind
+from cronoq_server.engine.runs import is_plain, outside_runs, recover_like
 from cronoq_server.engine.schedules import restore_schedules
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
@@ -53,7 +55,14 @@ class Restoration:
     def take(self, chunk: RecoveredChunk) -> None:
         """Builds the tables from one piece."""
         state, changes = self._state, self._changes
-        for stored in chunk.live:
+
+        def take_run(start: int) -> int:
+            run = recover_like(state, self._live[-1], chunk.live, start)
+            self._live += run
+            return len(run)
+
+        for index in outside_runs(len(chunk.live), take_run, first=1):
+            stored = chunk.live[index]
             self._live.append(_live_task(state, stored))
             if stored.spec.starter and not self._live[-1].put_back:
                 self._subtasks.append(stored.task_id)
@@ -93,12 +102,22 @@ class Restoration:
                     unsatisfiable[task.id] = unsatisfiable_reason
         # Whoever waits for a parent stands there before the first parent ends.
         started: list[tuple[Task, StatusChanged]] = []
+        ready: defaultdict[str, list[Task]] = defaultdict(list)
+        wall, mono = unit.now.wall, unit.now.mono
+        created_at, since = wall, mono
         for task in live:
             change = last(task.id)
-            if change is not None and _has_started(change):
+            if change is None and is_plain(task) and task.created_at <= wall:
+                if task.created_at != created_at:  # those submitted together share one int
+                    created_at, since = task.created_at, mono - (wall - task.created_at)
+                task.since = since
+                ready[task.spec.pool].append(task)
+            elif change is not None and _has_started(change):
                 started.append((task, change))
             else:
                 _place(unit, task, change, task.id in unsatisfiable, self._put_back)
+        for tasks in ready.values():
+            all_became_ready(unit, tasks)
         for task, change in started:
             _go_on(unit, task, change)
         for task_id, unsatisfiable_reason in unsatisfiable.items():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from cronoq_server.engine.aborted import handler_ended
 from cronoq_server.engine.attempts import end_attempt, fail_retryable, give_back, record_attempt
 from cronoq_server.engine.ending import finish
@@ -29,6 +31,7 @@ from cronoq_server.engine.records import (
     TimerKind,
     Total,
 )
+from cronoq_server.engine.runs import complete, outside_runs
 from cronoq_server.engine.suspension import recorded, refuse_record, suspended
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
@@ -55,7 +58,8 @@ def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
         unit.receipts[session.number] = session
     session.unresponsive = False
     leases = session.leases
-    for report in event.reports:
+    for index in outside_runs(len(event.reports), partial(complete, unit, session, event.reports)):
+        report = event.reports[index]
         attempt = leases.get(report.lease)
         if attempt is None:
             _stale(unit, session, report)

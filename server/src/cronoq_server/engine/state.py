@@ -183,6 +183,22 @@ class State:
                 task.schedule = value
                 self.occurrences.setdefault(value, {})[task.id] = None
 
+    def adopt_run(self, run: list[Task]) -> None:
+        """`adopt` for copies of an adopted task, which share its demand."""
+        spec = run[0].spec
+        self.placement.share(run[0].demand, len(run))
+        if self.pools[spec.pool].by_class:
+            for task in run:
+                self.adopt(task)
+            return
+        for task in run:
+            self.tasks[task.id] = task
+            if task.spec.key:
+                self.keys[task.spec.key] = task.id
+        task_ids = sorted([task.id for task in run])
+        self.index.add_all(task_ids)
+        self.postings.add_all(task_ids, spec)
+
     def unbook(self, task: Task) -> None:
         """Gives back the stretch booked for a task's fixed start."""
         assert task.booked is not None
@@ -204,6 +220,20 @@ class State:
             if not alive:
                 del self.occurrences[task.schedule]
         self.placement.release(task.demand)
+
+    def retire_run(self, run: list[Task]) -> None:
+        """`retire` for tasks of no schedule with the same demand, tenant and tags."""
+        spec = run[0].spec
+        if self.pools[spec.pool].by_class:
+            for task in run:
+                self.retire(task)
+            return
+        task_ids = sorted([task.id for task in run])
+        for task_id in task_ids:
+            del self.tasks[task_id]
+        self.index.all_left(task_ids)
+        self.postings.all_left(task_ids, spec)
+        self.placement.release(run[0].demand, len(run))
 
     def demand(self, spec: TaskSpec, labels: tuple[str, ...] = ()) -> Demand:
         """What a spec asks of its pool's slots and of resources, shared by all that ask alike."""

@@ -150,6 +150,30 @@ class UnitOfWork:
         if state.watches:
             self.publish(task)
 
+    def transition_all(self, tasks: list[Task], cause: Cause) -> None:
+        """`transition` for tasks of one pool and status."""
+        before, state = tasks[0].status, self.state
+        pool = state.pools[tasks[0].spec.pool]
+        if state.watches or pool.by_class:
+            for task in tasks:
+                self.transition(task, cause)
+            return
+        after = next_status(before, cause)
+        change = _PENDING[after] - _PENDING[before]
+        for task in tasks:
+            assert task.status == before, task.id
+            task.status = after
+            if change:
+                pool.pending_by_class[task.priority] += change
+            if task.spec.tenant:
+                pool.tenants.moved(task.spec.tenant, before, after)
+        pool.counts[before] -= len(tasks)
+        pool.counts[after] += len(tasks)
+        pool.pending += change * len(tasks)
+        state.pending += change * len(tasks)
+        if change < 0:
+            self.room_made = True
+
     def publish(self, task: Task) -> None:
         """Tells watchers how the task stands now."""
         spec = task.spec

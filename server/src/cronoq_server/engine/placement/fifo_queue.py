@@ -78,6 +78,22 @@ class FifoQueue:
         if self.masked:
             self._mark(index, (task.p_via or task.demand).gate.bit)
 
+    def push_run(self, run: list[WaitingTask]) -> None:
+        """Adds tasks that are in order and stand behind one gate."""
+        if place_of(run[0]) < (self._last, self._last_id):
+            for task in run:
+                self.push(task)
+            return
+        self._last, self._last_id = place_of(run[-1])
+        start = len(self.tasks)
+        self.tasks += run
+        self.live += len(run)
+        for at, task in enumerate(run, self.base + start):
+            self._put(task, at)
+        if self.masked:
+            for index in range(start & ~31, len(self.tasks), 32):
+                self._mark(index, self.bit_of(run[0]))
+
     def remove(self, task: WaitingTask) -> None:
         """Takes a task out; its `p_at` becomes `OUT`."""
         at = task.p_at

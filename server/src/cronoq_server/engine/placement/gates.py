@@ -173,9 +173,9 @@ class Gates:
             key = (*demand.key[:4], (excluding[-1],))
         return self.find(key)
 
-    def release(self, demand: Demand) -> None:
-        """Gives back one use of a demand."""
-        demand.refs -= 1
+    def release(self, demand: Demand, uses: int = 1) -> None:
+        """Gives back uses of a demand."""
+        demand.refs -= uses
         assert demand.refs >= 0, demand.key
         if not demand.refs:
             self._idle += 1

@@ -29,6 +29,8 @@ from cronoq_server.engine.placement.worker_index import Session
 
 __all__ = ["Demand", "Placement", "PoolRules", "WaitingTask"]
 
+_RUN_MIN = 4
+
 
 class Placement:
     """The waiting tasks, the free slots, and who gets what."""
@@ -106,9 +108,14 @@ class Placement:
             pool.remask()
         return demand
 
-    def release(self, demand: Demand) -> None:
+    def share(self, demand: Demand, uses: int) -> None:
+        """Adds uses of a demand that is in use, as so many calls of `demand` would."""
+        assert demand.refs, demand.key
+        demand.refs += uses
+
+    def release(self, demand: Demand, uses: int = 1) -> None:
         """Gives back what `demand` returned."""
-        self._pools[demand.pool].gates.release(demand)
+        self._pools[demand.pool].gates.release(demand, uses)
 
     # Sessions
 
@@ -190,6 +197,17 @@ class Placement:
         if not pool.is_dirty:
             self._dispatcher.touch(pool)
 
+    def push_run(self, run: Sequence[WaitingTask], now: int, expected_ns: int) -> None:
+        """`push` for tasks of one demand without deadlines, in the order (since, id)."""
+        demand = run[0].demand
+        pool = self._pools[demand.pool]
+        if len(run) < _RUN_MIN or pool.fair_queues or pool.holds.by_task or demand.private:
+            for task in run:
+                self.push(task, now, None, expected_ns)
+        else:
+            pool.enter_run(run)
+            self._dispatcher.touch(pool)
+
     def push_back(
         self,
         task: WaitingTask,
@@ -258,6 +276,14 @@ class Placement:
         needs = task.demand.needs
         if needs:
             self.resources.give(needs)
+
+    def finished_run(self, run: Sequence[WaitingTask]) -> None:
+        """`finished` for tasks of one demand."""
+        for task in run:
+            assert task.p_at == STARTED, task.id
+            task.p_at = OUT
+        needs = run[0].demand.needs
+        self.resources.give(tuple((account, amount * len(run)) for account, amount in needs))
 
     def settle(self, task: WaitingTask, used_ns: int) -> None:
         """Charges the tenant of an ended attempt in a fair pool for the slot time it used."""

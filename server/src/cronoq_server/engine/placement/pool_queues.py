@@ -3,8 +3,8 @@
 `PoolQueues` is one pool as placement sees it: its sessions, its gates, a queue per class, the
 waiters per class (waiting tasks that want resources) and the slots held for fixed starts.
 
-A change must keep: `enter` is the one way into the queues and `leave` or `leave_run` the way out,
-so that counts and second thoughts (`p_via`, `p_real`) can't leak.
+A change must keep: `enter` or `enter_run` is the way into the queues and `leave` or `leave_run` the
+way out, so that counts and second thoughts (`p_via`, `p_real`) can't leak.
 """
 
 from __future__ import annotations
@@ -110,6 +110,26 @@ class PoolQueues:
             self.waiters[task.priority].push(task)
             for account, _ in demand.needs:
                 account.waiting += 1
+
+    def enter_run(self, run: Sequence[WaitingTask]) -> None:
+        """`enter` for tasks of one demand, in order; no fair share and no private account."""
+        demand = run[0].demand
+        by_class: list[list[WaitingTask]] = [[] for _ in self.queues]
+        for task in run:
+            assert task.p_at == OUT and task.p_via is None, task.id
+            by_class[task.priority].append(task)
+        for tasks, queue, waiters in zip(by_class, self.queues, self.waiters, strict=True):
+            if tasks:
+                assert isinstance(queue, TaskQueue)
+                queue.push_run(tasks)
+                if demand.needs:
+                    waiters.push_run(tasks)
+        if demand.needs:
+            self.has_waiters = True
+            demand.waiting += len(run)
+            demand.arrived += len(run)
+            for account, _ in demand.needs:
+                account.waiting += len(run)
 
     def leave(self, task: WaitingTask) -> None:
         """Takes a waiting task out of line."""
