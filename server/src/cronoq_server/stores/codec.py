@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from operator import index
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -178,7 +179,7 @@ def encode_change(change: StatusChanged) -> bytes:
             for past in history
         )
     fields = (
-        change.status,
+        index(change.status),  # an enum takes longer to encode
         change.attempt,
         change.attempts_max,
         change.at,
@@ -189,12 +190,26 @@ def encode_change(change: StatusChanged) -> bytes:
         history,
         change.has_output,
         change.put_back,
+        change.lease,
+        change.holder,
+        change.children,
     )
     if change.journal is not None:
-        return _encode((*fields, change.lease, change.holder, change.children, change.journal))
-    if change.lease or change.children:
-        return _encode((*fields, change.lease, change.holder, change.children))
-    return _encode(fields)
+        return _encode((*fields, change.journal))
+    return _encode(fields if change.lease or change.children else fields[:-3])
+
+
+def like_changes(changes: Iterable[StatusChanged]) -> list[tuple[StatusChanged, list[int]]]:
+    """Neighbours that differ only in their task, and so share a blob: the first, and all ids."""
+    runs: list[tuple[StatusChanged, list[int]]] = []
+    model = None
+    ids: list[int] = []
+    for change in changes:
+        if model is None or replace(change, task_id=model.task_id) != model:
+            model, ids = change, []
+            runs.append((model, ids))
+        ids.append(change.task_id)
+    return runs
 
 
 def encode_schedule(schedule: StoredSchedule) -> bytes:

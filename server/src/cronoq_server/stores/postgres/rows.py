@@ -25,6 +25,7 @@ from cronoq_server.stores.base import Batch, Rejected
 from cronoq_server.stores.codec import (
     encode_change,
     encode_schedule,
+    like_changes,
     signed,
     task_row,
     unsigned,
@@ -127,13 +128,14 @@ class Plan:
         ends = [c for c in changes if c.status >= FIRST_TERMINAL]
         self._died += [end.task_id for end in ends]
         position, outputs, add = self._batch.position, self.outputs, self.ends.append
-        for end in ends:
-            output = outputs.pop(end.task_id, None)
-            kind = content = None
-            if output is not None:
-                kind, content = output.content_type or None, output.output
-            blob = encode_change(end)
-            add((segment, signed(end.task_id), position, end.at, end.status, blob, kind, content))
+        for end, ids in like_changes(ends):
+            status, blob = int(end.status), encode_change(end)
+            for task_id in ids:
+                output = outputs.pop(task_id, None)
+                kind = content = None
+                if output is not None:
+                    kind, content = output.content_type or None, output.output
+                add((segment, signed(task_id), position, end.at, status, blob, kind, content))
 
     async def write(self, connection: Connection, schema: str) -> None:
         """Sends it, within the transaction that is open.

@@ -37,6 +37,7 @@ from cronoq_server.stores.base import Batch, Rejected
 from cronoq_server.stores.codec import (
     encode_change,
     encode_schedule,
+    like_changes,
     signed,
     signed_list,
     task_row,
@@ -122,35 +123,38 @@ def _write_changes(
     position: int,
 ) -> None:
     """Writes where tasks stand now; takes the outputs that it has written out of `outputs`."""
-    live: list[tuple[int, bytearray]] = []
-    ends: list[tuple[int, int, Instant, int, bytearray, str, bytearray | int]] = []
-    moved: list[int] = []
-    ended: list[int] = []
-    for task_id, change in changed.items():
-        number, blob = signed(task_id), bytearray(encode_change(change))
-        if change.status < FIRST_TERMINAL:
-            live.append((number, blob))
-            if task_id not in new:
-                moved.append(number)
-            continue
-        output = outputs.pop(task_id, None)
-        content_type, content = (
-            ("", 0) if output is None else (output.content_type, bytearray(output.output))
-        )
-        ends.append((number, position, change.at, int(change.status), blob, content_type, content))
-        if task_id not in new:
-            ended.append(number)
+    living = [i for i, change in changed.items() if change.status < FIRST_TERMINAL]
+    ends = [change for change in changed.values() if change.status >= FIRST_TERMINAL]
     if waiting := sorted(new.difference(changed)):
         db.execute(
             "INSERT INTO cronoq_live (id) SELECT value FROM json_each(?)",
             (id_list(signed_list(waiting)),),
         )
-    _bring_back(db, moved)
-    _take_leave(db, ended)
-    live.sort()
-    _insert(db, _INTO_LIVE, live)
-    ends.sort()
-    _insert(db, _INTO_ENDS, ends)
+    living.sort()
+    _bring_back(db, signed_list([i for i in living if i not in new]))
+    _take_leave(db, signed_list([end.task_id for end in ends if end.task_id not in new]))
+    _insert(db, _INTO_LIVE, [(signed(i), bytearray(encode_change(changed[i]))) for i in living])
+    _write_ends(db, ends, outputs, position)
+
+
+def _write_ends(
+    db: sqlite3.Connection,
+    ends: list[StatusChanged],
+    outputs: dict[int, OutputStored],
+    position: int,
+) -> None:
+    rows: list[tuple[int, int, Instant, int, bytearray, str, bytearray | int]] = []
+    for end, ids in like_changes(ends):
+        at, status, blob = end.at, int(end.status), bytearray(encode_change(end))
+        for task_id in ids:
+            output = outputs.pop(task_id, None)
+            if output is None:
+                rows.append((signed(task_id), position, at, status, blob, "", 0))
+            else:
+                media, content = output.content_type, bytearray(output.output)
+                rows.append((signed(task_id), position, at, status, blob, media, content))
+    rows.sort(key=itemgetter(0))
+    _insert(db, _INTO_ENDS, rows)
 
 
 def _bring_back(db: sqlite3.Connection, moved: list[int]) -> None:
