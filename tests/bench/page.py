@@ -313,6 +313,22 @@ def _live() -> str:
     return f"{_table([head, *rows])}\n\n{_origin(result)}"
 
 
+def _steps() -> str:
+    if not (RESULTS / "steps.json").exists():
+        return "Nobody has measured it yet."
+    result = _load("steps")
+    columns = {
+        "tasks": "tasks",
+        "steps_per_s": "steps/s",
+        "timer_wakeups_per_s": "wake-ups/s by timer",
+        "signal_wakeups_per_s": "by signal",
+        "sleepers": "sleeping tasks",
+        "restart_s": "restart with them, s",
+    }
+    rows = [(row["system"], *(_cell(row[name]) for name in columns)) for row in result["rows"]]
+    return f"{_table([('system', *columns.values()), *rows])}\n\n{_origin(result)}"
+
+
 def _console() -> str:
     if not (RESULTS / "console.json").exists():
         return "Nobody has measured it yet."
@@ -494,6 +510,7 @@ TABLES = {
     "engine": _engine,
     "idle": _idle,
     "live": _live,
+    "steps": _steps,
     "console": _console,
     "placement": _placement,
     "sweep": _sweep,
