@@ -80,7 +80,8 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
         return lacks + crowded_out(state, task) if task.spec.tenant else lacks
     journal = state.journals.get(task.id)
     if journal is not None and journal.suspended:
-        return tuple(map(_describe, journal.waits.values()))
+        unread = dict.fromkeys(f"(unread signal {name})" for _, name, _ in journal.unread)
+        return (*map(_describe, journal.waits.values()), *unread)
     if task.status == Status.BLOCKED:
         return tuple(
             f"dependency {parent.target}"
