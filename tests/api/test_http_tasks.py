@@ -622,13 +622,14 @@ async def test_an_unreadable_member_of_a_loose_batch_fails_alone(web):
 
 
 async def test_jitter_that_is_not_named_is_the_pools(edge, web):
-    """The stored policy says so, and JSON shows it as null."""
+    """The stored policy says so, and `jitter` stays a boolean for released clients."""
     for given in ({}, {"jitter": True}, {"jitter": False}):
         task = (await web.post("/v1/tasks", json={"retry": {"max_attempts": 2, **given}})).json()
         stored = await edge.server.api.engine.get(int(task["id"]))
         assert stored.spec.retry.inherit_jitter == (not given)
         detail = (await web.get(f"/v1/tasks/{task['id']}/detail")).json()
-        assert detail["spec"]["retry"]["jitter"] is given.get("jitter")
+        assert detail["spec"]["retry"]["jitter"] is given.get("jitter", True)
+        assert detail["spec"]["retry"].get("inherit_jitter", False) == (not given)
 
 
 async def test_a_quoted_idempotency_key_loses_its_quotes(web):

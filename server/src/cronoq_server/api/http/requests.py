@@ -52,6 +52,7 @@ class Retry(Request, kw_only=True):
     jitter: Annotated[
         bool | None, Meta(description="Draw from zero to the backoff. Absent: the pool's.")
     ] = None
+    inherit_jitter: Annotated[bool, Meta(description="The pool decides, despite `jitter`.")] = False
 
 
 class TaskOptions(msgspec.Struct, kw_only=True, omit_defaults=True):

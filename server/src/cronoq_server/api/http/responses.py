@@ -203,7 +203,8 @@ class RetryPolicy(Answer, kw_only=True):
     initial_backoff_s: float
     multiplier: float
     max_backoff_s: float
-    jitter: bool | None
+    jitter: bool
+    inherit_jitter: bool = False
 
 
 class Spec(TaskOptions):

@@ -127,13 +127,6 @@ def _named(task: task_pb2.TaskRef) -> dict[str, Any]:
     return {"key": task.key} if task.HasField("key") else {"id": str(task.id)}
 
 
-def _retry(message: task_pb2.RetryPolicy) -> responses.RetryPolicy:
-    policy = _retry_fields(message)
-    if message.inherit_jitter:
-        policy.jitter = None
-    return policy
-
-
 task: Final = converter(
     task_pb2.TaskInfo,
     responses.Task,
@@ -157,7 +150,7 @@ _entry_fields: Final = converter(
 )
 _queue: Final = converter(task_pb2.QueuePosition, responses.QueuePosition)
 _attempt: Final = converter(task_pb2.Attempt, responses.Attempt)
-_retry_fields: Final = converter(task_pb2.RetryPolicy, responses.RetryPolicy)
+_retry: Final = converter(task_pb2.RetryPolicy, responses.RetryPolicy)
 _result_fields: Final = converter(task_pb2.TaskResult, responses.Result, id=str, status=_status)
 _spec_fields: Final = converter(
     task_pb2.TaskSpec,
