@@ -28,6 +28,7 @@ from shop import tasks
 from cronoq import Priority, TaskFailedError, TaskStatus
 from cronoq.django import Backend
 from cronoq.django._tasks_api import exceptions, task_backends
+from cronoq.errors import TooLargeError
 
 client = task_backends["default"].client
 
@@ -135,6 +136,10 @@ class ThroughOutbox(unittest.TestCase):
         assert finished(kept).status == "SUCCESSFUL"
         with self.assertRaises(exceptions.TaskResultDoesNotExist):
             dropped.refresh()
+
+    def test_oversized_arguments_are_refused_before_the_commit(self):
+        with transaction.atomic(), self.assertRaisesRegex(TooLargeError, "MAX_MESSAGE_BYTES"):
+            self.using(tasks.echo).enqueue("x" * 5_000_000)
 
     def test_unknown_ids_and_arguments_that_are_no_json(self):
         for result_id in "nobody", "", "\0", "\ud800", "x" * 5000, 1:

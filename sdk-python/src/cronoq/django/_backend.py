@@ -27,6 +27,9 @@ from ._tasks_api import BaseTaskBackend, exceptions, normalize_json, signals
 
 _POOL_NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 
+_RESERVED_BYTES = 66 * 1024
+"""What the server reserves of a message, plus room for a task's other fields."""
+
 # Django drops a commit hook after the commit or a rollback, and with it the entry.
 _UNCOMMITTED: weakref.WeakValueDictionary[str, functools.partial[None]] = (
     weakref.WeakValueDictionary()
@@ -43,6 +46,7 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="u
     outbox: str | None = None
     retries: Annotated[int, msgspec.Meta(ge=0)] = 0
     timeout: Annotated[float, msgspec.Meta(gt=0)] = 10.0
+    max_message_bytes: Annotated[int, msgspec.Meta(gt=_RESERVED_BYTES)] = 4 * 1024 * 1024
 
     def __repr__(self) -> str:
         return f"Options({self.endpoint!r})"  # error pages show local variables
@@ -110,10 +114,18 @@ class Backend(BaseTaskBackend):
             run_after=results.aware(task.run_after),
             enqueued_at=datetime.now(UTC),
         )
+        payload, content_type = results.CODEC.encode(call)
+        # The server's own refusal would come only after the commit.
+        if len(payload) > (limit := self.config.max_message_bytes - _RESERVED_BYTES):
+            raise errors.TooLargeError(
+                f"the arguments of {task.module_path} take {len(payload)} bytes, but "
+                f"MAX_MESSAGE_BYTES leaves room for {limit}; pass a reference to the data instead"
+            )
         retries = self.config.retries
         spec = TaskSpec(
             task.module_path,
-            *results.CODEC.encode(call),
+            payload,
+            content_type,
             key="" if self._has_outbox else new_key(),
             pool=task.queue_name,
             priority=results.priority_class(task.priority),
