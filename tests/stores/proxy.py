@@ -40,9 +40,13 @@ class Proxy:
         assert self._server is not None
         self._server.close()
         self.let_go()
+        self.cut()
+        await asyncio.gather(*self._serving)
+
+    def cut(self) -> None:
+        """Closes the connections made so far."""
         for writer in self._clients:
             writer.close()
-        await asyncio.gather(*self._serving)
 
     def hold_answers(self) -> None:
         """From now on nothing comes back, until `let_go`."""

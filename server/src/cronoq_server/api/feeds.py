@@ -40,10 +40,11 @@ NO_LOGS_FOR_TENANTS: Final = Refusal(
 class _Task:
     """What readers know of a task; `ended` is its final status, or 0."""
 
-    __slots__ = ("ended", "key", "refusal", "tenant", "waiting")
+    __slots__ = ("created_at", "ended", "key", "refusal", "tenant", "waiting")
 
     def __init__(self, view: TaskView) -> None:
         self.key = (view.task_id, view.spec.pool)
+        self.created_at = view.created_at
         self.tenant = view.spec.tenant
         self.ended = view.status if view.status >= Status.SUCCEEDED else 0
         self.refusal: Refusal | None = None
@@ -99,7 +100,13 @@ class FeedCalls:
                 ended = task.ended  # before the read: entries arrive ahead of the end
                 block = await self._feeds.read(feed, key, position, max_bytes)
                 if block is not None:
-                    return _part(key[0], block, position)
+                    part = _part(key[0], block, position)
+                    if feed == LIVE:
+                        # Nobody knows how many chunks lost attempts had: they count as one.
+                        part.missed += self._feeds.may_lack_output(
+                            key, task.created_at, position, block
+                        )
+                    return part
                 if task.refusal is not None:
                     raise Refused(task.refusal)
                 if ended or loop.time() >= until:

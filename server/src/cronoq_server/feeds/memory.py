@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Iterator
@@ -21,10 +22,11 @@ _LAST: Final = attrgetter("last")
 class _Feed:
     """One attempt's blocks in order, and the bytes of their entries; never empty."""
 
-    __slots__ = ("attempt", "blocks", "size")
+    __slots__ = ("attempt", "blocks", "created_at", "size")
 
     def __init__(self, attempt: int) -> None:
         self.attempt = attempt
+        self.created_at = time.time_ns()
         self.blocks: list[Block] = []
         self.size = 0
 
@@ -41,6 +43,7 @@ class Memory:
         self.size = 0
         self.dropped = 0
         self._feed_bytes = feed_bytes
+        self._complete_since = time.time_ns()  # no feed that began later was dropped whole
         self._tasks: OrderedDict[Key, list[_Feed]] = OrderedDict()  # least recently written first
 
     def add(self, key: Key, block: Block) -> None:
@@ -76,6 +79,13 @@ class Memory:
                 return next(joined(map(blocks.__getitem__, indexes), after, max_bytes))
         return None
 
+    def may_have_lost(self, key: Key, submitted_at: int, after_attempt: int) -> bool:
+        """Whether whole feeds after an attempt may be gone, by eviction or with another leader."""
+        feeds = self._tasks.get(key)
+        if feeds and feeds[0].attempt <= after_attempt:
+            return False  # the oldest go first
+        return submitted_at <= self._complete_since
+
     def extents(self, key: Key) -> Iterator[Extent]:
         """What is here of a task."""
         for feed in self._tasks.get(key, ()):
@@ -106,6 +116,8 @@ class Memory:
     def _drop_oldest(self, key: Key, feed: _Feed) -> None:
         self.dropped += feed.blocks[0].last - feed.blocks[0].first + 1
         self._remove(key, feed, 1)
+        if not feed.blocks:
+            self._complete_since = max(self._complete_since, feed.created_at)
 
     def _remove(self, key: Key, feed: _Feed, count: int) -> None:
         size = sum([len(block.entries) for block in feed.blocks[:count]])

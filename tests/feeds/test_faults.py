@@ -1,0 +1,119 @@
+"""What readers see when workers, connections and servers go away."""
+
+import asyncio
+import sys
+from unittest.mock import Mock
+
+import cronoq
+from cronoq_server.feeds.blocks import Block
+from cronoq_server.feeds.memory import Memory
+from tests.api.conftest import serving
+from tests.cli.test_cli import Terminal
+from tests.feeds import doomed_worker
+from tests.feeds.writer import LIVE, block, running
+from tests.stores.proxy import Proxy
+
+
+async def test_a_killed_worker_leaves_its_line_and_its_step_is_shown_once(capsys):
+    """The recipe of docs/logs.md for a step that runs again."""
+    async with serving("[[pools]]\nname = 'default'\nlease_ttl_s = 2\n") as edge:
+        endpoint = Terminal(edge, capsys).endpoint
+        async with cronoq.Client(endpoint) as client:
+            task = await client.submit("speak", retry=cronoq.RetryPolicy(initial_backoff=0.001))
+            lines = client.logs(task, follow=True)
+            process = await asyncio.create_subprocess_exec(
+                sys.executable, doomed_worker.__file__, endpoint
+            )
+            try:
+                await anext(lines)
+            finally:
+                process.kill()
+                await process.wait()
+            async with doomed_worker.worker_for(endpoint):
+                chunks = [chunk async for chunk in client.follow(task)]
+            assert [line.text async for line in client.logs(task)] == ["last words"]
+
+    texts, attempts = {}, {}
+    for chunk in chunks:
+        step, token = chunk.value
+        if chunk.first:
+            texts.clear()
+        if attempts.get(step) != chunk.attempt:
+            texts[step], attempts[step] = "", chunk.attempt
+        texts[step] += token
+    assert "".join(chunk.value[1] for chunk in chunks) == "abcdcde"
+    assert "".join(texts.values()) == "abcde"
+
+
+async def test_a_follower_whose_connection_is_cut_again_and_again(edge, capsys):
+    """The first answer with each chunk is lost on its way."""
+    task, writer = await running(edge)
+    port = int(Terminal(edge, capsys).endpoint.rpartition(":")[2])
+    to_lose = []
+
+    def lose(answer):
+        if to_lose and to_lose[0] in answer:
+            to_lose.clear()
+            proxy.cut()
+            return b""
+        return answer
+
+    async with Proxy(port, lose) as proxy, cronoq.Client(f"127.0.0.1:{proxy.port}") as client:
+        chunks = client.follow(task, bytes)
+        for number in range(1, 6):
+            text = b"token %d" % number
+            to_lose.append(text)
+            chunk, _ = await asyncio.gather(
+                anext(chunks), writer.send(block(task, LIVE, number, [text]))
+            )
+            assert (chunk.value, chunk.missed, chunk.first) == (text, 0, number == 1)
+            assert not to_lose
+        await writer.complete()
+        assert [chunk async for chunk in chunks] == []
+
+
+async def test_output_lost_in_a_restart_is_a_gap(tmp_path, capsys):
+    """But not for a reader who has it, nor for attempts known to have been silent."""
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
+
+    async def speak(word: str, task: cronoq.Attempt) -> None:
+        if word:
+            await task.step("head", task.emit, word)
+        await task.receive("go")
+        await task.emit("tail")
+
+    def connect(edge):
+        endpoint = Terminal(edge, capsys).endpoint
+        worker = cronoq.Worker(endpoint=endpoint)
+        worker.handler("speak")(speak)
+        return worker, cronoq.Client(endpoint)
+
+    async def read(task, after=""):
+        return [(one.missed, one.value) async for one in client.follow(task, str, after=after)]
+
+    async with serving(store) as edge:
+        worker, client = connect(edge)
+        async with client, worker:
+            sleeper = (await client.submit("speak", "head")).id
+            while "signal go" not in (await client.get(sleeper)).waiting_for:
+                pass
+    async with serving(store) as edge:
+        worker, client = connect(edge)
+        async with client, worker:
+            silent = await client.submit("speak", "")
+            for task in sleeper, silent:
+                await client.signal(task, "go")
+                await client.wait(task)
+            assert await read(sleeper) == [(1, "tail")]
+            assert await read(sleeper, "1-1") == await read(silent) == [(0, "tail")]
+
+
+def test_an_evicted_attempt_is_a_gap(monkeypatch):
+    """Tasks submitted after it are not affected."""
+    monkeypatch.setattr("cronoq_server.feeds.memory.time", Mock(time_ns=Mock(side_effect=[10, 20])))
+    memory, key = Memory(1000), (1, "default")
+    memory.add(key, Block(1, 1, 1, b"x", False))
+    assert not memory.may_have_lost(key, 15, 0)
+    memory.evict()
+    assert memory.may_have_lost(key, 15, 0)
+    assert not memory.may_have_lost((2, "default"), 25, 0)
