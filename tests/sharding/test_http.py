@@ -10,6 +10,7 @@ from typing import Any
 import httpx
 import pytest
 
+from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.engine.ids import shard_of
 from tests.api.web import refused, watching
 from tests.sharding.conftest import POOLS, SHARDS, Cluster
@@ -178,6 +179,21 @@ async def test_a_batch_too_large_to_forward_is_too_large(shards):
     async with web(await shards("[limits]\nmax_message_bytes = 262144\n"), "cpu") as client:
         tasks = [{"pool": "llm", "payload_text": "x" * 100_000}] * 30
         assert refused(await client.post("/v1/batches", json={"tasks": tasks}))[1] == "too_large"
+
+
+async def test_a_bulk_search_names_the_shard_that_is_too_old(cluster, monkeypatch):
+    """An older server does not know `search_action`."""
+    ask = ShardClient.ask
+
+    async def ask_older(self, shard, method, request):
+        return await ask(
+            self, shard, method, type(request)(filter=request.filter, action=request.action)
+        )
+
+    monkeypatch.setattr(ShardClient, "ask", ask_older)
+    async with web(cluster, "cpu") as client:
+        order = {"action": "cancel", "filter": {"pools": ["llm"], "text": "invoice"}}
+        assert "runs an older server" in (await client.post("/v1/bulk", json=order)).text
 
 
 async def test_searches_span_shards(cluster):

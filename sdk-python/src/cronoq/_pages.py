@@ -11,6 +11,8 @@ from ._proto import tasks_pb2
 from .errors import CronoqError, UnsupportedError
 from .views import BulkOutcome, TaskInfo
 
+_CANNOT_SEARCH = "this server cannot filter by text, time, signature or resource"
+
 
 class TaskPages:
     """Tasks of a listing, fetched page by page while they are read.
@@ -39,7 +41,7 @@ class TaskPages:
         ends_at = asyncio.get_running_loop().time() + self._deadline
         page = await self._caller.call(LIST_TASKS, request, idempotent=True, ends_at=ends_at)
         if is_search(request) and not page.searched:
-            raise UnsupportedError("this server cannot filter by text, time, signature or resource")
+            raise UnsupportedError(_CANNOT_SEARCH)
         self.unavailable_shards.update(page.unavailable_shards)
         return page
 
@@ -69,6 +71,8 @@ async def run_bulk(
         try:
             page = await caller.call(BULK, request, idempotent=request.dry_run, ends_at=ends_at())
         except CronoqError as error:
+            if request.search_action and not changed and "action: has no value 0" in str(error):
+                raise UnsupportedError(_CANNOT_SEARCH) from error
             if changed:
                 error.executed = None
                 error.add_note(f"{changed} tasks were changed; continue with after={request.after}")

@@ -37,6 +37,7 @@ ACTIONS = frozenset(
         "leadership_acquired",
         "leadership_lost",
         "leadership_released",
+        "leases_expired",
         "listener_changed",
         "memory_store_used",
         "old_session_remains",

@@ -200,6 +200,8 @@ def pool_rows(found: Any) -> list[tuple[Any, ...]]:
 
     def row(pool: PoolSnapshot) -> tuple[Any, ...]:
         state = "paused" if pool.paused else "runs" if pool.capacity else "no workers"
+        if f"pool {pool.name} is not in the configuration" in pool.waiting_for:
+            state = "not configured"
         return (
             pool.name, state, sum(pool.pending_by_class), pool.busy, pool.capacity, pool.desired,
             pool.succeeded, pool.failed, duration(pool.wait_p50_s), duration(pool.wait_p99_s),

@@ -78,6 +78,7 @@ class Session:
     __slots__ = (
         "_aborts_queued",
         "_beat_seen",
+        "_expiry_logged",
         "_inbox",
         "_joined",
         "_leases_queued",
@@ -106,6 +107,7 @@ class Session:
         self._queue: list[Outbound] = []
         self._receipt: Receipt | None = None
         self._joined = False
+        self._expiry_logged: int | None = None  # the last heartbeat before that warning
         self._reports_durable = self._beat_seen = 0
         self._leases_queued = 0
         self._aborts_queued = 0
@@ -167,6 +169,18 @@ class Session:
             )
         self._close(clean, unsent)
 
+    def _warn_of_expiry(self, effect: CancelAttempt) -> None:
+        """Logs expired leases, at most once between two heartbeats."""
+        has_expired = any(reason.startswith("lease expired") for _, reason in effect.aborts)
+        if has_expired and self._expiry_logged != self._beat_seen:
+            self._expiry_logged = self._beat_seen
+            log.warning(
+                "leases of worker %r of pool %s expired: no heartbeat in time",
+                self._name,
+                self._pool,
+                extra={"action": "leases_expired", **self._log_fields()},
+            )
+
     def _log_fields(self) -> dict[str, object]:
         return {"session": self.number, "worker": self._name, "pool": self._pool}
 
@@ -191,6 +205,7 @@ class Session:
                 self._cut_off(effect)
                 return
         elif kind is CancelAttempt:
+            self._warn_of_expiry(effect)  # type: ignore[arg-type]
             effect = self._cancel_out(effect)  # type: ignore[arg-type]
             if not effect.aborts:
                 return

@@ -255,7 +255,16 @@ async def _bulk(
     if left:
         if not _holds(left[0], request.after):
             request.after = 0
-        response = await shards.ask(left[0], method, request)
+        try:
+            response = await shards.ask(left[0], method, request)
+        except Refused as refused:
+            if request.search_action and "action: has no value 0" in refused.refusal.message:
+                message = (
+                    f"shard {left[0].name} runs an older server, which cannot filter by text, "
+                    "time, signature or resource; none of its tasks were changed"
+                )
+                raise Refused(Refusal(ErrorReason.UNSUPPORTED, message)) from refused
+            raise
         if not response.next_after and len(left) > 1:
             response.next_after = left[0].last_id()
     response.unavailable_shards.extend(missing_shards())
