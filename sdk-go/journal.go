@@ -243,6 +243,14 @@ func kindOfWait(of *pb.JournalWait) EntryKind {
 	return EntrySleep
 }
 
+// decodeSignal fails with the wording that a redrive recognizes (WP-54).
+func (j *journal) decodeSignal(name string, content []byte, contentType string, into any) error {
+	if err := j.attempt.host.codec().Decode(content, contentType, into); err != nil {
+		return j.decide(Permanent("the signal for '%s' is not decodable: %w", name, err))
+	}
+	return nil
+}
+
 func (j *journal) decode(name string, content []byte, contentType string, into any) error {
 	if err := j.attempt.host.codec().Decode(content, contentType, into); err != nil {
 		return j.decide(Permanent("the result of %q is not decodable: %w", name, err))

@@ -166,6 +166,8 @@ func (w *waitState) read(j *journal) error {
 		return fmt.Errorf("the wait for signal %q %w", w.message.GetSignal(), ErrReceiveTimeout)
 	case state == EntryFailed:
 		return &SubtaskFailedError{entry.GetTaskId(), TaskStatus(entry.GetStatus()), entry.GetMessage()}
+	case kindOfWait(w.message) == EntryReceive:
+		return j.decodeSignal(w.message.Name, entry.GetContent(), entry.GetContentType(), w.into)
 	}
 	return j.decode(w.message.Name, entry.GetContent(), entry.GetContentType(), w.into)
 }

@@ -99,3 +99,24 @@ async def test_missing_row_fails_the_task():
     ) as scheduler:
         with pytest.raises(cronoq.TaskFailedError, match="can't read"):
             await scheduler.result(await scheduler.submit())
+
+
+async def test_mistyped_signals_can_be_found_and_corrected():
+    """A wrong name is shown; a wrong payload is forgotten by a redrive."""
+
+    async def refund(task: cronoq.Attempt):
+        return [await task.receive("approved", bool), await task.receive("amount", int)]
+
+    clock = ManualClock()
+    async with Scheduler(pools=[Pool("default", {"refund": refund})], clock=clock) as scheduler:
+        task = await scheduler.submit(None, kind="refund")
+        for name in "approved", "sum", "sum":
+            await scheduler.signal(task, name, True)
+        await clock.advance(seconds=1)
+        assert (await scheduler.get(task)).waiting_for == ("signal amount", "(unread signal sum)")
+        await scheduler.signal(task, "amount", "seven")
+        with pytest.raises(errors.TaskFailedError, match="not decodable"):
+            await scheduler.result(task)
+        await scheduler.retry(task)
+        await scheduler.signal(task, "amount", 7)
+        assert await scheduler.result(task) == [True, 7]

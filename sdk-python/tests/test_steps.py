@@ -180,7 +180,10 @@ async def test_a_task_function_is_played_like_a_handler():
         (await run_handler(ship, call)).value()
     outcome = await run_handler(ship, call, journal={"ok": False})
     assert outcome.value() == [True, 2, "ship", False]
-    assert "a new name" in (await run_handler(ship, call, journal={"ok": "yes"})).failure
+    assert (
+        "the signal for 'ok' is not decodable"
+        in (await run_handler(ship, call, journal={"ok": "yes"})).failure
+    )
     with pytest.raises(TypeError, match=r"ship\.spec"):
         await run_handler(ship, PARCEL)
 

@@ -329,7 +329,12 @@ impl Attempt {
     ) -> Result<T, JournalError> {
         payload::decode(self.host.codec(), &entry.content, &entry.content_type).map_err(|error| {
             let name = &entry.name;
-            self.run.journal().fail(format!("the result of {name:?} is not decodable: {error}"))
+            // WP-54: a redrive recognizes the wording for a signal.
+            let what = match entry.kind() {
+                EntryKind::Receive => format!("the signal for '{name}'"),
+                _ => format!("the result of {name:?}"),
+            };
+            self.run.journal().fail(format!("{what} is not decodable: {error}"))
         })
     }
 }

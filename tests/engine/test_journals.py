@@ -137,6 +137,17 @@ def test_step_reported_to_two_leaders_is_one_entry_and_extends_no_timeout():
     assert world.status(world.task) == Status.RETRYING
 
 
+def test_resume_repeats_the_receipt_that_a_step_may_wait_for(monkeypatch):
+    """EN-160."""
+    world = Journals().start()
+    world.record("charge")
+    steps, step = [], world.step
+    monkeypatch.setattr(world, "step", lambda *happened: steps.append(step(*happened)) or steps[-1])
+    session = world.resume(world.worker, world.held, protocol=5)
+
+    assert effects.Receipt(session, 1, 0) in steps[0].effects
+
+
 def test_step_of_an_aborted_handler_is_dropped_and_never_looks_durable():
     """EN-161."""
     world = Journals().start()
@@ -381,6 +392,29 @@ def test_redrive_keeps_only_what_is_done():
     world.leap(DAY)
     assert world.signal(b"again", signal_id="a") == Done(True)
     assert world.entries()["late"] == (DONE, b"again")
+
+
+@pytest.mark.parametrize(
+    ("blamed", "steps", "kept"),
+    [
+        ("the signal for 'it's'", [], ["go"]),
+        ("the signal for 'it's'", ["pay"], ["it's", "go", "pay"]),
+        ("the result of 'go'", [], ["it's", "go"]),
+        ("subtask 7 failed: the signal for 'go'", [], ["it's", "go"]),
+    ],
+)
+def test_redrive_forgets_only_an_undecodable_signal_that_nothing_followed(blamed, steps, kept):
+    """EN-169."""
+    world = Journals().start()
+    world.suspend(receive("it's"), receive())
+    world.signal(b"bad")
+    world.signal(b"good")
+    for name in steps:
+        world.record(name)
+    world.fail(world.worker, permanent=True, message=f"{blamed} is not decodable: no number")
+    world.redrive()
+
+    assert list(world.entries()) == kept
 
 
 def test_redrive_with_an_outdated_journal_is_refused():

@@ -138,13 +138,15 @@ class Journal:
         self._used.add((what, name))
 
     def decode(
-        self, name: str, content: bytes, content_type: str, as_type: Any, remedy: str = ""
+        self, name: str, content: bytes, content_type: str, as_type: Any, *, is_signal: bool = False
     ) -> Any:
         """Decodes the content of an entry, or fails the task."""
         try:
             return self.codec.decode(content, content_type, as_type)
         except Exception as error:
-            raise self.fail(f"the result of {name!r} is not decodable: {error}{remedy}") from error
+            # WP-54: a redrive recognizes the wording for a signal.
+            what = f"the signal for '{name}'" if is_signal else f"the result of {name!r}"
+            raise self.fail(f"{what} is not decodable: {error}") from error
 
     # --- steps ----------------------------------------------------------------------------------
 

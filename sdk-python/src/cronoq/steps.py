@@ -25,7 +25,6 @@ from .spec import NO_PAYLOAD, TaskOptions, TaskSpec
 __all__ = ["JournalCalls", "Wait"]
 
 T = TypeVar("T")
-_SIGNAL_REMEDY = "; a redrive keeps this signal: to wait for another, give the receive a new name"
 
 
 class Wait(Generic[T]):
@@ -59,9 +58,9 @@ class Wait(Generic[T]):
         if entry.kind == task_pb2.ENTRY_KIND_SLEEP:
             return None
         if entry.state == task_pb2.ENTRY_STATE_DONE:
-            remedy = _SIGNAL_REMEDY if entry.kind == task_pb2.ENTRY_KIND_RECEIVE else ""
+            is_signal = entry.kind == task_pb2.ENTRY_KIND_RECEIVE
             return self._journal.decode(
-                entry.name, entry.content, entry.content_type, self._as_type, remedy
+                entry.name, entry.content, entry.content_type, self._as_type, is_signal=is_signal
             )
         if entry.kind == task_pb2.ENTRY_KIND_RECEIVE:
             raise ReceiveTimeoutError(f"no signal {self._message.signal!r} in time", entry.name)

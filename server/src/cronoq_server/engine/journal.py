@@ -7,6 +7,7 @@ marker.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from hashlib import blake2b
 
@@ -20,7 +21,12 @@ JOURNAL_PROTOCOL = 5
 """First protocol version whose workers read journals."""
 
 REDRIVE_MARKER = 0
-"""Kind of the row that discards all earlier entries that are not done."""
+"""Kind of the row that discards all earlier entries that are not done.
+
+Its name, if any, is that of a receive whose signal the handler could not decode.
+"""
+
+_UNDECODABLE = re.compile(r"the signal for '(.{1,256}?)' is not decodable: ")
 
 WARN_PERCENT = 80
 """A journal this full is logged."""
@@ -90,16 +96,29 @@ def kind_of(wait: OpenWait) -> EntryKind:
     return EntryKind.RECEIVE if wait.signal else EntryKind.SLEEP
 
 
+def undecodable_receive(failure: str) -> str:
+    """The receive that a task's failure message blames (WP-54); empty if none."""
+    found = _UNDECODABLE.match(failure)
+    return found[1] if found else ""
+
+
 def fold(rows: Sequence[JournalEntry]) -> tuple[JournalEntry, ...]:
     """The entries of a journal in the order in which they began: one per step, wait and signal.
 
     The first outcome under a name stands. A worker may report a step to two leaders in turn.
     """
     entries: dict[int | tuple[bool, str], JournalEntry] = {}
+    last_attempt = 0  # that recorded a step or wait
     for number, row in enumerate(rows, 1):
         if row.kind == REDRIVE_MARKER:
             entries = {key: kept for key, kept in entries.items() if kept.state == EntryState.DONE}
+            blamed = entries.get((False, row.name))
+            # If a later attempt recorded anything, the handler may have acted on the signal.
+            if blamed and blamed.kind == EntryKind.RECEIVE and blamed.attempt == last_attempt:
+                del entries[False, row.name]
             continue
+        if row.kind != EntryKind.SIGNAL:
+            last_attempt = row.attempt
         key = number if row.kind == EntryKind.SIGNAL else (row.kind == EntryKind.STEP, row.name)
         if key in entries and entries[key].state != EntryState.OPEN:
             continue

@@ -17,7 +17,7 @@ from cronoq_server.engine.effects import Bulked, Done
 from cronoq_server.engine.ending import edge_holds, refuse_unknown
 from cronoq_server.engine.events import Bulk, Delete, Found, Redrive
 from cronoq_server.engine.filters import passes
-from cronoq_server.engine.journal import REDRIVE_MARKER
+from cronoq_server.engine.journal import REDRIVE_MARKER, undecodable_receive
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -125,7 +125,7 @@ def put_back(unit: UnitOfWork, stored: StoredTask, found: Found) -> Refusal | No
     state.adopt(task)
     unit.closed_journals.pop(task.id, None)
     if change.journal is not None and change.journal.rows:
-        _reopen_journal(unit, task, change.journal)
+        _reopen_journal(unit, task, change.journal, change.message)
     for child in change.children:
         state.note_child(task.id, child)
     for parent, condition in live_parents:
@@ -150,13 +150,14 @@ def _is_outdated(change: StatusChanged, ended: Finished) -> bool:
     return (ended.status, ended.attempt) != (change.status, change.attempt)
 
 
-def _reopen_journal(unit: UnitOfWork, task: Task, stored: JournalState) -> None:
+def _reopen_journal(unit: UnitOfWork, task: Task, stored: JournalState, failure: str) -> None:
     """Keeps the entries that are done; failures, time-outs and unread signals are discarded."""
     journal = unit.state.restore_journal(task, stored)
     discarded = {digest for _, _, digest in journal.unread}  # these may be sent again
     journal.signal_ids = tuple(each for each in journal.signal_ids if each not in discarded)
     journal.unread = ()
-    marker = JournalEntry(REDRIVE_MARKER, "", EntryState.DONE, unit.now.wall, task.attempt)
+    blamed = undecodable_receive(failure)
+    marker = JournalEntry(REDRIVE_MARKER, blamed, EntryState.DONE, unit.now.wall, task.attempt)
     unit.append(task, journal, marker)
 
 

@@ -121,6 +121,8 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
             state.pools[session.pool].leases.renew(attempt, unit.lease_now)
         if old.is_recovered:
             _resume_timeout(unit, attempt)
+        if session.reports_seen and attempt.task.id in state.journals:
+            unit.receipts[session.number] = session  # a step may wait for one that was lost
         adopted.append(lease)
     adopted += _resume_aborted(unit, old, session, named)
     session.last_lease = max(adopted, default=0)
