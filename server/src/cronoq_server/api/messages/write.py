@@ -193,14 +193,15 @@ def list_response(page: Page, bytes_max: int) -> tasks_pb2.ListTasksResponse:
     """A page, cut where it would grow too large."""
     response = tasks_pb2.ListTasksResponse(next_after=page.next_after)
     size = last = 0
+    add = response.tasks.add
     for view in page.tasks:
-        info = task_pb2.TaskInfo()
+        info = add()
         fill_info(info, view)
         size += info.ByteSize() + 8
         if size > bytes_max - _EVENT_BYTES and last:
+            del response.tasks[-1]
             response.next_after = last
             return response
-        response.tasks.append(info)
         last = view.task_id
     return response
 
