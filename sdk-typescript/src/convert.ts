@@ -104,7 +104,10 @@ export function numberOf<Value extends number>(
 ): Value {
   const number = names[typeof word === "string" ? word.toUpperCase() : "UNSPECIFIED"];
   if (typeof number !== "number" || (word !== undefined && number === 0)) {
-    throw new InvalidFieldError(`${field}: '${word ?? ""}' is not one of its values`);
+    const words = Object.entries(names)
+      .filter(([, value]) => typeof value === "number" && value > 0)
+      .map(([name]) => name.toLowerCase());
+    throw new InvalidFieldError(`${field}: '${word ?? ""}' is not one of ${words.join(", ")}`);
   }
   return number;
 }

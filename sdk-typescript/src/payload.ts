@@ -253,8 +253,30 @@ function decodeAs(
   try {
     return wanted.parse(value);
   } catch (error) {
-    throw new PayloadError(`payload is not what is wanted: ${textOf(error)}`, { cause: error });
+    throw new PayloadError(`payload does not match its schema: ${issuesOf(error)}`, {
+      cause: error,
+    });
   }
+}
+
+/** Failures are grouped by their first line, which in zod's own message is only "[". */
+function issuesOf(error: unknown): string {
+  const { issues } = Object(error) as { issues?: unknown };
+  if (!Array.isArray(issues) || issues.length === 0 || !issues.every(isIssue)) {
+    return textOf(error);
+  }
+  return issues
+    .map(({ message, path }) => (path.length > 0 ? `${path.join(".")}: ${message}` : message))
+    .join("; ");
+}
+
+function isIssue(issue: unknown): issue is { message: string; path: (string | number)[] } {
+  const { message, path } = Object(issue) as { message?: unknown; path?: unknown };
+  return (
+    typeof message === "string" &&
+    Array.isArray(path) &&
+    path.every((key) => typeof key === "string" || typeof key === "number")
+  );
 }
 
 function valueOf(payload: Uint8Array, contentType: string, ownType: string): unknown {

@@ -256,12 +256,12 @@ describe("work", () => {
   const poison: [string, string, string][] = [
     ["{", "application/json", "payload is no application/json"],
     ["\xff\xfe", "application/json", "payload is no application/json"],
-    ['"text"', "application/json", "payload is not what is wanted: not a number"],
+    ['"text"', "application/json", "payload does not match its schema: not a number"],
     ["1", "application/x-pickle", "unknown content type 'application/x-pickle'"],
-    ["1", "application/octet-stream", "payload is not what is wanted: not a number"],
+    ["1", "application/octet-stream", "payload does not match its schema: not a number"],
     ["1", "application/json;transform=zlib", "payload is not zlib"],
     ["1", "application/json;transform=aes", "payload needs transform 'aes'"],
-    ["", "", "payload is not what is wanted: not a number"],
+    ["", "", "payload does not match its schema: not a number"],
   ];
   const numbers: Parser<number> = {
     parse(value) {
