@@ -262,7 +262,7 @@ fn decode_known(payload: &[u8], content_type: &str, own_type: &str, slot: Slot<'
         }
         _ => return Err(payload_error(format!("unknown content type {content_type:?}"))),
     };
-    told.map_err(|error| payload_error(format!("payload does not fit in {media}: {error}")))
+    told.map_err(|error| payload_error(format!("{error} ({media})")))
 }
 
 /// Encodes a value; a `Vec<u8>` stays bytes.
@@ -303,7 +303,7 @@ pub(crate) fn decode<T: DeserializeOwned + 'static>(
             Ok(())
         };
         codec.decode(payload, content_type, Slot::Typed(&mut read)).map_err(|error| {
-            payload_error(format!("no {}: {error}", type_name::<T>())).caused_by(error)
+            payload_error(format!("cannot decode {}: {error}", type_name::<T>())).caused_by(error)
         })?;
     }
     value.ok_or_else(|| payload_error("the codec read no value"))

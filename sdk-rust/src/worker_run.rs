@@ -475,6 +475,7 @@ fn log_end(run: &RunningAttempt, outcome: &Outcome) {
     match outcome {
         Outcome::Failed { message, is_permanent, .. } if run.stop().is_none() => {
             tracing::warn!(task, why = message, permanent = is_permanent, "handler failed");
+            outage::print_if_unsubscribed(format_args!("handler of task {task} failed: {message}"));
         }
         Outcome::Cancelled { reason } => tracing::info!(task, reason, "handler cancels its task"),
         _ => {}
