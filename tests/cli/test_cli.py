@@ -208,6 +208,14 @@ async def test_options_are_defaults_for_lines(
     assert terminal.code == cli.WRONG
 
 
+async def test_detail_shows_the_options_that_are_set(terminal: Terminal) -> None:
+    """Defaults are left out."""
+    await terminal.type("submit", "a", "--key", "plain")
+    await terminal.type("submit", "a", "--key", "timed", "--timeout", "90")
+    assert "options" not in await terminal.type("get", "key:plain", "--detail")
+    assert 'options  {"timeout": 90.0}' in await terminal.type("get", "key:timed", "--detail")
+
+
 def test_tables_in_a_pipe_have_one_unpadded_line_per_row(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

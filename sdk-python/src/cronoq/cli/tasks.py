@@ -16,6 +16,7 @@ from cronoq.errors import WaitTimeoutError
 from cronoq.spec import (
     NO_PAYLOAD,
     BulkAction,
+    MissPolicy,
     Priority,
     RetryPolicy,
     TaskFilter,
@@ -145,7 +146,7 @@ def write_output(output: Output, result: TaskResult) -> None:
 def get(
     context: typer.Context,
     task: TaskName,
-    detail: Annotated[bool, typer.Option(help="Add payload, attempts, parents, journal.")] = False,
+    detail: Annotated[bool, typer.Option(help="Add payload, options and history.")] = False,
 ) -> None:
     """Show a task."""
     here, named = session(context), target(task)
@@ -176,9 +177,21 @@ def _outlook(known: TaskDetail) -> list[str]:
     return parts
 
 
+def _options(spec: TaskSpec) -> dict[str, object]:
+    """The options that are set and that no other line shows."""
+    shown = {*TaskInfo.__struct_fields__, "payload", "content_type", "deps"}
+    return {
+        name: value
+        for name, value in msgspec.structs.asdict(spec).items()
+        if name not in shown and value not in (None, "", {}) and value is not MissPolicy.RUN_LATE
+    }
+
+
 def _detail(output: Output, known: TaskDetail) -> None:
     _about(output, known.task, _outlook(known))
     output.say(f"payload  {dumped(known.spec.payload)}")
+    if options := _options(known.spec):
+        output.say(f"options  {dumped(options)}")
     for one in known.attempts:
         where = f" on {one.worker}" if one.worker else ""
         output.say(f"attempt {one.number}{where}: {one.outcome}: {one.message}")
