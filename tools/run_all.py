@@ -28,7 +28,7 @@ from pathlib import Path
 from types import FrameType
 
 ROOT = Path(__file__).resolve().parent.parent
-WIDTH = 2
+WIDTH = 3  # on two cores: tests with real processes spend much of their time waiting
 CHECK_TIMEOUT_S = 1800  # the first run builds the generators of three languages
 TESTS_TIMEOUT_S = 1500
 

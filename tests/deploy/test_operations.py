@@ -137,7 +137,7 @@ def test_actions_of_the_guide_are_those_of_the_code() -> None:
     rows = [line.split("|")[1] for line in table.splitlines() if line.startswith("| `")]
     told = {name for row in rows for name in re.findall(r"`(\w+)`", row)}
     code = "".join(path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.py"))
-    written = set(re.findall(r'"action": "(\w+)"', code))
+    written = set(re.findall(r'(?:"action":|logging\.[A-Z]+,)\s+"(\w+)"', code))
     assert told - written == set()
     assert len(told) > 20
 
