@@ -57,8 +57,7 @@
       with: {target: {id: "{other.task_id}"}, timeout: 50}
       expect: {output: 2}
     - leads: right1
-    - fact: attempt_started
-      like: {task_id: "{t.task_id}"}
+    - fact: connected
     - ask: finish_attempt
       with: {task_id: "{t.task_id}", behaviour: {act: complete, output: 3}}
     - await: waited
