@@ -329,6 +329,26 @@ def _steps() -> str:
     return f"{_table([('system', *columns.values()), *rows])}\n\n{_origin(result)}"
 
 
+def _outbox() -> str:
+    results = saved("outbox")
+    if not results:
+        return "Nobody has measured it yet."
+    rates = {
+        "commits_per_s": "application commits/s",
+        "commits_with_submit_per_s": "the same with a `submit` in each",
+        "rows_per_s": "rows/s taken from a backlog",
+    }
+    delays = {
+        "commit_to_start_ms": "commit to start, ms: p50 / p99",
+        "commit_to_start_beside_backlog_ms": "the same beside another pool's backlog",
+    }
+    rows = [("server's store", *(NAMES[result["store"]] for result in results))]
+    rows += [(what, *(_grouped(each[name]) for each in results)) for name, what in rates.items()]
+    for name, what in delays.items():
+        rows.append((what, *("{p50:.0f} / {p99:.0f}".format(**each[name]) for each in results)))
+    return f"{_table(rows)}\n\n{_origins(results)}"
+
+
 def _console() -> str:
     if not (RESULTS / "console.json").exists():
         return "Nobody has measured it yet."
@@ -511,6 +531,7 @@ TABLES = {
     "idle": _idle,
     "live": _live,
     "steps": _steps,
+    "outbox": _outbox,
     "console": _console,
     "placement": _placement,
     "sweep": _sweep,

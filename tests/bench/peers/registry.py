@@ -102,7 +102,7 @@ def _ours(store: str, title: str) -> Peer:
         broker=f"ours:{store}",
         install=installing.nothing,
         client=(*_OURS, "client"),
-        settings=(_workers(_OURS, 2, 500), _workers(_OURS, 1, 500), _workers(_OURS, 2, 100)),
+        settings=(_workers(_OURS, 2, 500), _workers(_OURS, 2, 1000), _workers(_OURS, 1, 1000)),
         bulk="submit_many",
         keeps="status and output, each delivered to the client and compared",
         durable="leases, retries; every commit synced",
