@@ -38,7 +38,7 @@ function note(task) {
 export function TaskTable({ page, label = "Tasks" }) {
   const any = (field) => page?.tasks.some((task) => task[field]);
   return html`<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty=${page?.searching ? "Searching…" : "No tasks."} columns=${[
-    ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id} aria-label=${`Task ${task.id}`}>${task.id.length > 8 ? `…${task.id.slice(-7)}` : task.id}</a>`, "mono short bare"],
+    ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id}>${task.id.length > 8 ? `…${task.id.slice(-7)}` : task.id}</a>`, "mono short bare"],
     ["Status", (task) => html`<${Status} of=${task.status}/>`, "bare"],
     ["Kind", (task) => html`<${Named} of="kind" name=${task.kind}/>`, "text bare"],
     ["Pool", (task) => html`<${Named} of="pool" name=${task.pool}/>`],
