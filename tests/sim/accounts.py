@@ -418,6 +418,8 @@ class Accounts:
                 due = task.due_at
             elif task.status == Status.RETRYING:
                 due = task.since - now.mono + now.wall
+                if task.history and task.history[-1].ended_at == due == now.wall:
+                    continue  # interrupted in this step, without a backoff: due in the next
             if not task.attempt and task.status in UNSTARTED and task.expires_at is not None:
                 due = min(due, task.expires_at) if due else task.expires_at
             if due and due <= now.wall:
