@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import re
-import socket
 import statistics
 import sys
 import tempfile
@@ -34,6 +33,7 @@ from tests.bench.environment import describe, print_result, save
 from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
 from tests.bench.worker import WORKING
 from tests.console.conftest import SWITCHES, find_browser
+from tests.ports import free_port
 
 FLOWING: Final = "flowing to "
 PORTION: Final = 20
@@ -156,16 +156,10 @@ async def measure(load: Load, pages: list[str], options: argparse.Namespace) -> 
     }
 
 
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as one:
-        port: int = one.getsockname()[1]
-        return port
-
-
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Starts a server with its work, and measures."""
     with tempfile.TemporaryDirectory(prefix="cronoq-bench-") as folder, ExitStack() as stack:
-        port = _free_port()
+        port = free_port()
         config = Path(folder, "cronoq.toml")
         config.write_text(
             re.sub(r'http_addr = ".*"', f'http_addr = "127.0.0.1:{port}"', CONFIG) + RESOURCES

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
-import os
-import socket
 import statistics
 import tempfile
 import time
@@ -22,6 +19,7 @@ from typing import Any
 from cronoq import Client, CronoqError
 from tests.bench.environment import describe, print_result, quantile, save
 from tests.bench.processes import SERVING, started
+from tests.ports import free_ports
 
 CONFIG = """
 [server]
@@ -42,24 +40,6 @@ number = 2
 pools = ["b"]
 endpoint = "http://127.0.0.1:{two}"
 """
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on, all different.
-
-    They are from below those that the system gives to outgoing connections, which would take them
-    away again before the last of many servers has started.
-    """
-    with ExitStack() as stack:
-        found: list[int] = []
-        for port in range(20_000 + os.getpid() % 10_000, 32_000):
-            if len(found) == count:
-                break
-            probe = stack.enter_context(socket.socket())
-            with contextlib.suppress(OSError):
-                probe.bind(("127.0.0.1", port))
-                found.append(port)
-    return found
 
 
 async def measure(ports: Sequence[int], calls: int) -> dict[str, Any]:

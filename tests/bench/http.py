@@ -10,17 +10,16 @@ import argparse
 import asyncio
 import json
 import os
-import socket
 import statistics
 import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from tests.bench.environment import describe, print_result, quantile, save
 from tests.bench.processes import CONFIG, SERVING, cpu_seconds, resident_mb, started
+from tests.ports import free_port
 
 WARM_UP = 200
 
@@ -94,13 +93,6 @@ async def measure(options: argparse.Namespace, port: int, server: int) -> dict[s
     result["batch_tasks_per_s"] = result["batch_requests_per_s"] * options.batch
     result["rss_mb"] = round(resident_mb(server), 1)
     return result
-
-
-def free_port() -> int:
-    """A port that nobody listens on."""
-    with closing(socket.socket()) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def main(arguments: Sequence[str]) -> int:

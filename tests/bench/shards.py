@@ -28,10 +28,10 @@ from cronoq.errors import TaskUnknownError
 from tests.bench import picture
 from tests.bench.e2e import run_tasks
 from tests.bench.environment import RESULTS, describe, print_result, quantile, save
-from tests.bench.forwarding import free_ports
 from tests.bench.neighbours import READY, config_text, pool_of
 from tests.bench.processes import SERVING, cpu_seconds, started
 from tests.bench.worker import WORKING
+from tests.ports import free_ports
 
 STORES: Final = ("memory", "sqlite")
 COUNTS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 255)

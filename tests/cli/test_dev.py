@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.ports import free_port
+
 MODULE = """
 import cronoq
 
@@ -28,14 +30,6 @@ import atexit, threading
 atexit.register(threading.Event().wait)
 atexit.register(print, "stuck", flush=True)
 """
-
-
-def free_port() -> int:
-    """A port that was free a moment ago."""
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        port: int = listener.getsockname()[1]
-        return port
 
 
 def accepts(port: int) -> bool:

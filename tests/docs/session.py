@@ -9,9 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import random
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -21,6 +19,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from cronoq_server.config import parse
+from tests.ports import free_port
 from tools.check_text import ROOT
 from tools.doc_blocks import SHELLS, Block, commands_of, shows
 
@@ -36,15 +35,6 @@ CERTIFICATES = "/etc/cronoq/"
 CURL = """#!/bin/bash
 exec /usr/bin/env -S PATH="$PATH_WITHOUT_SHIMS" curl --silent --show-error --fail-with-body "$@"
 """
-
-
-def free_port() -> int:
-    """Return a port that nobody has, from where the system gives out none by itself."""
-    while True:
-        port = random.randrange(20_000, 32_000)
-        with contextlib.suppress(OSError), socket.socket() as one:
-            one.bind(("127.0.0.1", port))
-            return port
 
 
 class Session:

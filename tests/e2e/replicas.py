@@ -9,9 +9,7 @@ import asyncio
 import contextlib
 import json
 import os
-import random
 import signal
-import socket
 import sys
 import time
 from asyncio.subprocess import DEVNULL, PIPE, Process
@@ -23,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.accepting import Acceptor, accepting
+from tests.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -47,18 +46,6 @@ NO_LEADER = frozenset({"leadership_lost", "store_rejected", "server_stopping", "
 
 LAST_WORDS = 30
 """Lines."""
-
-
-def free_port() -> int:
-    """A port on which nobody listens, from below those that the system gives to outgoing calls.
-
-    Whoever is started again after a while still finds it free.
-    """
-    while True:
-        port = random.SystemRandom().randrange(20_000, 32_000)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
 
 
 class ReplicaProcess:

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import cronoq
 from tests.cli.test_cli import Terminal
 from tests.feeds.writer import LIVE, LOG, block, running
-from tests.sharding.conftest import free_ports
+from tests.ports import free_ports
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ import pytest
 
 from cronoq.testing import find_server
 from tests.integrations.environments import ROOT, background, page_with, python_with
-from tests.stores.pg import _free_port
+from tests.ports import free_port
 
 
 @pytest.mark.parametrize("version", ["newest", "oldest"])
@@ -33,7 +33,7 @@ async def test_example(env, tmp_path):
     """A text is posted, its result appears, and the admin links to the task."""
     data = shutil.ignore_patterns("*.sqlite3*")
     project = shutil.copytree(ROOT / "examples/django", tmp_path / "project", ignore=data)
-    site, queue, console = (f"127.0.0.1:{_free_port()}" for _ in range(3))
+    site, queue, console = (f"127.0.0.1:{free_port()}" for _ in range(3))
     env = env | {"QUEUE_ADDRESS": queue, "CONSOLE_ADDRESS": console, "CRONOQ_SERVER": find_server()}
     command = python_with("newest"), project / "run.py", site
     with background(*command, env=env, stdout=subprocess.PIPE) as process:

@@ -10,7 +10,7 @@ import pytest
 
 from cronoq import TaskFilter
 from tests.integrations.environments import CACHE, ROOT, background, page_with, python_with, run
-from tests.stores.pg import _free_port
+from tests.ports import free_port
 
 EXAMPLES = ROOT / "examples"
 
@@ -71,7 +71,7 @@ async def test_sql_and_trigger(cluster, client):
 
 async def counts_words(*commands, cwd, env):
     """Starts the processes of a recipe, uses its two routes, and stops it by SIGTERM."""
-    port = str(_free_port())
+    port = str(free_port())
     env = env | dict.fromkeys(("PORT", "UVICORN_PORT", "FLASK_RUN_PORT"), port)
     web = httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False)
     with contextlib.ExitStack() as stack:

@@ -15,7 +15,8 @@ from cronoq import TaskUnknownError
 from tests.api.conftest import ANY_PORT
 from tests.api.web import browsing
 from tests.outbox.rig import eventually, relaying, task_keys
-from tests.stores.pg import Cluster, _free_port
+from tests.ports import free_port
+from tests.stores.pg import Cluster
 
 
 @contextlib.contextmanager
@@ -129,7 +130,7 @@ def pooler(cluster, folder):
         subprocess.run(["apt-get", *install], check=True, capture_output=True)
     program = shutil.which("pgbouncer", path=path)
     assert program, "pgbouncer is missing: install it, as with `apt-get install pgbouncer`"
-    port = _free_port()
+    port = free_port()
     (folder / "users").write_text('"relay" ""\n')
     (folder / "ini").write_text(
         f"[databases]\npostgres = host=127.0.0.1 port={cluster.port}\n[pgbouncer]\n"

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import random
-import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
@@ -17,23 +14,12 @@ from cronoq_server import config as configuration
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.app import Server
 from tests.api.conftest import LARGE, Edge
+from tests.ports import free_ports
 
 SHARDS = {"cpu": (1, ["default", "mail"]), "gpu": (2, ["llm"]), "web": (200, ["site"])}
 """Names with numbers and pools."""
 
 POOLS = [pool for _, pools in SHARDS.values() for pool in pools]
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on, from below those that the system gives to outgoing calls."""
-    found: list[int] = []
-    while len(found) < count:
-        port = random.randrange(20_000, 32_000)
-        with socket.socket() as one, contextlib.suppress(OSError):
-            one.bind(("127.0.0.1", port))
-            if port not in found:
-                found.append(port)
-    return found
 
 
 class Cluster:

@@ -32,7 +32,7 @@ from tests.api import permissions
 from tests.api.certificates import Place
 from tests.api.conftest import LARGE, Edge
 from tests.api.permissions import CREDENTIALS, NAMES_SCHEDULE, NAMES_TASK
-from tests.sharding.conftest import free_ports
+from tests.ports import free_ports
 from tools.passing_table import ABOUT
 
 OWNERS: Final = {"mine": "here", "other": "there"}

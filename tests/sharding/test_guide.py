@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 
 from cronoq_server.engine.ids import shard_of
-from tests.sharding.conftest import free_ports
+from tests.ports import free_ports
 
 PAGE = Path(__file__).parents[2] / "docs/shards.md"
 

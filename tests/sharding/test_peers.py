@@ -19,7 +19,7 @@ from cronoq_server.sharding.peers import Peer, Peers, PeerSettings, open_channel
 from tests.api.certificates import Place
 from tests.e2e.replicas import Balancer
 from tests.e2e.sharded.gateway import Gateway
-from tests.sharding.conftest import free_ports
+from tests.ports import free_ports
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING

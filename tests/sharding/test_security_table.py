@@ -33,7 +33,8 @@ from tests.api.permissions import (
 )
 from tests.api.test_http_permissions import OFFERED, ask, reason, requests
 from tests.api.test_permissions import Grpc, bearer, furnish
-from tests.sharding.conftest import by_id, free_ports, get
+from tests.ports import free_ports
+from tests.sharding.conftest import by_id, get
 from tests.sharding.guarded import (
     ELSEWHERE,
     OWNERS,

@@ -12,12 +12,13 @@ import os
 import pwd
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+
+from tests.ports import free_port
 
 _START_TIMEOUT_S = 30
 _UNPRIVILEGED = ("postgres", "nobody")
@@ -62,7 +63,7 @@ class Cluster:
         self._programs = find_programs()
         self.user = next(u for u in _UNPRIVILEGED if _exists(u)) if os.geteuid() == 0 else None
         self._fsync = fsync
-        self.port = _free_port()
+        self.port = free_port()
         self.url = f"postgresql://cronoq@/postgres?host={directory}&port={self.port}"
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -170,10 +171,3 @@ def _exists(user: str) -> bool:
     except KeyError:
         return False
     return True
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port

@@ -22,6 +22,7 @@ from tests.bench.environment import ROOT
 from tests.bench.peers import trees
 from tests.bench.peers.installing import CRATE_SERVER
 from tests.bench.peers.talking import PeerFailed, last_lines, start
+from tests.ports import free_port
 from tests.stores.pg import Cluster
 
 READY_TIMEOUT_S = 180.0
@@ -78,14 +79,6 @@ def _wait_for_port(process: subprocess.Popen[str], port: int, log: Path) -> None
         if process.poll() is not None or time.monotonic() > deadline:
             raise PeerFailed(f"nothing listens on port {port}: {last_lines(log)}")
         time.sleep(0.01)
-
-
-def free_port() -> int:
-    """A port that nobody has at the moment."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def redis_program() -> str:
