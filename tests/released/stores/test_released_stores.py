@@ -90,6 +90,7 @@ async def test_the_server_shows_what_the_release_showed(restored: Restored) -> N
     assert differences(was_running["spec"], running["spec"]) == []
     for task in before["tasks"].values():
         task["task"].pop("waiting_for", None)
+        task.pop("queue", None)
     # The first release wrongly showed no children for a task that had ended.
     for parent, child in (("succeeded", "blocked"), ("cancelled", "skipped")):
         before["tasks"][parent]["children"] = [before["tasks"][child]["task"]["id"]]
