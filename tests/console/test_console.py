@@ -112,7 +112,7 @@ async def test_a_task_is_found_by_its_status_and_put_back(visit: Callable[..., A
     await tab.page.get_by_role("button", name="Search").click()
     rows = tab.page.locator("tbody tr")
     await expect(rows).to_have_count(1)
-    await tab.page.get_by_role("link", name=str(tasks["broken"])).click()
+    await tab.page.get_by_title(str(tasks["broken"])).click()
     await tab.page.get_by_role("button", name="Redrive").click()
     await expect(tab.page.locator("h1 .badge")).to_have_text(re.compile("ready|running"))
     assert await tab.edge.status(tasks["broken"]) in (3, 4)
@@ -127,7 +127,7 @@ async def test_what_was_counted_is_all_that_a_bulk_call_changes(visit: Callable[
     await tab.page.get_by_role("button", name="Cancel all").click()
     await expect(tab.page.get_by_text("1 task found")).to_be_visible()
     await tab.page.evaluate("location.hash = '#/tasks'")
-    await expect(tab.page.get_by_role("link", name=str(kept))).to_be_visible()
+    await expect(tab.page.get_by_title(str(kept))).to_be_visible()
     await expect(tab.page.get_by_text("task found")).to_be_hidden()
     await expect(tab.page.get_by_role("button", name="Cancel 1 task")).to_have_count(0)
 
