@@ -1,4 +1,4 @@
-"""Decides what is generated from the contract, and holds the checked-in code to it.
+"""Generates code from the proto files, and checks that the committed code is up to date.
 
     python proto/gen.py              generate the code of all languages into the tree
     python proto/gen.py --check      generate elsewhere and compare; exit 1 names what differs

@@ -63,7 +63,7 @@ const (
 	ErrorReason_ERROR_REASON_TOO_LARGE ErrorReason = 3
 	// INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path.
 	ErrorReason_ERROR_REASON_CYCLE ErrorReason = 4
-	// INVALID_ARGUMENT, 400: two members of one batch bear the same key.
+	// INVALID_ARGUMENT, 400: two members of one batch have the same key.
 	ErrorReason_ERROR_REASON_DUPLICATE_KEY_IN_BATCH ErrorReason = 5
 	// INVALID_ARGUMENT, 400: a batch has too many members, or could never fit into the queue.
 	ErrorReason_ERROR_REASON_BATCH_TOO_LARGE ErrorReason = 6
@@ -106,25 +106,25 @@ const (
 	ErrorReason_ERROR_REASON_SCHEDULE_UNKNOWN ErrorReason = 24
 	// NOT_FOUND, 404: an administrative call names a resource that does not exist.
 	ErrorReason_ERROR_REASON_RESOURCE_NOT_FOUND ErrorReason = 25
-	// FAILED_PRECONDITION, 409: a fixed start finds its pool booked out for that time.
+	// FAILED_PRECONDITION, 409: the pool is fully reserved at the time of a fixed start.
 	ErrorReason_ERROR_REASON_RESERVATION_CONFLICT ErrorReason = 26
 	// FAILED_PRECONDITION, 409: another shard owns this; shard and endpoint come with the refusal.
 	ErrorReason_ERROR_REASON_WRONG_SHARD ErrorReason = 27
 	// FAILED_PRECONDITION, 409: a key or a schedule name exists in more than one shard.
 	ErrorReason_ERROR_REASON_KEY_AMBIGUOUS ErrorReason = 28
-	// FAILED_PRECONDITION, 409: a redriven task has a dependency that cannot hold any more.
+	// FAILED_PRECONDITION, 409: a redriven task has a dependency that can no longer be met.
 	ErrorReason_ERROR_REASON_DEPENDENCY_IMPOSSIBLE ErrorReason = 29
 	// FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not.
 	ErrorReason_ERROR_REASON_NOT_TERMINAL ErrorReason = 30
 	// RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
 	ErrorReason_ERROR_REASON_QUEUE_FULL ErrorReason = 31
-	// RESOURCE_EXHAUSTED, 429: the queue is full and holds nothing that may be pushed out.
+	// RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed.
 	ErrorReason_ERROR_REASON_SHED_NONE ErrorReason = 32
 	// RESOURCE_EXHAUSTED, 429: too many calls are being served at this moment.
 	ErrorReason_ERROR_REASON_TOO_MANY_REQUESTS ErrorReason = 33
 	// RESOURCE_EXHAUSTED, 429: too many streams are open at this moment.
 	ErrorReason_ERROR_REASON_TOO_MANY_STREAMS ErrorReason = 34
-	// RESOURCE_EXHAUSTED, 429: this credential submits faster than it may.
+	// RESOURCE_EXHAUSTED, 429: this credential exceeds its submit rate limit.
 	ErrorReason_ERROR_REASON_RATE_LIMITED ErrorReason = 35
 	// UNAVAILABLE, 503: this server is a standby; nothing was executed.
 	ErrorReason_ERROR_REASON_NOT_LEADER ErrorReason = 36
@@ -143,9 +143,9 @@ const (
 	ErrorReason_ERROR_REASON_CURSOR_UNKNOWN ErrorReason = 42
 	// UNIMPLEMENTED, 501: the peer does not know this call.
 	ErrorReason_ERROR_REASON_UNSUPPORTED ErrorReason = 43
-	// INTERNAL, 500: no more task ids can be given out under this leadership.
+	// INTERNAL, 500: no more task ids can be allocated under this leadership.
 	ErrorReason_ERROR_REASON_IDS_EXHAUSTED ErrorReason = 44
-	// INTERNAL, 500: a defect of the server; the message has nothing the caller could act on.
+	// INTERNAL, 500: a bug in the server; the message has nothing the caller could act on.
 	ErrorReason_ERROR_REASON_INTERNAL ErrorReason = 45
 	// FAILED_PRECONDITION, 409: a signal for a task that has ended.
 	ErrorReason_ERROR_REASON_TASK_ENDED ErrorReason = 46

@@ -14,19 +14,19 @@ pub mod task_ref {
     /// The id or the key.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Ref {
-        /// Id given out on submission; above 0.
+        /// Id assigned on submission; above 0.
         #[prost(uint64, tag="1")]
         Id(u64),
-        /// The submitter's own key: 1 to 256 bytes (the server's limit may differ) without NUL. Found
-        /// in every shard; a key that two shards know is refused as ambiguous.
+        /// The idempotency key: 1 to 256 bytes (the server's limit may differ) without NUL. Looked up in
+        /// every shard; a key that two shards know is refused as ambiguous.
         #[prost(string, tag="2")]
         Key(::prost::alloc::string::String),
     }
 }
-/// One dependency: a task that has to end before the task that holds this may run.
+/// A dependency: a parent task that must end before this task may run.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Dep {
-    /// The task depended on, in the same shard. Within a batch a key may name another member.
+    /// The parent task, in the same shard. Within a batch a key may name another member.
     #[prost(message, optional, tag="1")]
     pub target: ::core::option::Option<TaskRef>,
     /// How it must end. Unspecified: it must succeed.
@@ -37,7 +37,7 @@ pub struct Dep {
 /// then the server's default. A policy that is absent altogether is the pool's.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct RetryPolicy {
-    /// Attempts in all, the first one included. 0: the pool's, then 3.
+    /// Total attempts, the first one included. 0: the pool's, then 3.
     #[prost(uint32, tag="1")]
     pub max_attempts: u32,
     /// Seconds before the second attempt; at most a year. 0: the pool's, then 1.
@@ -49,14 +49,14 @@ pub struct RetryPolicy {
     /// Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60.
     #[prost(double, tag="4")]
     pub max_backoff_s: f64,
-    /// Whether the wait is drawn evenly between 0 and the backoff.
+    /// Whether the wait is drawn uniformly between 0 and the backoff.
     #[prost(bool, tag="5")]
     pub jitter: bool,
     /// Whether the pool decides on jitter; `jitter` is then only for servers without this field.
     #[prost(bool, tag="6")]
     pub inherit_jitter: bool,
 }
-/// What a submitter asks for.
+/// The definition of a task, as submitted.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TaskSpec {
     /// Input of the handler, not interpreted by the server. Together with the rest of the task at
@@ -72,32 +72,32 @@ pub struct TaskSpec {
     /// Selects the workers. Empty: "default", or the only pool there is.
     #[prost(string, tag="4")]
     pub pool: ::prost::alloc::string::String,
-    /// Class. Unspecified: normal.
+    /// Priority class. Unspecified: normal.
     #[prost(enumeration="Priority", tag="5")]
     pub priority: i32,
-    /// The submitter's key; 1 to 256 bytes without NUL (the server's limit may differ). While a task
-    /// with this key is live or retained, submitting it again yields that task. Empty: no key.
+    /// Idempotency key; 1 to 256 bytes without NUL (the server's limit may differ). While a task with
+    /// this key is live or retained, submitting it again returns that task. Empty: no key.
     #[prost(string, tag="6")]
     pub key: ::prost::alloc::string::String,
-    /// Wished end, in seconds from admission, 0 to one year. It raises the rank and ends nothing.
-    /// Excludes deadline_unix_ns. Absent: no deadline.
+    /// Soft deadline, in seconds from admission, 0 to one year. It moves the task up the queue and
+    /// never ends it. Excludes deadline_unix_ns. Absent: no deadline.
     #[prost(double, optional, tag="7")]
     pub deadline_in_s: ::core::option::Option<f64>,
-    /// Wished end as an instant in Unix nanoseconds. Excludes deadline_in_s. Absent: no deadline.
+    /// Soft deadline as an instant in Unix nanoseconds. Excludes deadline_in_s. Absent: no deadline.
     #[prost(int64, optional, tag="8")]
     pub deadline_unix_ns: ::core::option::Option<i64>,
-    /// Fixed start, in seconds from admission, 0 to one year; capacity is booked for it. Excludes
+    /// Fixed start, in seconds from admission, 0 to one year; capacity is reserved for it. Excludes
     /// start_unix_ns. Absent: no fixed start.
     #[prost(double, optional, tag="9")]
     pub start_in_s: ::core::option::Option<f64>,
     /// Fixed start as an instant in Unix nanoseconds. Excludes start_in_s. Absent: no fixed start.
     #[prost(int64, optional, tag="10")]
     pub start_unix_ns: ::core::option::Option<i64>,
-    /// How many seconds after its fixed start a task still counts as in time, 0 to one year.
-    /// Absent: 1.
+    /// How many seconds after its fixed start a task still counts as on time, 0 to one year. Absent:
+    /// 1.
     #[prost(double, optional, tag="11")]
     pub tolerance_s: ::core::option::Option<f64>,
-    /// What happens past start and tolerance. Unspecified: run late.
+    /// What happens if the task has not started within the tolerance. Unspecified: run late.
     #[prost(enumeration="MissPolicy", tag="12")]
     pub on_miss: i32,
     /// Expected run time in seconds, 0 to one year. Absent: learned from earlier tasks of the kind.
@@ -114,24 +114,24 @@ pub struct TaskSpec {
     /// Empty: none.
     #[prost(message, repeated, tag="16")]
     pub deps: ::prost::alloc::vec::Vec<Dep>,
-    /// Amount wanted of each resource, by its name, or by `name:value` for a resource that counts
-    /// per value; each amount at least 1. Taken together or not at all. Empty: none.
+    /// Amount required of each resource, by its name, or by `name:value` for a resource that counts
+    /// per value; each amount at least 1. Acquired atomically. Empty: none.
     #[prost(map="string, uint32", tag="17")]
     pub resources: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
-    /// Free marks to find the task by. Empty: none.
+    /// Arbitrary tags for filtering. Empty: none.
     #[prost(map="string, string", tag="18")]
     pub tags: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
-    /// Labels that a worker must bear, all of them with these values. Empty: any worker.
+    /// Labels that a worker must have, all of them with these values. Empty: any worker.
     #[prost(map="string, string", tag="19")]
     pub labels: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
-    /// On whose behalf it runs, for fair shares. Empty: the credential's tenant, or none.
+    /// The tenant, for fair scheduling. Empty: the credential's tenant, or none.
     #[prost(string, tag="20")]
     pub tenant: ::prost::alloc::string::String,
     /// W3C trace context of the submitter (`traceparent`, `tracestate`), handed to the worker.
     /// Empty: no trace.
     #[prost(map="string, string", tag="21")]
     pub trace_context: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
-    /// Not before this many seconds after admission, 0 to one year; nothing is booked and nothing
+    /// Not before this many seconds after admission, 0 to one year; nothing is reserved and nothing
     /// can be missed. Excludes not_before_unix_ns. Absent: at once.
     #[prost(double, optional, tag="22")]
     pub delay_s: ::core::option::Option<f64>,
@@ -143,24 +143,24 @@ pub struct TaskSpec {
     #[prost(double, optional, tag="24")]
     pub expires_in_s: ::core::option::Option<f64>,
 }
-/// How far a running attempt says it is. Kept in memory; lost with the leader.
+/// Progress reported by a running attempt. Kept in memory; lost on a leader change.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Progress {
     /// Anything the handler wants to show or hand to its next attempt; at most 1024 bytes. Empty:
     /// nothing.
     #[prost(bytes="bytes", tag="1")]
     pub data: ::prost::bytes::Bytes,
-    /// Share done, 0 to 1. Absent: unknown.
+    /// Fraction done, 0 to 1. Absent: unknown.
     #[prost(double, optional, tag="2")]
     pub fraction: ::core::option::Option<f64>,
 }
-/// A task as it stands, without payload and output.
+/// A task's current state, without payload and output.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TaskInfo {
     /// Id. 0: asked for by key, and its row still waits in an outbox.
     #[prost(uint64, tag="1")]
     pub id: u64,
-    /// Where it is in its life.
+    /// Its status.
     #[prost(enumeration="TaskStatus", tag="2")]
     pub status: i32,
     /// Its pool.
@@ -187,7 +187,7 @@ pub struct TaskInfo {
     /// When it reached its terminal status, in Unix nanoseconds. Absent: it has not.
     #[prost(int64, optional, tag="10")]
     pub finished_unix_ns: ::core::option::Option<i64>,
-    /// Last failure or the reason of its end, for people. Empty: nothing to say.
+    /// Human-readable last failure, or reason why it ended. Empty: none.
     #[prost(string, tag="11")]
     pub message: ::prost::alloc::string::String,
     /// Whether its output can still be fetched.
@@ -196,13 +196,13 @@ pub struct TaskInfo {
     /// Its tenant. Empty: none.
     #[prost(string, tag="13")]
     pub tenant: ::prost::alloc::string::String,
-    /// Its class.
+    /// Its priority.
     #[prost(enumeration="Priority", tag="14")]
     pub priority: i32,
     /// Its tags. Empty: none.
     #[prost(map="string, string", tag="15")]
     pub tags: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
-    /// The labels that it wants of a worker. Empty: none.
+    /// The labels that it requires of a worker. Empty: none.
     #[prost(map="string, string", tag="16")]
     pub labels: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// When it may run next, in Unix nanoseconds: a start, the end of a delay or of a backoff.
@@ -212,11 +212,11 @@ pub struct TaskInfo {
     /// Last progress reported. Absent: none.
     #[prost(message, optional, tag="18")]
     pub progress: ::core::option::Option<Progress>,
-    /// What it waits for, for people: which resource, label, kind, dependency or pool. Empty:
-    /// nothing that would be known.
+    /// Human-readable description of what it waits for: a resource, label, kind, dependency or pool.
+    /// Empty: no known reason.
     #[prost(string, repeated, tag="19")]
     pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Name of the schedule that made it. Empty: it was submitted.
+    /// Name of the schedule that created it. Empty: it was submitted.
     #[prost(string, tag="20")]
     pub schedule: ::prost::alloc::string::String,
     /// The task that started this one as a subtask. 0: none.
@@ -229,20 +229,20 @@ pub struct TaskInfo {
     #[prost(string, tag="23")]
     pub worker: ::prost::alloc::string::String,
 }
-/// How a task ended, or how it stands if it has not.
+/// A task's result, or its current status if it has not ended.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TaskResult {
     /// Id.
     #[prost(uint64, tag="1")]
     pub id: u64,
-    /// Where it is in its life; terminal in the answer of a wait that did not time out.
+    /// Its status; terminal in the answer of a wait that did not time out.
     #[prost(enumeration="TaskStatus", tag="2")]
     pub status: i32,
     /// What the handler returned, at most 64 KiB less than the message limit. Absent: there is none,
     /// it is not kept any more, or it was not asked for.
     #[prost(bytes="bytes", optional, tag="3")]
     pub output: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Last failure or the reason of its end, for people. Empty: nothing to say.
+    /// Human-readable last failure, or reason why it ended. Empty: none.
     #[prost(string, tag="4")]
     pub message: ::prost::alloc::string::String,
     /// Whether the output can be fetched; false after it was dropped, though the task succeeded.
@@ -273,11 +273,11 @@ pub struct StatusEvent {
     /// When it changed, in Unix nanoseconds.
     #[prost(int64, tag="6")]
     pub at_unix_ns: i64,
-    /// Failure or reason, for people. Empty: nothing to say.
+    /// Human-readable failure or reason. Empty: none.
     #[prost(string, tag="7")]
     pub message: ::prost::alloc::string::String,
-    /// Opaque; a watch that resumes with it misses no end after this event. Empty: from a server
-    /// that cannot resume, or bookmarks were not asked for.
+    /// Opaque; a watch that resumes with it misses no terminal event after this event. Empty: from a
+    /// server that cannot resume, or bookmarks were not asked for.
     #[prost(bytes="bytes", tag="8")]
     pub cursor: ::prost::bytes::Bytes,
     /// Progress reported last. Absent: none.
@@ -303,11 +303,11 @@ pub struct Attempt {
     /// Empty: it still runs.
     #[prost(string, tag="5")]
     pub outcome: ::prost::alloc::string::String,
-    /// What the worker or the server said about it. Empty: nothing.
+    /// Message from the worker or the server. Empty: none.
     #[prost(string, tag="6")]
     pub message: ::prost::alloc::string::String,
 }
-/// One task that another depends on, and how it stands.
+/// A task that another depends on, with its status.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Parent {
     /// The task depended on, as the dependant named it.
@@ -316,17 +316,17 @@ pub struct Parent {
     /// How it must end.
     #[prost(enumeration="EdgeCond", tag="2")]
     pub cond: i32,
-    /// Where it is in its life. Unspecified: not known any more.
+    /// Its status. Unspecified: not known any more.
     #[prost(enumeration="TaskStatus", tag="3")]
     pub status: i32,
 }
 /// Everything that is known of one task.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TaskDetail {
-    /// How it stands.
+    /// Its current state.
     #[prost(message, optional, tag="1")]
     pub info: ::core::option::Option<TaskInfo>,
-    /// What was asked for, payload included.
+    /// The submitted spec, including the payload.
     #[prost(message, optional, tag="2")]
     pub spec: ::core::option::Option<TaskSpec>,
     /// Its last attempts that did not succeed, oldest first; at most 20.
@@ -365,7 +365,7 @@ pub struct JournalEntry {
     /// What it records.
     #[prost(enumeration="EntryKind", tag="2")]
     pub kind: i32,
-    /// How it stands.
+    /// Its current state.
     #[prost(enumeration="EntryState", tag="3")]
     pub state: i32,
     /// The step's result, the signal's payload or the subtask's output.
@@ -389,7 +389,7 @@ pub struct JournalEntry {
     /// How the subtask ended. Unspecified: it has not, or there is none.
     #[prost(enumeration="TaskStatus", tag="10")]
     pub status: i32,
-    /// Why it failed, for people. Empty: nothing to say.
+    /// Human-readable reason for the failure. Empty: none.
     #[prost(string, tag="11")]
     pub message: ::prost::alloc::string::String,
     /// The signal that a receive waits for. Empty: it is no receive.
@@ -455,11 +455,11 @@ pub struct LeaseJournal {
     #[prost(message, repeated, tag="2")]
     pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
 }
-/// The class of a task: the coarse part of its rank among tasks that are ready.
+/// The priority class of a task, the main factor in the order of ready tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Priority {
-    /// Taken as normal.
+    /// Defaults to NORMAL.
     Unspecified = 0,
     /// Before everything else.
     Critical = 1,
@@ -496,7 +496,7 @@ impl Priority {
         }
     }
 }
-/// Where a task is in its life. The values from SUCCEEDED on are terminal; only a redrive leaves
+/// The lifecycle status of a task. The values from SUCCEEDED on are terminal; only a redrive leaves
 /// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -505,27 +505,27 @@ pub enum TaskStatus {
     Unspecified = 0,
     /// Waits for other tasks.
     Blocked = 1,
-    /// Waits for its time.
+    /// Waits for its start time.
     Scheduled = 2,
     /// May run as soon as a worker is free for it.
     Ready = 3,
-    /// One attempt is out with a worker.
+    /// An attempt is leased to a worker.
     Running = 4,
     /// Waits out the backoff before its next attempt.
     Retrying = 5,
     /// Terminal: an attempt completed.
     Succeeded = 6,
-    /// Terminal: failed in a way that no retry would mend.
+    /// Terminal: failed with a permanent error.
     Failed = 7,
-    /// Terminal: the last attempt it had was used up.
+    /// Terminal: all its attempts were used up.
     DeadLettered = 8,
-    /// Terminal: a client or its worker called it off.
+    /// Terminal: cancelled by a client or its worker.
     Cancelled = 9,
-    /// Terminal: a dependency can no longer come true.
+    /// Terminal: a dependency can no longer be met.
     Skipped = 10,
     /// Terminal: it did not start in time.
     Missed = 11,
-    /// Terminal: it was pushed out of a full queue.
+    /// Terminal: it was evicted from a full queue.
     Shed = 12,
 }
 impl TaskStatus {
@@ -570,11 +570,11 @@ impl TaskStatus {
         }
     }
 }
-/// Which end of the task depended on satisfies a dependency.
+/// Which outcome of the parent task satisfies a dependency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum EdgeCond {
-    /// Taken as on success.
+    /// Defaults to ON_SUCCESS.
     Unspecified = 0,
     /// It succeeded.
     OnSuccess = 1,
@@ -611,7 +611,7 @@ impl EdgeCond {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum MissPolicy {
-    /// Taken as run late.
+    /// Defaults to RUN_LATE.
     Unspecified = 0,
     /// It runs as soon as it can.
     RunLate = 1,
@@ -689,7 +689,7 @@ impl EntryKind {
         }
     }
 }
-/// How a journal entry stands.
+/// The state of a journal entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum EntryState {
@@ -701,7 +701,7 @@ pub enum EntryState {
     Done = 2,
     /// The wait reached its limit first.
     TimedOut = 3,
-    /// The step failed for good, or the subtask did not succeed.
+    /// The step failed permanently, or the subtask did not succeed.
     Failed = 4,
 }
 impl EntryState {
@@ -804,7 +804,7 @@ impl LogLevel {
         }
     }
 }
-/// Figures of one pool. Counters run since the leader took over.
+/// Statistics of one pool. Counters start at 0 when a leader takes over.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PoolSnapshot {
     /// Name.
@@ -819,13 +819,13 @@ pub struct PoolSnapshot {
     /// Slots held free for fixed starts.
     #[prost(uint32, tag="4")]
     pub held: u32,
-    /// Slots that the autoscaler would have.
+    /// Slots that the autoscaler recommends.
     #[prost(uint32, tag="5")]
     pub desired: u32,
-    /// Pending tasks by class: critical, high, normal, low.
+    /// Pending tasks by priority: critical, high, normal, low.
     #[prost(uint64, repeated, tag="6")]
     pub pending_by_class: ::prost::alloc::vec::Vec<u64>,
-    /// Fixed starts booked.
+    /// Reservations for fixed starts.
     #[prost(uint64, tag="7")]
     pub reservations: u64,
     /// Attempts started.
@@ -837,10 +837,10 @@ pub struct PoolSnapshot {
     /// Tasks that ended as failed or dead-lettered.
     #[prost(uint64, tag="10")]
     pub failed: u64,
-    /// Share of starts at which no task of a higher class was ready, 0 to 1.
+    /// Share of starts at which no task of a higher priority was ready, 0 to 1.
     #[prost(double, tag="11")]
     pub priority_adherence: f64,
-    /// Share of fixed starts that came in time, 0 to 1.
+    /// Share of fixed starts that were on time, 0 to 1.
     #[prost(double, tag="12")]
     pub fixed_start_hit_rate: f64,
     /// Share of slot time that was busy, 0 to 1.
@@ -849,13 +849,13 @@ pub struct PoolSnapshot {
     /// Share of busy slot time that went into attempts that succeeded, 0 to 1.
     #[prost(double, tag="14")]
     pub schedule_efficiency: f64,
-    /// Half of the recent starts waited at most this many seconds since they were ready.
+    /// Median time from ready to start of recent attempts, in seconds.
     #[prost(double, tag="15")]
     pub wait_p50_s: f64,
-    /// 90 of 100 recent starts waited at most this many seconds since they were ready.
+    /// 90th percentile of the same, in seconds.
     #[prost(double, tag="16")]
     pub wait_p90_s: f64,
-    /// 99 of 100 recent starts waited at most this many seconds since they were ready.
+    /// 99th percentile of the same, in seconds.
     #[prost(double, tag="17")]
     pub wait_p99_s: f64,
     /// Slot seconds provided.
@@ -879,7 +879,7 @@ pub struct PoolSnapshot {
     /// Tasks that wait for their next attempt after a failure.
     #[prost(uint64, tag="31")]
     pub retrying: u64,
-    /// What the longest waiting ready task waits for, for people. Empty: nothing.
+    /// Human-readable reasons why the oldest ready task has not started. Empty: none.
     #[prost(string, repeated, tag="32")]
     pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -908,22 +908,22 @@ pub struct Totals {
     /// Tasks that succeeded.
     #[prost(uint64, tag="3")]
     pub succeeded: u64,
-    /// Tasks that failed for good.
+    /// Tasks that failed permanently.
     #[prost(uint64, tag="4")]
     pub failed: u64,
     /// Tasks that used up their attempts.
     #[prost(uint64, tag="5")]
     pub dead_lettered: u64,
-    /// Tasks called off.
+    /// Tasks that were cancelled.
     #[prost(uint64, tag="6")]
     pub cancelled: u64,
-    /// Tasks ended by their dependencies.
+    /// Tasks skipped because a dependency could not be met.
     #[prost(uint64, tag="7")]
     pub skipped: u64,
     /// Tasks that did not start in time.
     #[prost(uint64, tag="8")]
     pub missed: u64,
-    /// Tasks pushed out of a full queue.
+    /// Tasks evicted from a full queue.
     #[prost(uint64, tag="9")]
     pub shed: u64,
     /// Attempts that were followed by another.
@@ -932,14 +932,14 @@ pub struct Totals {
     /// Attempts that ran too long.
     #[prost(uint64, tag="11")]
     pub timeouts: u64,
-    /// Leases lost for want of heartbeats.
+    /// Leases that expired because heartbeats stopped.
     #[prost(uint64, tag="12")]
     pub lease_expiries: u64,
     /// Reports on leases that were not held any more.
     #[prost(uint64, tag="13")]
     pub stale_completions: u64,
 }
-/// Figures of the whole server or cluster.
+/// Statistics of the whole server or cluster.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotResponse {
     /// The pools, by name.
@@ -951,7 +951,7 @@ pub struct SnapshotResponse {
     /// Tasks with a running attempt.
     #[prost(uint64, tag="3")]
     pub running: u64,
-    /// Tasks that wait for whatever it be.
+    /// Live tasks that are not running.
     #[prost(uint64, tag="4")]
     pub pending: u64,
     /// Counters.
@@ -979,16 +979,16 @@ pub struct Resource {
     /// Semaphore: how much may be held at a time. Token bucket: 0.
     #[prost(uint32, tag="3")]
     pub permits: u32,
-    /// Token bucket: tokens that come back per second. Semaphore: 0.
+    /// Token bucket: tokens refilled per second. Semaphore: 0.
     #[prost(double, tag="4")]
     pub rate: f64,
-    /// Token bucket: most tokens there can be. Semaphore: 0.
+    /// Token bucket: capacity. Semaphore: 0.
     #[prost(uint32, tag="5")]
     pub burst: u32,
     /// Semaphore: how much is held. Token bucket: 0.
     #[prost(uint64, tag="6")]
     pub held: u64,
-    /// Token bucket: tokens there are. Semaphore: 0.
+    /// Token bucket: tokens available. Semaphore: 0.
     #[prost(double, tag="7")]
     pub tokens: f64,
     /// Tasks that wait for it.
@@ -997,26 +997,27 @@ pub struct Resource {
     /// Whether its size was set at run time and differs from the configured one.
     #[prost(bool, tag="9")]
     pub overridden: bool,
-    /// Whether each value (`name:value`) is counted by itself.
+    /// Whether each value (`name:value`) is counted separately.
     #[prost(bool, tag="10")]
     pub per_value: bool,
 }
-/// A schedule as it is put.
+/// The definition of a schedule.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecurringRequest {
     /// Name, unique within the shard of the template's pool. Required.
     #[prost(string, tag="1")]
     pub name: ::prost::alloc::string::String,
-    /// Cron expression of 5 fields, or of 6 with seconds first; or `@hourly` and its like. Required.
+    /// Cron expression of 5 fields, or of 6 with seconds first; or an alias such as `@hourly`.
+    /// Required.
     #[prost(string, tag="2")]
     pub cron: ::prost::alloc::string::String,
     /// IANA time zone. Empty: UTC.
     #[prost(string, tag="3")]
     pub tz: ::prost::alloc::string::String,
-    /// What each occurrence asks for; without dependencies and absolute times. Required.
+    /// Task template for each occurrence; without dependencies and absolute times. Required.
     #[prost(message, optional, tag="4")]
     pub template: ::core::option::Option<TaskSpec>,
-    /// Overlap guard. Unspecified: skip.
+    /// Overlap policy. Unspecified: skip.
     #[prost(enumeration="Overlap", tag="6")]
     pub overlap: i32,
     /// Local times that a clock change skips. Unspecified: run after.
@@ -1028,7 +1029,7 @@ pub struct RecurringRequest {
     /// Occurrences that were missed. Unspecified: latest.
     #[prost(enumeration="CatchUp", tag="9")]
     pub catch_up: i32,
-    /// Whether it is put paused. False does not end a pause that PauseSchedule began.
+    /// Whether to save it as paused. False does not undo a pause set with PauseRecurring.
     #[prost(bool, tag="10")]
     pub paused: bool,
 }
@@ -1062,13 +1063,13 @@ pub struct GetRecurringRequest {
 /// One schedule in full.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecurringDetail {
-    /// How it stands.
+    /// Its current state.
     #[prost(message, optional, tag="1")]
     pub info: ::core::option::Option<RecurringInfo>,
-    /// As it was put.
+    /// Its definition.
     #[prost(message, optional, tag="2")]
     pub spec: ::core::option::Option<RecurringRequest>,
-    /// Occurrences that were passed over, by overlap or by catch-up.
+    /// Occurrences skipped by the overlap or catch-up policy.
     #[prost(uint64, tag="3")]
     pub skipped: u64,
     /// Whether an occurrence that did not succeed has broken the chain.
@@ -1120,18 +1121,18 @@ pub struct BackfillRecurringRequest {
     /// Its pool. Absent: the name is enough.
     #[prost(string, optional, tag="4")]
     pub pool: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether to count only and make nothing.
+    /// Whether to count only and create nothing.
     #[prost(bool, tag="5")]
     pub dry_run: bool,
 }
 /// Outcome of a backfill.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackfillRecurringResponse {
-    /// Occurrences made; in a dry run, those that would be.
+    /// Occurrences created; in a dry run, those that would be.
     #[prost(uint64, tag="1")]
     pub created: u64,
-    /// Where to go on, in Unix nanoseconds, when the range held more than one call makes. Absent: it
-    /// is done.
+    /// Where to continue, in Unix nanoseconds, if the range exceeds the limit of one call. Absent: the
+    /// backfill is complete.
     #[prost(int64, optional, tag="2")]
     pub next_unix_ns: ::core::option::Option<i64>,
 }
@@ -1182,7 +1183,7 @@ pub struct ResumePoolRequest {
     #[prost(string, tag="1")]
     pub pool: ::prost::alloc::string::String,
 }
-/// Another size for a resource. What is absent stays as it is.
+/// A new size for a resource. Absent fields are unchanged.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetResourceRequest {
     /// Name. Required.
@@ -1191,14 +1192,14 @@ pub struct SetResourceRequest {
     /// Semaphore: how much may be held at a time. Absent: as it is.
     #[prost(uint32, optional, tag="2")]
     pub permits: ::core::option::Option<u32>,
-    /// Token bucket: tokens that come back per second, above 0. Absent: as it is.
+    /// Token bucket: tokens refilled per second, above 0. Absent: as it is.
     #[prost(double, optional, tag="3")]
     pub rate: ::core::option::Option<f64>,
-    /// Token bucket: most tokens there can be, at least 1. Absent: as it is.
+    /// Token bucket: capacity, at least 1. Absent: as it is.
     #[prost(uint32, optional, tag="4")]
     pub burst: ::core::option::Option<u32>,
     /// Whether to go back to the configured size; for `name:value`, to that of the other values.
-    /// Excludes the figures above.
+    /// Cannot be combined with the fields above.
     #[prost(bool, tag="5")]
     pub restore: bool,
 }
@@ -1225,7 +1226,7 @@ pub struct ListResourcesResponse {
 /// One worker session.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerInfo {
-    /// Number of the session.
+    /// Session id.
     #[prost(uint64, tag="1")]
     pub id: u64,
     /// Name that the worker gave itself. Empty: none.
@@ -1256,14 +1257,14 @@ pub struct WorkerInfo {
 /// The workers that are connected.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListWorkersResponse {
-    /// The sessions, by number.
+    /// The sessions, by id.
     #[prost(message, repeated, tag="1")]
     pub workers: ::prost::alloc::vec::Vec<WorkerInfo>,
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="2")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// How one schedule stands.
+/// The current state of a schedule.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecurringInfo {
     /// Name.
@@ -1281,7 +1282,7 @@ pub struct RecurringInfo {
     /// Kind of its tasks.
     #[prost(string, tag="5")]
     pub kind: ::prost::alloc::string::String,
-    /// Overlap guard.
+    /// Overlap policy.
     #[prost(enumeration="Overlap", tag="6")]
     pub overlap: i32,
     /// Next occurrence, in Unix nanoseconds. Absent: there is none.
@@ -1305,7 +1306,7 @@ pub struct RecurringInfo {
     /// When an occurrence was last skipped, in Unix nanoseconds. Absent: never.
     #[prost(int64, optional, tag="13")]
     pub skipped_unix_ns: ::core::option::Option<i64>,
-    /// Why, for people. Empty: none was skipped.
+    /// Human-readable reason. Empty: none was skipped.
     #[prost(string, tag="14")]
     pub skip_reason: ::prost::alloc::string::String,
 }
@@ -1380,7 +1381,7 @@ pub struct RefusedRowsRequest {
 /// What was done to refused rows.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RefusedRowsResponse {
-    /// Rows put back or deleted.
+    /// Rows requeued or deleted.
     #[prost(uint64, tag="1")]
     pub changed: u64,
 }
@@ -1390,7 +1391,7 @@ pub struct GetLoadRequest {
     /// Part of their name, in any case. Empty: all.
     #[prost(string, tag="1")]
     pub text: ::prost::alloc::string::String,
-    /// Most tenants and most values of each shard, up to 1000. 0: 50.
+    /// Maximum number of tenants, and of values, per shard, up to 1000. 0: 50.
     #[prost(uint32, tag="2")]
     pub limit: u32,
 }
@@ -1425,7 +1426,7 @@ pub struct TenantLoad {
     #[prost(double, tag="9")]
     pub recent_s: f64,
 }
-/// Who causes the load.
+/// Load by tenant and resource.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetLoadResponse {
     /// Shard by shard, the busiest first: by live tasks, then by recent slot time.
@@ -1529,16 +1530,16 @@ pub struct ListServersResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Overlap {
-    /// Taken as skip.
+    /// Defaults to SKIP.
     Unspecified = 0,
-    /// No new occurrence while one is alive.
+    /// No new occurrence until the previous one has ended.
     Skip = 1,
-    /// Occurrences run side by side.
+    /// Occurrences run concurrently.
     Allow = 2,
     /// Each occurrence waits for the one before, however that ends.
     Queue = 3,
     /// Each occurrence waits for the success of the one before; anything else breaks the chain until
-    /// the schedule is put again.
+    /// the schedule is saved again with AddRecurring.
     QueueOnSuccess = 4,
 }
 impl Overlap {
@@ -1571,7 +1572,7 @@ impl Overlap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Gap {
-    /// Taken as run after.
+    /// Defaults to RUN_AFTER.
     Unspecified = 0,
     /// It runs once, at the first instant after the gap.
     RunAfter = 1,
@@ -1604,7 +1605,7 @@ impl Gap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Fold {
-    /// Taken as first.
+    /// Defaults to FIRST.
     Unspecified = 0,
     /// It runs the first time.
     First = 1,
@@ -1637,17 +1638,17 @@ impl Fold {
         }
     }
 }
-/// What happens to occurrences that fell due while nobody could make them.
+/// What happens to missed occurrences, for example after downtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum CatchUp {
-    /// Taken as latest.
+    /// Defaults to LATEST.
     Unspecified = 0,
-    /// The latest one is made.
+    /// The latest one is created.
     Latest = 1,
-    /// None is made.
+    /// None is created.
     None = 2,
-    /// All are made, up to the server's bounds.
+    /// All are created, up to the server's limits.
     All = 3,
 }
 impl CatchUp {
@@ -1689,7 +1690,7 @@ pub enum ErrorReason {
     TooLarge = 3,
     /// INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path.
     Cycle = 4,
-    /// INVALID_ARGUMENT, 400: two members of one batch bear the same key.
+    /// INVALID_ARGUMENT, 400: two members of one batch have the same key.
     DuplicateKeyInBatch = 5,
     /// INVALID_ARGUMENT, 400: a batch has too many members, or could never fit into the queue.
     BatchTooLarge = 6,
@@ -1732,25 +1733,25 @@ pub enum ErrorReason {
     ScheduleUnknown = 24,
     /// NOT_FOUND, 404: an administrative call names a resource that does not exist.
     ResourceNotFound = 25,
-    /// FAILED_PRECONDITION, 409: a fixed start finds its pool booked out for that time.
+    /// FAILED_PRECONDITION, 409: the pool is fully reserved at the time of a fixed start.
     ReservationConflict = 26,
     /// FAILED_PRECONDITION, 409: another shard owns this; shard and endpoint come with the refusal.
     WrongShard = 27,
     /// FAILED_PRECONDITION, 409: a key or a schedule name exists in more than one shard.
     KeyAmbiguous = 28,
-    /// FAILED_PRECONDITION, 409: a redriven task has a dependency that cannot hold any more.
+    /// FAILED_PRECONDITION, 409: a redriven task has a dependency that can no longer be met.
     DependencyImpossible = 29,
     /// FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not.
     NotTerminal = 30,
     /// RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
     QueueFull = 31,
-    /// RESOURCE_EXHAUSTED, 429: the queue is full and holds nothing that may be pushed out.
+    /// RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed.
     ShedNone = 32,
     /// RESOURCE_EXHAUSTED, 429: too many calls are being served at this moment.
     TooManyRequests = 33,
     /// RESOURCE_EXHAUSTED, 429: too many streams are open at this moment.
     TooManyStreams = 34,
-    /// RESOURCE_EXHAUSTED, 429: this credential submits faster than it may.
+    /// RESOURCE_EXHAUSTED, 429: this credential exceeds its submit rate limit.
     RateLimited = 35,
     /// UNAVAILABLE, 503: this server is a standby; nothing was executed.
     NotLeader = 36,
@@ -1769,9 +1770,9 @@ pub enum ErrorReason {
     CursorUnknown = 42,
     /// UNIMPLEMENTED, 501: the peer does not know this call.
     Unsupported = 43,
-    /// INTERNAL, 500: no more task ids can be given out under this leadership.
+    /// INTERNAL, 500: no more task ids can be allocated under this leadership.
     IdsExhausted = 44,
-    /// INTERNAL, 500: a defect of the server; the message has nothing the caller could act on.
+    /// INTERNAL, 500: a bug in the server; the message has nothing the caller could act on.
     Internal = 45,
     /// FAILED_PRECONDITION, 409: a signal for a task that has ended.
     TaskEnded = 46,
@@ -1893,7 +1894,7 @@ impl ErrorReason {
 /// One task to admit.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitRequest {
-    /// What is asked for. Required.
+    /// The task. Required.
     #[prost(message, optional, tag="1")]
     pub task: ::core::option::Option<TaskSpec>,
     /// Whether to answer only when the task has ended. If it does not end in time, the call fails
@@ -1911,14 +1912,14 @@ pub struct SubmitResponse {
     /// Its id; of the earlier task when `duplicate` is true.
     #[prost(uint64, tag="1")]
     pub id: u64,
-    /// Whether a task with this key was there already; nothing was changed then.
+    /// Whether a task with this key already existed; nothing was changed then.
     #[prost(bool, tag="2")]
     pub duplicate: bool,
     /// How it ended. Absent: the call did not wait.
     #[prost(message, optional, tag="3")]
     pub result: ::core::option::Option<TaskResult>,
 }
-/// Tasks that belong together.
+/// Tasks to admit atomically.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitBatchRequest {
     /// The members, at least 1, at most 1000 (the server's limit may differ). They may depend on
@@ -1933,21 +1934,21 @@ pub struct SubmitBatchResponse {
     #[prost(message, repeated, tag="1")]
     pub tasks: ::prost::alloc::vec::Vec<SubmitResponse>,
 }
-/// Tasks that have nothing to do with each other.
+/// Tasks to admit independently of each other.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitManyRequest {
     /// The tasks, at least 1, at most 1000 (the server's limit may differ).
     #[prost(message, repeated, tag="1")]
     pub tasks: ::prost::alloc::vec::Vec<TaskSpec>,
 }
-/// What became of the tasks of a SubmitMany.
+/// The outcomes of a SubmitMany.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitManyResponse {
     /// One per task, in the order of the request.
     #[prost(message, repeated, tag="1")]
     pub outcomes: ::prost::alloc::vec::Vec<SubmitOutcome>,
 }
-/// What became of one task of a SubmitMany.
+/// The outcome for one task of a SubmitMany.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitOutcome {
     /// Exactly one is set.
@@ -1959,7 +1960,7 @@ pub mod submit_outcome {
     /// Exactly one is set.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Outcome {
-        /// It was admitted, or was there already.
+        /// It was admitted, or is a duplicate.
         #[prost(message, tag="1")]
         Response(super::SubmitResponse),
         /// It was refused; the details hold the reason, as for a failed Submit.
@@ -1984,19 +1985,18 @@ pub struct CancelResponse {
 /// One task to redrive.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryRequest {
-    /// Which one. Required; it must have ended otherwise than by success.
+    /// The task. Required; it must have ended without success.
     #[prost(message, optional, tag="1")]
     pub task: ::core::option::Option<TaskRef>,
 }
 /// Outcome of a redrive.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryResponse {
-    /// Whether the task was put back.
+    /// Whether the task was requeued.
     #[prost(bool, tag="1")]
     pub retried: bool,
 }
-/// Which tasks are meant: those that match every field that is set. Numbers are those of
-/// ListTasksRequest.
+/// Selects the tasks that match every field that is set. Field numbers match ListTasksRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TaskFilter {
     /// Any of these pools. Empty: all that the caller may use.
@@ -2017,7 +2017,7 @@ pub struct TaskFilter {
     /// Any of these tenants. Empty: all.
     #[prost(string, repeated, tag="8")]
     pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Made by the schedule of this name. Empty: no condition.
+    /// Created by the schedule of this name. Empty: no condition.
     #[prost(string, tag="9")]
     pub schedule: ::prost::alloc::string::String,
     /// Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
@@ -2037,7 +2037,7 @@ pub struct TaskFilter {
     #[prost(string, tag="15")]
     pub resource: ::prost::alloc::string::String,
 }
-/// One step through the tasks that a filter matches.
+/// One page of a bulk action on the tasks that match a filter.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BulkRequest {
     /// Which tasks. Absent: all that the caller may use.
@@ -2046,11 +2046,11 @@ pub struct BulkRequest {
     /// What to do to each. Required.
     #[prost(enumeration="BulkAction", tag="2")]
     pub action: i32,
-    /// Most tasks to change in this call, at most 1000 (the server's limit may differ). 0: that
-    /// limit.
+    /// Maximum number of tasks to change in this call, at most 1000 (the server's limit may differ).
+    /// 0: that limit.
     #[prost(uint32, tag="3")]
     pub limit: u32,
-    /// Go on behind this id, from `next_after` of the call before. 0: from the start.
+    /// Continue after this id, from `next_after` of the call before. 0: from the start.
     #[prost(uint64, tag="4")]
     pub after: u64,
     /// Whether to count only and change nothing.
@@ -2061,7 +2061,7 @@ pub struct BulkRequest {
     #[prost(enumeration="BulkAction", tag="6")]
     pub search_action: i32,
 }
-/// What one step of a bulk call did.
+/// The outcome of one page of a bulk action.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BulkResponse {
     /// Tasks found that matched.
@@ -2070,14 +2070,14 @@ pub struct BulkResponse {
     /// Tasks changed; 0 in a dry run.
     #[prost(uint64, tag="2")]
     pub changed: u64,
-    /// Pass as `after` to go on. 0: there is nothing left.
+    /// Pass as `after` to continue. 0: there is nothing left.
     #[prost(uint64, tag="3")]
     pub next_after: u64,
-    /// Names of shards that could not be asked. Empty: all were.
+    /// Names of shards that could not be reached. Empty: all were.
     #[prost(string, repeated, tag="4")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// One finished task to forget.
+/// One finished task to delete.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRequest {
     /// Which one. Required; it must be in a terminal status.
@@ -2087,7 +2087,7 @@ pub struct DeleteRequest {
 /// Outcome of a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteResponse {
-    /// Whether there was a task to forget.
+    /// Whether there was a task to delete.
     #[prost(bool, tag="1")]
     pub deleted: bool,
 }
@@ -2098,7 +2098,7 @@ pub struct GetRequest {
     #[prost(message, optional, tag="1")]
     pub task: ::core::option::Option<TaskRef>,
 }
-/// One page of a listing. Tasks match that meet every condition that is set.
+/// Requests one page of the tasks that match every field that is set.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListTasksRequest {
     /// Any of these pools. Empty: all that the caller may use.
@@ -2107,10 +2107,11 @@ pub struct ListTasksRequest {
     /// Any of these statuses. Empty: all.
     #[prost(enumeration="TaskStatus", repeated, tag="2")]
     pub statuses: ::prost::alloc::vec::Vec<i32>,
-    /// Go on behind this id, from `next_after` of the page before. 0: from the start.
+    /// Continue after this id, from `next_after` of the page before. 0: from the start.
     #[prost(uint64, tag="3")]
     pub after: u64,
-    /// Most tasks in the page, at most 1000 (the server's limit may differ). 0: the server's choice.
+    /// Maximum number of tasks in the page, at most 1000 (the server's limit may differ). 0: the
+    /// server's choice.
     #[prost(uint32, tag="4")]
     pub limit: u32,
     /// Any of these kinds. Empty: all.
@@ -2125,7 +2126,7 @@ pub struct ListTasksRequest {
     /// Any of these tenants. Empty: all.
     #[prost(string, repeated, tag="8")]
     pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Made by the schedule of this name. Empty: no condition.
+    /// Created by the schedule of this name. Empty: no condition.
     #[prost(string, tag="9")]
     pub schedule: ::prost::alloc::string::String,
     /// Whether the highest ids come first; `after` then means: below this id.
@@ -2170,7 +2171,7 @@ pub struct WaitRequest {
     /// Which one. Required.
     #[prost(message, optional, tag="1")]
     pub task: ::core::option::Option<TaskRef>,
-    /// Longest wait in seconds, 0 to one year, cut to the server's own limit. Absent: that limit.
+    /// Longest wait in seconds, 0 to one year, capped at the server's own limit. Absent: that limit.
     #[prost(double, optional, tag="2")]
     pub timeout_s: ::core::option::Option<f64>,
 }
@@ -2183,7 +2184,7 @@ pub struct WaitManyRequest {
     /// By key.
     #[prost(string, repeated, tag="2")]
     pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Longest wait in seconds, 0 to one year, cut to the server's own limit; what has not ended by
+    /// Longest wait in seconds, 0 to one year, capped at the server's own limit; what has not ended by
     /// then is reported as an error. Absent: that limit.
     #[prost(double, optional, tag="3")]
     pub timeout_s: ::core::option::Option<f64>,
@@ -2217,8 +2218,8 @@ pub struct WaitError {
     #[prost(message, optional, tag="2")]
     pub status: ::core::option::Option<::tonic_types::pb::Status>,
 }
-/// Which status events to stream. Events match that meet every condition that is set; ids and keys
-/// are one condition, met by either.
+/// Which status events to stream. An event must meet every condition that is set; ids and keys are
+/// one condition, met by either.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
     /// Any of these pools. Empty: all that the caller may use.
@@ -2231,10 +2232,11 @@ pub struct WatchRequest {
     /// tasks.
     #[prost(string, repeated, tag="3")]
     pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether to report every change of status. False: only the ends.
+    /// Whether to report every change of status. False: only terminal ones.
     #[prost(bool, tag="4")]
     pub all_transitions: bool,
-    /// Resume behind this cursor: no end after it is missed, some may come twice. Empty: from now.
+    /// Resume after this cursor: no terminal event after it is missed, some may come twice. Empty:
+    /// from now.
     #[prost(bytes="bytes", tag="5")]
     pub after_cursor: ::prost::bytes::Bytes,
     /// Whether to send cursors: in a first message, in each event, and alone every 10 seconds when
@@ -2245,11 +2247,12 @@ pub struct WatchRequest {
 /// Some status events.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusEvents {
-    /// The events, in the order in which they became durable. Empty: only the cursor is news.
+    /// The events, in the order in which they became durable. Empty: the message carries only a
+    /// cursor.
     #[prost(message, repeated, tag="1")]
     pub events: ::prost::alloc::vec::Vec<StatusEvent>,
-    /// Opaque; a watch that resumes with it misses no end after these events. Empty: bookmarks were
-    /// not asked for.
+    /// Opaque; a watch that resumes with it misses no terminal event after these events. Empty:
+    /// bookmarks were not asked for.
     #[prost(bytes="bytes", tag="2")]
     pub cursor: ::prost::bytes::Bytes,
 }
@@ -2272,16 +2275,16 @@ pub struct SubmitColumnsRequest {
     #[prost(bool, tag="5")]
     pub atomic: bool,
 }
-/// What became of tasks that were submitted in columns.
+/// The outcomes of a SubmitColumns.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitColumnsResponse {
     /// One per task, in the order of the request; 0 for one that was refused.
     #[prost(uint64, repeated, tag="1")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
-    /// Indexes of the tasks whose key was there already, rising.
+    /// Indexes of the tasks whose key already existed, ascending.
     #[prost(uint32, repeated, tag="2")]
     pub duplicates: ::prost::alloc::vec::Vec<u32>,
-    /// The tasks that were refused, by rising index; none in an atomic request.
+    /// The tasks that were refused, by ascending index; none in an atomic request.
     #[prost(message, repeated, tag="3")]
     pub errors: ::prost::alloc::vec::Vec<SubmitError>,
 }
@@ -2323,8 +2326,8 @@ pub struct SignalRequest {
     /// Media type of the payload. Empty: not stated.
     #[prost(string, tag="4")]
     pub content_type: ::prost::alloc::string::String,
-    /// Makes a repetition harmless: an id among the task's last 100 is a duplicate. At most 256
-    /// characters. Empty: none.
+    /// Idempotency id: an id among the task's last 100 is a duplicate. At most 256 characters. Empty:
+    /// none.
     #[prost(string, tag="5")]
     pub id: ::prost::alloc::string::String,
 }
@@ -2350,13 +2353,13 @@ pub struct ReadFeedRequest {
     /// Number of the last entry that was read of that attempt. 0: none.
     #[prost(uint64, tag="4")]
     pub after: u64,
-    /// Longest wait for an entry in seconds, cut to the server's limit. Absent: that limit.
+    /// Longest wait for an entry in seconds, capped at the server's limit. Absent: that limit.
     #[prost(double, optional, tag="5")]
     pub wait_s: ::core::option::Option<f64>,
-    /// About the most bytes of entries to return. 0: the server's choice.
+    /// Approximate limit on the bytes of entries to return. 0: the server's choice.
     #[prost(uint32, tag="6")]
     pub max_bytes: u32,
-    /// Skip to the last so many entries; of `attempt` if that is set. 0: skip none.
+    /// Skip to the last N entries; of `attempt` if that is set. 0: skip none.
     #[prost(uint32, tag="7")]
     pub last: u32,
 }
@@ -2384,7 +2387,7 @@ pub struct FeedPart {
     /// Whether the attempt began with a journal, so that it continues the output of the one before.
     #[prost(bool, tag="7")]
     pub continues: bool,
-    /// The task, for going on by id after a read by key.
+    /// The task, for continuing by id after a read by key.
     #[prost(uint64, tag="8")]
     pub task_id: u64,
 }
@@ -2430,7 +2433,7 @@ pub struct ListFailuresResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum BulkAction {
-    /// Refused: a bulk call says what it is for.
+    /// Invalid: an action is required.
     Unspecified = 0,
     /// Cancel it.
     Cancel = 1,
@@ -2470,7 +2473,7 @@ pub struct AdvanceRequest {
     #[prost(double, tag="1")]
     pub seconds: f64,
 }
-/// Whatever a worker says.
+/// A message from a worker to the server.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerMessage {
     /// Exactly one is set; a message with none that the server knows is skipped.
@@ -2485,7 +2488,7 @@ pub mod worker_message {
         /// Opens the session; first on the stream and only once.
         #[prost(message, tag="1")]
         Register(super::Register),
-        /// A sign of life for one lease (up to version 3).
+        /// A heartbeat for one lease (up to version 3).
         #[prost(message, tag="2")]
         Heartbeat(super::Heartbeat),
         /// A result (up to version 3).
@@ -2494,10 +2497,10 @@ pub mod worker_message {
         /// A failure (up to version 3).
         #[prost(message, tag="4")]
         Fail(super::Fail),
-        /// Another number of slots.
+        /// Changes the number of slots.
         #[prost(message, tag="5")]
         SetSlots(super::SetSlots),
-        /// A lease given back unrun (up to version 3).
+        /// A lease returned without being run (up to version 3).
         #[prost(message, tag="6")]
         Nack(super::Nack),
         /// The end of an aborted handler (up to version 3).
@@ -2506,7 +2509,7 @@ pub mod worker_message {
         /// Any number of reports, with a number for the receipt (version 4).
         #[prost(message, tag="8")]
         Reports(super::Reports),
-        /// Signs of life for all leases at once (version 4).
+        /// Heartbeats for all leases at once (version 4).
         #[prost(message, tag="9")]
         Heartbeats(super::Heartbeats),
         /// Log lines and live output; only if Registered set `feeds`.
@@ -2523,19 +2526,19 @@ pub struct Register {
     /// How many attempts it can run at a time. 0: none for now.
     #[prost(uint32, tag="2")]
     pub slots: u32,
-    /// For people; need not be unique and identifies nothing. Empty: none.
+    /// Display name; need not be unique. Empty: none.
     #[prost(string, tag="3")]
     pub worker_name: ::prost::alloc::string::String,
     /// Newest protocol version the worker speaks. The session uses the lower of both sides'.
     #[prost(uint32, tag="4")]
     pub protocol_version: u32,
-    /// What the worker offers to tasks that ask for labels. Empty: none.
+    /// Labels, matched against those that tasks require. Empty: none.
     #[prost(map="string, string", tag="5")]
     pub labels: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
-    /// The broken session to go on with (version 4). Absent: a new one.
+    /// The disconnected session to resume (version 4). Absent: a new one.
     #[prost(message, optional, tag="6")]
     pub resume: ::core::option::Option<Resume>,
-    /// Name and version of the SDK, for people. Empty: unknown.
+    /// Name and version of the SDK, for display. Empty: unknown.
     #[prost(string, tag="7")]
     pub sdk: ::prost::alloc::string::String,
     /// The kinds it has handlers for; it gets no others. Empty: any kind.
@@ -2545,7 +2548,7 @@ pub struct Register {
     #[prost(bool, tag="9")]
     pub columns: bool,
 }
-/// The broken session that a worker wants to go on with.
+/// The disconnected session that a worker wants to resume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Resume {
     /// From the Registered of that session. One that is wrong or too old adopts nothing.
@@ -2555,7 +2558,7 @@ pub struct Resume {
     #[prost(uint64, repeated, tag="2")]
     pub leases: ::prost::alloc::vec::Vec<u64>,
 }
-/// A sign of life for one lease.
+/// A heartbeat for one lease.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {
     /// The lease that still runs.
@@ -2581,38 +2584,38 @@ pub struct Fail {
     /// The lease that ends.
     #[prost(uint64, tag="1")]
     pub lease: u64,
-    /// What went wrong, for people; cut by the server when too long.
+    /// Human-readable error; the server truncates long ones.
     #[prost(string, tag="2")]
     pub message: ::prost::alloc::string::String,
-    /// Whether a retry would be in vain: the task fails at once.
+    /// Whether the error is permanent: the task fails without a retry.
     #[prost(bool, tag="3")]
     pub permanent: bool,
     /// Seconds to the next attempt in place of the backoff, 0 to 86400. Absent: the backoff.
     #[prost(double, optional, tag="4")]
     pub retry_after_s: ::core::option::Option<f64>,
-    /// Whether the worker's own stop ended the attempt: it does not count against max_attempts, and
+    /// Whether the worker's shutdown ended the attempt: it does not count against max_attempts, and
     /// the task is ready again at once.
     #[prost(bool, tag="5")]
     pub interrupted: bool,
 }
-/// Another number of slots.
+/// Changes the number of slots.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetSlots {
-    /// From now on. 0: send nothing more (drain). What runs goes on.
+    /// The new number. 0: send no more leases (drain). Running attempts continue.
     #[prost(uint32, tag="1")]
     pub slots: u32,
 }
-/// A lease given back unrun: it uses up no attempt and is offered to another worker.
+/// A lease returned without being run: it uses up no attempt and is offered to another worker.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Nack {
     /// The lease that ends.
     #[prost(uint64, tag="1")]
     pub lease: u64,
-    /// Why, for people. Empty: not stated.
+    /// Human-readable reason. Empty: not stated.
     #[prost(string, tag="2")]
     pub reason: ::prost::alloc::string::String,
 }
-/// The handler of an aborted lease has ended; or a worker calls off a task of its own accord.
+/// The handler of an aborted lease has ended, or the worker itself cancels the task.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Cancelled {
     /// The lease that ends.
@@ -2625,7 +2628,7 @@ pub struct Reports {
     /// The reports, in the order in which the attempts ended.
     #[prost(message, repeated, tag="1")]
     pub reports: ::prost::alloc::vec::Vec<Report>,
-    /// Rises by one with each such message of a session, from 1, and goes on through resumes.
+    /// Sequence number within the session, from 1. Continues across resumes.
     #[prost(uint64, tag="2")]
     pub number: u64,
 }
@@ -2650,13 +2653,13 @@ pub mod report {
         /// It was not run.
         #[prost(message, tag="3")]
         Nack(super::Nack),
-        /// It was called off.
+        /// It was cancelled.
         #[prost(message, tag="4")]
         Cancelled(super::Cancelled),
-        /// It finished a step and goes on (version 5).
+        /// It finished a step and continues (version 5).
         #[prost(message, tag="5")]
         Record(super::StepRecord),
-        /// It ended to wait (version 5).
+        /// It suspended the task (version 5).
         #[prost(message, tag="6")]
         Suspend(super::Suspend),
         /// Several attempts succeeded; only if Registered set `columns`.
@@ -2664,17 +2667,17 @@ pub mod report {
         Completes(super::CompleteColumns),
     }
 }
-/// Signs of life for everything that a worker runs.
+/// Heartbeats for everything that a worker runs.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Heartbeats {
     /// Every lease that runs: named until its report is written and, if aborted, until its handler
     /// has really ended. Empty: nothing runs.
     #[prost(uint64, repeated, tag="1")]
     pub leases: ::prost::alloc::vec::Vec<u64>,
-    /// News of how far some of them are. Empty: none.
+    /// Progress updates for some of them. Empty: none.
     #[prost(message, repeated, tag="2")]
     pub progress: ::prost::alloc::vec::Vec<LeaseProgress>,
-    /// Rises by one with each such message of a stream, from 1.
+    /// Sequence number within the stream, from 1.
     #[prost(uint64, tag="3")]
     pub number: u64,
     /// Highest lease id read so far: a lease up to it that is neither named nor reported was lost.
@@ -2682,17 +2685,17 @@ pub struct Heartbeats {
     #[prost(uint64, tag="4")]
     pub last_lease: u64,
 }
-/// How far one attempt is.
+/// The progress of one attempt.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseProgress {
     /// The lease that runs.
     #[prost(uint64, tag="1")]
     pub lease: u64,
-    /// How far it is.
+    /// Its progress.
     #[prost(message, optional, tag="2")]
     pub progress: ::core::option::Option<Progress>,
 }
-/// Whatever the server says.
+/// A message from the server to a worker.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
     /// Exactly one is set; a message with none that the worker knows is skipped.
@@ -2713,7 +2716,7 @@ pub mod server_message {
         /// One attempt to stop (up to version 3).
         #[prost(message, tag="3")]
         Abort(super::Abort),
-        /// The server goes away or stops leading.
+        /// The server is shutting down or has lost leadership.
         #[prost(message, tag="4")]
         Shutdown(super::Shutdown),
         /// Attempts to run (version 4).
@@ -2733,10 +2736,11 @@ pub mod server_message {
 /// The session is open.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Registered {
-    /// Number of the session, in listings of workers.
+    /// Session id, as shown by ListWorkers.
     #[prost(uint64, tag="1")]
     pub worker_id: u64,
-    /// Seconds without a heartbeat after which a lease is lost; above 0. Absent: each lease says it.
+    /// Seconds without a heartbeat after which a lease is lost; above 0. Absent: each lease specifies
+    /// it.
     #[prost(double, optional, tag="2")]
     pub lease_ttl_s: ::core::option::Option<f64>,
     /// Slots granted; may be fewer than asked for.
@@ -2748,12 +2752,11 @@ pub struct Registered {
     /// Largest message in bytes that either side may build. 0: not stated, 4 MiB.
     #[prost(uint32, tag="5")]
     pub max_message_bytes: u32,
-    /// Secret for going on with this session after the stream broke (version 4). Empty: it cannot be
+    /// Secret for resuming this session after the stream broke (version 4). Empty: it cannot be
     /// resumed.
     #[prost(bytes="bytes", tag="6")]
     pub session_token: ::prost::bytes::Bytes,
-    /// Leases of a resumed session that this one goes on with; the worker stops all others. Empty:
-    /// none.
+    /// Leases of a resumed session that this one takes over; the worker stops all others. Empty: none.
     #[prost(uint64, repeated, tag="7")]
     pub adopted: ::prost::alloc::vec::Vec<u64>,
     /// Number of the last Reports that the server has read of a resumed session: those after it are
@@ -2770,13 +2773,13 @@ pub struct Registered {
 /// One attempt to run.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lease {
-    /// Id of this lease; rises in the order of sending.
+    /// Id of this lease; increases in the order of sending.
     #[prost(uint64, tag="1")]
     pub lease: u64,
     /// The task.
     #[prost(uint64, tag="2")]
     pub task_id: u64,
-    /// Number of the attempt, from 1; never falls, so it can fence writes to other systems.
+    /// Number of the attempt, from 1; never decreases, so it can fence writes to other systems.
     #[prost(uint32, tag="3")]
     pub attempt: u32,
     /// Input of the handler. Empty: an empty input.
@@ -2788,7 +2791,7 @@ pub struct Lease {
     /// Selects the handler.
     #[prost(string, tag="6")]
     pub kind: ::prost::alloc::string::String,
-    /// The submitter's key. Empty: none.
+    /// The idempotency key. Empty: none.
     #[prost(string, tag="7")]
     pub key: ::prost::alloc::string::String,
     /// The task's tags. Empty: none.
@@ -2797,13 +2800,13 @@ pub struct Lease {
     /// Longest run time in seconds; the server aborts the attempt past it. Absent: no limit.
     #[prost(double, optional, tag="9")]
     pub timeout_s: ::core::option::Option<f64>,
-    /// Wished end of the task, in Unix nanoseconds. Absent: none.
+    /// Soft deadline of the task, in Unix nanoseconds. Absent: none.
     #[prost(int64, optional, tag="10")]
     pub deadline_unix_ns: ::core::option::Option<i64>,
     /// The task's pool.
     #[prost(string, tag="11")]
     pub pool: ::prost::alloc::string::String,
-    /// The task's class.
+    /// The task's priority.
     #[prost(enumeration="Priority", tag="12")]
     pub priority: i32,
     /// Seconds without a heartbeat after which this lease is lost; above 0. Absent: as Registered
@@ -2839,7 +2842,7 @@ pub struct Abort {
     /// The lease; one that the worker does not have is ignored.
     #[prost(uint64, tag="1")]
     pub lease: u64,
-    /// Why, for people.
+    /// Human-readable reason.
     #[prost(string, tag="2")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -2850,7 +2853,7 @@ pub struct AbortBatch {
     #[prost(message, repeated, tag="1")]
     pub aborts: ::prost::alloc::vec::Vec<Abort>,
 }
-/// How far the server has come with what the worker sent.
+/// Acknowledges the worker's messages.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Receipt {
     /// Every Reports up to this number is durable; the worker may forget it. 0: none yet.
@@ -2859,21 +2862,21 @@ pub struct Receipt {
     /// Number of the last Heartbeats that was read. 0: none yet.
     #[prost(uint64, tag="2")]
     pub heartbeats: u64,
-    /// Every Feeds up to this number is kept; the worker may forget it. 0: no news.
+    /// Every Feeds up to this number is kept; the worker may forget it. 0: unchanged.
     #[prost(uint64, tag="3")]
     pub feeds: u64,
-    /// Number of the last Feeds that was read; the worker may send the next. 0: no news.
+    /// Number of the last Feeds that was read; the worker may send the next. 0: unchanged.
     #[prost(uint64, tag="4")]
     pub feeds_read: u64,
 }
 /// No more leases come over this stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Shutdown {
-    /// Why, for people.
+    /// Human-readable reason.
     #[prost(string, tag="1")]
     pub reason: ::prost::alloc::string::String,
-    /// False: the server still takes reports, finish what runs. True: it leads no more, connect
-    /// elsewhere.
+    /// False: the server still accepts reports, so finish running attempts. True: it is no longer the
+    /// leader, so connect to another.
     #[prost(bool, tag="2")]
     pub not_leader: bool,
 }
@@ -2939,7 +2942,7 @@ pub struct CompleteColumns {
 /// The outcome of a step. It is durable with the receipt of its Reports.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepRecord {
-    /// The lease, which goes on.
+    /// The lease, which stays active.
     #[prost(uint64, tag="1")]
     pub lease: u64,
     /// Name of the step, 1 to 256 characters without control characters.
@@ -2951,17 +2954,18 @@ pub struct StepRecord {
     /// Media type of the output. Empty: not stated.
     #[prost(string, tag="4")]
     pub content_type: ::prost::alloc::string::String,
-    /// Why it failed for good. Absent: it succeeded.
+    /// Why it failed permanently. Absent: it succeeded.
     #[prost(string, optional, tag="5")]
     pub failure: ::core::option::Option<::prost::alloc::string::String>,
 }
-/// An attempt ends to wait; it uses none of the task's attempts. An invalid one fails the task.
+/// Ends an attempt so that the task can wait; it does not count against max_attempts. An invalid one
+/// fails the task.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Suspend {
     /// The lease that ends.
     #[prost(uint64, tag="1")]
     pub lease: u64,
-    /// The task goes on when all of these are over. Empty: at once.
+    /// The task continues when all of these are over. Empty: at once.
     #[prost(message, repeated, tag="2")]
     pub waits: ::prost::alloc::vec::Vec<JournalWait>,
 }
@@ -3010,7 +3014,7 @@ pub struct GetJournalRequest {
 /// What a worker's attempts have written, at most 256 KiB.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Feeds {
-    /// Rises by one with each such message, from 1.
+    /// Sequence number, from 1.
     #[prost(uint64, tag="1")]
     pub number: u64,
     /// The entries, by attempt and feed.

@@ -28,7 +28,7 @@ if _version_not_supported:
 
 
 class AdminStub(object):
-    """Looking at pools, workers, schedules and resources, and changing them.
+    """Inspects and manages pools, workers, schedules and resources.
     """
 
     def __init__(self, channel):
@@ -145,25 +145,25 @@ class AdminStub(object):
 
 
 class AdminServicer(object):
-    """Looking at pools, workers, schedules and resources, and changing them.
+    """Inspects and manages pools, workers, schedules and resources.
     """
 
     def Snapshot(self, request, context):
-        """Shows counts and figures of the whole server or cluster.
+        """Returns statistics of the whole server or cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddRecurring(self, request, context):
-        """Puts a schedule: makes it, or replaces the one of that name.
+        """Creates a schedule, or replaces the one with the same name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveRecurring(self, request, context):
-        """Removes a schedule. Tasks that it has made stay.
+        """Removes a schedule. Tasks that it created are kept.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -184,7 +184,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetRecurring(self, request, context):
-        """Shows one schedule as it was put, and how it stands.
+        """Returns a schedule's definition and current state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -198,14 +198,14 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def TriggerRecurring(self, request, context):
-        """Makes one occurrence now, apart from the cron expression.
+        """Creates one occurrence now, regardless of the cron expression.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BackfillRecurring(self, request, context):
-        """Makes the occurrences of a past range, except those whose key is taken.
+        """Creates the occurrences of a past range, except those whose key already exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -226,7 +226,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PausePool(self, request, context):
-        """Stops a pool from starting attempts. What runs goes on, submissions are taken.
+        """Stops a pool from starting attempts. Running attempts continue, and submits are accepted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -247,7 +247,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetResource(self, request, context):
-        """Resizes a resource; holds until its configured size changes.
+        """Resizes a resource. The override lasts until its configured size changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -261,7 +261,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RetryOutbox(self, request, context):
-        """Puts refused rows of an outbox back among the waiting ones.
+        """Requeues the refused rows of an outbox.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -412,7 +412,7 @@ def add_AdminServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Admin(object):
-    """Looking at pools, workers, schedules and resources, and changing them.
+    """Inspects and manages pools, workers, schedules and resources.
     """
 
     @staticmethod

@@ -58,7 +58,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_CYCLE: _ErrorReason.ValueType  # 4
     """INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path."""
     ERROR_REASON_DUPLICATE_KEY_IN_BATCH: _ErrorReason.ValueType  # 5
-    """INVALID_ARGUMENT, 400: two members of one batch bear the same key."""
+    """INVALID_ARGUMENT, 400: two members of one batch have the same key."""
     ERROR_REASON_BATCH_TOO_LARGE: _ErrorReason.ValueType  # 6
     """INVALID_ARGUMENT, 400: a batch has too many members, or could never fit into the queue."""
     ERROR_REASON_RESOURCE_UNKNOWN: _ErrorReason.ValueType  # 7
@@ -102,25 +102,25 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_RESOURCE_NOT_FOUND: _ErrorReason.ValueType  # 25
     """NOT_FOUND, 404: an administrative call names a resource that does not exist."""
     ERROR_REASON_RESERVATION_CONFLICT: _ErrorReason.ValueType  # 26
-    """FAILED_PRECONDITION, 409: a fixed start finds its pool booked out for that time."""
+    """FAILED_PRECONDITION, 409: the pool is fully reserved at the time of a fixed start."""
     ERROR_REASON_WRONG_SHARD: _ErrorReason.ValueType  # 27
     """FAILED_PRECONDITION, 409: another shard owns this; shard and endpoint come with the refusal."""
     ERROR_REASON_KEY_AMBIGUOUS: _ErrorReason.ValueType  # 28
     """FAILED_PRECONDITION, 409: a key or a schedule name exists in more than one shard."""
     ERROR_REASON_DEPENDENCY_IMPOSSIBLE: _ErrorReason.ValueType  # 29
-    """FAILED_PRECONDITION, 409: a redriven task has a dependency that cannot hold any more."""
+    """FAILED_PRECONDITION, 409: a redriven task has a dependency that can no longer be met."""
     ERROR_REASON_NOT_TERMINAL: _ErrorReason.ValueType  # 30
     """FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not."""
     ERROR_REASON_QUEUE_FULL: _ErrorReason.ValueType  # 31
     """RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline."""
     ERROR_REASON_SHED_NONE: _ErrorReason.ValueType  # 32
-    """RESOURCE_EXHAUSTED, 429: the queue is full and holds nothing that may be pushed out."""
+    """RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed."""
     ERROR_REASON_TOO_MANY_REQUESTS: _ErrorReason.ValueType  # 33
     """RESOURCE_EXHAUSTED, 429: too many calls are being served at this moment."""
     ERROR_REASON_TOO_MANY_STREAMS: _ErrorReason.ValueType  # 34
     """RESOURCE_EXHAUSTED, 429: too many streams are open at this moment."""
     ERROR_REASON_RATE_LIMITED: _ErrorReason.ValueType  # 35
-    """RESOURCE_EXHAUSTED, 429: this credential submits faster than it may."""
+    """RESOURCE_EXHAUSTED, 429: this credential exceeds its submit rate limit."""
     ERROR_REASON_NOT_LEADER: _ErrorReason.ValueType  # 36
     """UNAVAILABLE, 503: this server is a standby; nothing was executed."""
     ERROR_REASON_STOPPING: _ErrorReason.ValueType  # 37
@@ -140,9 +140,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_UNSUPPORTED: _ErrorReason.ValueType  # 43
     """UNIMPLEMENTED, 501: the peer does not know this call."""
     ERROR_REASON_IDS_EXHAUSTED: _ErrorReason.ValueType  # 44
-    """INTERNAL, 500: no more task ids can be given out under this leadership."""
+    """INTERNAL, 500: no more task ids can be allocated under this leadership."""
     ERROR_REASON_INTERNAL: _ErrorReason.ValueType  # 45
-    """INTERNAL, 500: a defect of the server; the message has nothing the caller could act on."""
+    """INTERNAL, 500: a bug in the server; the message has nothing the caller could act on."""
     ERROR_REASON_TASK_ENDED: _ErrorReason.ValueType  # 46
     """FAILED_PRECONDITION, 409: a signal for a task that has ended."""
     ERROR_REASON_MAILBOX_FULL: _ErrorReason.ValueType  # 47
@@ -164,7 +164,7 @@ ERROR_REASON_TOO_LARGE: ErrorReason.ValueType  # 3
 ERROR_REASON_CYCLE: ErrorReason.ValueType  # 4
 """INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path."""
 ERROR_REASON_DUPLICATE_KEY_IN_BATCH: ErrorReason.ValueType  # 5
-"""INVALID_ARGUMENT, 400: two members of one batch bear the same key."""
+"""INVALID_ARGUMENT, 400: two members of one batch have the same key."""
 ERROR_REASON_BATCH_TOO_LARGE: ErrorReason.ValueType  # 6
 """INVALID_ARGUMENT, 400: a batch has too many members, or could never fit into the queue."""
 ERROR_REASON_RESOURCE_UNKNOWN: ErrorReason.ValueType  # 7
@@ -208,25 +208,25 @@ ERROR_REASON_SCHEDULE_UNKNOWN: ErrorReason.ValueType  # 24
 ERROR_REASON_RESOURCE_NOT_FOUND: ErrorReason.ValueType  # 25
 """NOT_FOUND, 404: an administrative call names a resource that does not exist."""
 ERROR_REASON_RESERVATION_CONFLICT: ErrorReason.ValueType  # 26
-"""FAILED_PRECONDITION, 409: a fixed start finds its pool booked out for that time."""
+"""FAILED_PRECONDITION, 409: the pool is fully reserved at the time of a fixed start."""
 ERROR_REASON_WRONG_SHARD: ErrorReason.ValueType  # 27
 """FAILED_PRECONDITION, 409: another shard owns this; shard and endpoint come with the refusal."""
 ERROR_REASON_KEY_AMBIGUOUS: ErrorReason.ValueType  # 28
 """FAILED_PRECONDITION, 409: a key or a schedule name exists in more than one shard."""
 ERROR_REASON_DEPENDENCY_IMPOSSIBLE: ErrorReason.ValueType  # 29
-"""FAILED_PRECONDITION, 409: a redriven task has a dependency that cannot hold any more."""
+"""FAILED_PRECONDITION, 409: a redriven task has a dependency that can no longer be met."""
 ERROR_REASON_NOT_TERMINAL: ErrorReason.ValueType  # 30
 """FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not."""
 ERROR_REASON_QUEUE_FULL: ErrorReason.ValueType  # 31
 """RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline."""
 ERROR_REASON_SHED_NONE: ErrorReason.ValueType  # 32
-"""RESOURCE_EXHAUSTED, 429: the queue is full and holds nothing that may be pushed out."""
+"""RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed."""
 ERROR_REASON_TOO_MANY_REQUESTS: ErrorReason.ValueType  # 33
 """RESOURCE_EXHAUSTED, 429: too many calls are being served at this moment."""
 ERROR_REASON_TOO_MANY_STREAMS: ErrorReason.ValueType  # 34
 """RESOURCE_EXHAUSTED, 429: too many streams are open at this moment."""
 ERROR_REASON_RATE_LIMITED: ErrorReason.ValueType  # 35
-"""RESOURCE_EXHAUSTED, 429: this credential submits faster than it may."""
+"""RESOURCE_EXHAUSTED, 429: this credential exceeds its submit rate limit."""
 ERROR_REASON_NOT_LEADER: ErrorReason.ValueType  # 36
 """UNAVAILABLE, 503: this server is a standby; nothing was executed."""
 ERROR_REASON_STOPPING: ErrorReason.ValueType  # 37
@@ -246,9 +246,9 @@ another store.
 ERROR_REASON_UNSUPPORTED: ErrorReason.ValueType  # 43
 """UNIMPLEMENTED, 501: the peer does not know this call."""
 ERROR_REASON_IDS_EXHAUSTED: ErrorReason.ValueType  # 44
-"""INTERNAL, 500: no more task ids can be given out under this leadership."""
+"""INTERNAL, 500: no more task ids can be allocated under this leadership."""
 ERROR_REASON_INTERNAL: ErrorReason.ValueType  # 45
-"""INTERNAL, 500: a defect of the server; the message has nothing the caller could act on."""
+"""INTERNAL, 500: a bug in the server; the message has nothing the caller could act on."""
 ERROR_REASON_TASK_ENDED: ErrorReason.ValueType  # 46
 """FAILED_PRECONDITION, 409: a signal for a task that has ended."""
 ERROR_REASON_MAILBOX_FULL: ErrorReason.ValueType  # 47

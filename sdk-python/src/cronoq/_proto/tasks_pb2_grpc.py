@@ -28,8 +28,7 @@ if _version_not_supported:
 
 
 class TasksStub(object):
-    """Submitting tasks, asking about them, waiting for them and ending them. Every answer shows only
-    what is durable.
+    """Submits, queries, awaits and cancels tasks. Responses show only durable state.
     """
 
     def __init__(self, channel):
@@ -131,13 +130,12 @@ class TasksStub(object):
 
 
 class TasksServicer(object):
-    """Submitting tasks, asking about them, waiting for them and ending them. Every answer shows only
-    what is durable.
+    """Submits, queries, awaits and cancels tasks. Responses show only durable state.
     """
 
     def Submit(self, request, context):
-        """Admits one task. Returns once it is durable; on a full queue that parks callers, once there
-        is room.
+        """Admits one task, and returns once it is durable. If the queue is full and its overflow policy
+        is to block, waits for capacity first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -187,8 +185,8 @@ class TasksServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SubmitMany(self, request, context):
-        """Admits tasks independently of each other: each is accepted or refused on its own. Never
-        parks: a task for a full queue comes back refused.
+        """Admits tasks independently of each other: each is accepted or refused on its own. Never blocks:
+        a task for a full queue comes back refused.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -230,7 +228,7 @@ class TasksServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Forgets a finished task and its output.
+        """Deletes a finished task and its output.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -368,8 +366,7 @@ def add_TasksServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Tasks(object):
-    """Submitting tasks, asking about them, waiting for them and ending them. Every answer shows only
-    what is durable.
+    """Submits, queries, awaits and cancels tasks. Responses show only durable state.
     """
 
     @staticmethod

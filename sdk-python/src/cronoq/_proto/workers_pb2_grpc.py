@@ -28,7 +28,7 @@ if _version_not_supported:
 
 
 class WorkersStub(object):
-    """What workers do.
+    """Calls for workers.
     """
 
     def __init__(self, channel):
@@ -55,7 +55,7 @@ class WorkersStub(object):
 
 
 class WorkersServicer(object):
-    """What workers do.
+    """Calls for workers.
     """
 
     def Work(self, request_iterator, context):
@@ -106,7 +106,7 @@ def add_WorkersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Workers(object):
-    """What workers do.
+    """Calls for workers.
     """
 
     @staticmethod

@@ -28,7 +28,7 @@ if _version_not_supported:
 
 
 class TestingStub(object):
-    """What tests do to the clock.
+    """Controls the test clock.
     """
 
     def __init__(self, channel):
@@ -50,7 +50,7 @@ class TestingStub(object):
 
 
 class TestingServicer(object):
-    """What tests do to the clock.
+    """Controls the test clock.
     """
 
     def Advance(self, request, context):
@@ -89,7 +89,7 @@ def add_TestingServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Testing(object):
-    """What tests do to the clock.
+    """Controls the test clock.
     """
 
     @staticmethod

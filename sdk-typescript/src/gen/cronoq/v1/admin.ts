@@ -25,32 +25,32 @@ export const protobufPackage = "cronoq.v1";
 export const protobufFileName = "cronoq/v1/admin.proto";
 
 /**
- * Service Admin: what operators do.
+ * Service Admin: calls for operators.
  *
- * A schedule is addressed by its name, which is unique within a shard. Where two shards have one
- * of the same name, the call is refused unless it says the pool.
+ * A schedule is addressed by its name, which is unique within a shard. Where two shards have one of
+ * the same name, the call is refused unless it specifies the pool.
  */
 
 /** What happens while occurrences of a schedule overlap. */
 export enum Overlap {
-  /** UNSPECIFIED - Taken as skip. */
+  /** UNSPECIFIED - Defaults to SKIP. */
   UNSPECIFIED = 0,
-  /** SKIP - No new occurrence while one is alive. */
+  /** SKIP - No new occurrence until the previous one has ended. */
   SKIP = 1,
-  /** ALLOW - Occurrences run side by side. */
+  /** ALLOW - Occurrences run concurrently. */
   ALLOW = 2,
   /** QUEUE - Each occurrence waits for the one before, however that ends. */
   QUEUE = 3,
   /**
    * QUEUE_ON_SUCCESS - Each occurrence waits for the success of the one before; anything else breaks the chain until
-   * the schedule is put again.
+   * the schedule is saved again with AddRecurring.
    */
   QUEUE_ON_SUCCESS = 4,
 }
 
 /** What happens to a local time that a change of the clock skips. */
 export enum Gap {
-  /** UNSPECIFIED - Taken as run after. */
+  /** UNSPECIFIED - Defaults to RUN_AFTER. */
   UNSPECIFIED = 0,
   /** RUN_AFTER - It runs once, at the first instant after the gap. */
   RUN_AFTER = 1,
@@ -60,7 +60,7 @@ export enum Gap {
 
 /** What happens to a local time that a change of the clock repeats. */
 export enum Fold {
-  /** UNSPECIFIED - Taken as first. */
+  /** UNSPECIFIED - Defaults to FIRST. */
   UNSPECIFIED = 0,
   /** FIRST - It runs the first time. */
   FIRST = 1,
@@ -70,19 +70,19 @@ export enum Fold {
   BOTH = 3,
 }
 
-/** What happens to occurrences that fell due while nobody could make them. */
+/** What happens to missed occurrences, for example after downtime. */
 export enum CatchUp {
-  /** UNSPECIFIED - Taken as latest. */
+  /** UNSPECIFIED - Defaults to LATEST. */
   UNSPECIFIED = 0,
-  /** LATEST - The latest one is made. */
+  /** LATEST - The latest one is created. */
   LATEST = 1,
-  /** NONE - None is made. */
+  /** NONE - None is created. */
   NONE = 2,
-  /** ALL - All are made, up to the server's bounds. */
+  /** ALL - All are created, up to the server's limits. */
   ALL = 3,
 }
 
-/** Figures of one pool. Counters run since the leader took over. */
+/** Statistics of one pool. Counters start at 0 when a leader takes over. */
 export interface PoolSnapshot {
   /** Name. */
   name: string;
@@ -92,11 +92,11 @@ export interface PoolSnapshot {
   busy: number;
   /** Slots held free for fixed starts. */
   held: number;
-  /** Slots that the autoscaler would have. */
+  /** Slots that the autoscaler recommends. */
   desired: number;
-  /** Pending tasks by class: critical, high, normal, low. */
+  /** Pending tasks by priority: critical, high, normal, low. */
   pendingByClass: bigint[];
-  /** Fixed starts booked. */
+  /** Reservations for fixed starts. */
   reservations: bigint;
   /** Attempts started. */
   dispatched: bigint;
@@ -104,19 +104,19 @@ export interface PoolSnapshot {
   succeeded: bigint;
   /** Tasks that ended as failed or dead-lettered. */
   failed: bigint;
-  /** Share of starts at which no task of a higher class was ready, 0 to 1. */
+  /** Share of starts at which no task of a higher priority was ready, 0 to 1. */
   priorityAdherence: number;
-  /** Share of fixed starts that came in time, 0 to 1. */
+  /** Share of fixed starts that were on time, 0 to 1. */
   fixedStartHitRate: number;
   /** Share of slot time that was busy, 0 to 1. */
   utilization: number;
   /** Share of busy slot time that went into attempts that succeeded, 0 to 1. */
   scheduleEfficiency: number;
-  /** Half of the recent starts waited at most this many seconds since they were ready. */
+  /** Median time from ready to start of recent attempts, in seconds. */
   waitP50S: number;
-  /** 90 of 100 recent starts waited at most this many seconds since they were ready. */
+  /** 90th percentile of the same, in seconds. */
   waitP90S: number;
-  /** 99 of 100 recent starts waited at most this many seconds since they were ready. */
+  /** 99th percentile of the same, in seconds. */
   waitP99S: number;
   /** Slot seconds provided. */
   cost: number;
@@ -132,7 +132,7 @@ export interface PoolSnapshot {
   ready: bigint;
   /** Tasks that wait for their next attempt after a failure. */
   retrying: bigint;
-  /** What the longest waiting ready task waits for, for people. Empty: nothing. */
+  /** Human-readable reasons why the oldest ready task has not started. Empty: none. */
   waitingFor: string[];
 }
 
@@ -159,29 +159,29 @@ export interface Totals {
   dispatched: bigint;
   /** Tasks that succeeded. */
   succeeded: bigint;
-  /** Tasks that failed for good. */
+  /** Tasks that failed permanently. */
   failed: bigint;
   /** Tasks that used up their attempts. */
   deadLettered: bigint;
-  /** Tasks called off. */
+  /** Tasks that were cancelled. */
   cancelled: bigint;
-  /** Tasks ended by their dependencies. */
+  /** Tasks skipped because a dependency could not be met. */
   skipped: bigint;
   /** Tasks that did not start in time. */
   missed: bigint;
-  /** Tasks pushed out of a full queue. */
+  /** Tasks evicted from a full queue. */
   shed: bigint;
   /** Attempts that were followed by another. */
   retries: bigint;
   /** Attempts that ran too long. */
   timeouts: bigint;
-  /** Leases lost for want of heartbeats. */
+  /** Leases that expired because heartbeats stopped. */
   leaseExpiries: bigint;
   /** Reports on leases that were not held any more. */
   staleCompletions: bigint;
 }
 
-/** Figures of the whole server or cluster. */
+/** Statistics of the whole server or cluster. */
 export interface SnapshotResponse {
   /** The pools, by name. */
   pools: PoolSnapshot[];
@@ -189,7 +189,7 @@ export interface SnapshotResponse {
   liveTasks: bigint;
   /** Tasks with a running attempt. */
   running: bigint;
-  /** Tasks that wait for whatever it be. */
+  /** Live tasks that are not running. */
   pending: bigint;
   /** Counters. */
   totals:
@@ -211,35 +211,38 @@ export interface Resource {
   kind: string;
   /** Semaphore: how much may be held at a time. Token bucket: 0. */
   permits: number;
-  /** Token bucket: tokens that come back per second. Semaphore: 0. */
+  /** Token bucket: tokens refilled per second. Semaphore: 0. */
   rate: number;
-  /** Token bucket: most tokens there can be. Semaphore: 0. */
+  /** Token bucket: capacity. Semaphore: 0. */
   burst: number;
   /** Semaphore: how much is held. Token bucket: 0. */
   held: bigint;
-  /** Token bucket: tokens there are. Semaphore: 0. */
+  /** Token bucket: tokens available. Semaphore: 0. */
   tokens: number;
   /** Tasks that wait for it. */
   waiting: bigint;
   /** Whether its size was set at run time and differs from the configured one. */
   overridden: boolean;
-  /** Whether each value (`name:value`) is counted by itself. */
+  /** Whether each value (`name:value`) is counted separately. */
   perValue: boolean;
 }
 
-/** A schedule as it is put. */
+/** The definition of a schedule. */
 export interface RecurringRequest {
   /** Name, unique within the shard of the template's pool. Required. */
   name: string;
-  /** Cron expression of 5 fields, or of 6 with seconds first; or `@hourly` and its like. Required. */
+  /**
+   * Cron expression of 5 fields, or of 6 with seconds first; or an alias such as `@hourly`.
+   * Required.
+   */
   cron: string;
   /** IANA time zone. Empty: UTC. */
   tz: string;
-  /** What each occurrence asks for; without dependencies and absolute times. Required. */
+  /** Task template for each occurrence; without dependencies and absolute times. Required. */
   template:
     | TaskSpec
     | undefined;
-  /** Overlap guard. Unspecified: skip. */
+  /** Overlap policy. Unspecified: skip. */
   overlap: Overlap;
   /** Local times that a clock change skips. Unspecified: run after. */
   gap: Gap;
@@ -247,7 +250,7 @@ export interface RecurringRequest {
   fold: Fold;
   /** Occurrences that were missed. Unspecified: latest. */
   catchUp: CatchUp;
-  /** Whether it is put paused. False does not end a pause that PauseSchedule began. */
+  /** Whether to save it as paused. False does not undo a pause set with PauseRecurring. */
   paused: boolean;
 }
 
@@ -275,15 +278,15 @@ export interface GetRecurringRequest {
 
 /** One schedule in full. */
 export interface RecurringDetail {
-  /** How it stands. */
+  /** Its current state. */
   info:
     | RecurringInfo
     | undefined;
-  /** As it was put. */
+  /** Its definition. */
   spec:
     | RecurringRequest
     | undefined;
-  /** Occurrences that were passed over, by overlap or by catch-up. */
+  /** Occurrences skipped by the overlap or catch-up policy. */
   skipped: bigint;
   /** Whether an occurrence that did not succeed has broken the chain. */
   chainBroken: boolean;
@@ -325,17 +328,17 @@ export interface BackfillRecurringRequest {
   pool?:
     | string
     | undefined;
-  /** Whether to count only and make nothing. */
+  /** Whether to count only and create nothing. */
   dryRun: boolean;
 }
 
 /** Outcome of a backfill. */
 export interface BackfillRecurringResponse {
-  /** Occurrences made; in a dry run, those that would be. */
+  /** Occurrences created; in a dry run, those that would be. */
   created: bigint;
   /**
-   * Where to go on, in Unix nanoseconds, when the range held more than one call makes. Absent: it
-   * is done.
+   * Where to continue, in Unix nanoseconds, if the range exceeds the limit of one call. Absent: the
+   * backfill is complete.
    */
   nextUnixNs?: bigint | undefined;
 }
@@ -375,7 +378,7 @@ export interface ResumePoolRequest {
   pool: string;
 }
 
-/** Another size for a resource. What is absent stays as it is. */
+/** A new size for a resource. Absent fields are unchanged. */
 export interface SetResourceRequest {
   /** Name. Required. */
   name: string;
@@ -383,17 +386,17 @@ export interface SetResourceRequest {
   permits?:
     | number
     | undefined;
-  /** Token bucket: tokens that come back per second, above 0. Absent: as it is. */
+  /** Token bucket: tokens refilled per second, above 0. Absent: as it is. */
   rate?:
     | number
     | undefined;
-  /** Token bucket: most tokens there can be, at least 1. Absent: as it is. */
+  /** Token bucket: capacity, at least 1. Absent: as it is. */
   burst?:
     | number
     | undefined;
   /**
    * Whether to go back to the configured size; for `name:value`, to that of the other values.
-   * Excludes the figures above.
+   * Cannot be combined with the fields above.
    */
   restore: boolean;
 }
@@ -416,7 +419,7 @@ export interface ListResourcesResponse {
 
 /** One worker session. */
 export interface WorkerInfo {
-  /** Number of the session. */
+  /** Session id. */
   id: bigint;
   /** Name that the worker gave itself. Empty: none. */
   name: string;
@@ -443,13 +446,13 @@ export interface WorkerInfo_LabelsEntry {
 
 /** The workers that are connected. */
 export interface ListWorkersResponse {
-  /** The sessions, by number. */
+  /** The sessions, by id. */
   workers: WorkerInfo[];
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
 }
 
-/** How one schedule stands. */
+/** The current state of a schedule. */
 export interface RecurringInfo {
   /** Name. */
   name: string;
@@ -461,7 +464,7 @@ export interface RecurringInfo {
   pool: string;
   /** Kind of its tasks. */
   kind: string;
-  /** Overlap guard. */
+  /** Overlap policy. */
   overlap: Overlap;
   /** Next occurrence, in Unix nanoseconds. Absent: there is none. */
   nextUnixNs?:
@@ -483,7 +486,7 @@ export interface RecurringInfo {
   skippedUnixNs?:
     | bigint
     | undefined;
-  /** Why, for people. Empty: none was skipped. */
+  /** Human-readable reason. Empty: none was skipped. */
   skipReason: string;
 }
 
@@ -541,7 +544,7 @@ export interface RefusedRowsRequest {
 
 /** What was done to refused rows. */
 export interface RefusedRowsResponse {
-  /** Rows put back or deleted. */
+  /** Rows requeued or deleted. */
   changed: bigint;
 }
 
@@ -549,7 +552,7 @@ export interface RefusedRowsResponse {
 export interface GetLoadRequest {
   /** Part of their name, in any case. Empty: all. */
   text: string;
-  /** Most tenants and most values of each shard, up to 1000. 0: 50. */
+  /** Maximum number of tenants, and of values, per shard, up to 1000. 0: 50. */
   limit: number;
 }
 
@@ -575,7 +578,7 @@ export interface TenantLoad {
   recentS: number;
 }
 
-/** Who causes the load. */
+/** Load by tenant and resource. */
 export interface GetLoadResponse {
   /** Shard by shard, the busiest first: by live tasks, then by recent slot time. */
   tenants: TenantLoad[];
@@ -5106,10 +5109,10 @@ export const ListServersResponse: MessageFns<ListServersResponse> = {
   },
 };
 
-/** Looking at pools, workers, schedules and resources, and changing them. */
+/** Inspects and manages pools, workers, schedules and resources. */
 export type AdminService = typeof AdminService;
 export const AdminService = {
-  /** Shows counts and figures of the whole server or cluster. */
+  /** Returns statistics of the whole server or cluster. */
   snapshot: {
     path: "/cronoq.v1.Admin/Snapshot" as const,
     requestStream: false as const,
@@ -5119,7 +5122,7 @@ export const AdminService = {
     responseSerialize: (value: SnapshotResponse): Buffer => Buffer.from(SnapshotResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): SnapshotResponse => SnapshotResponse.decode(value),
   },
-  /** Puts a schedule: makes it, or replaces the one of that name. */
+  /** Creates a schedule, or replaces the one with the same name. */
   addRecurring: {
     path: "/cronoq.v1.Admin/AddRecurring" as const,
     requestStream: false as const,
@@ -5129,7 +5132,7 @@ export const AdminService = {
     responseSerialize: (value: Empty): Buffer => Buffer.from(Empty.encode(value).finish()),
     responseDeserialize: (value: Buffer): Empty => Empty.decode(value),
   },
-  /** Removes a schedule. Tasks that it has made stay. */
+  /** Removes a schedule. Tasks that it created are kept. */
   removeRecurring: {
     path: "/cronoq.v1.Admin/RemoveRecurring" as const,
     requestStream: false as const,
@@ -5162,7 +5165,7 @@ export const AdminService = {
       Buffer.from(ListRecurringResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ListRecurringResponse => ListRecurringResponse.decode(value),
   },
-  /** Shows one schedule as it was put, and how it stands. */
+  /** Returns a schedule's definition and current state. */
   getRecurring: {
     path: "/cronoq.v1.Admin/GetRecurring" as const,
     requestStream: false as const,
@@ -5183,7 +5186,7 @@ export const AdminService = {
     responseSerialize: (value: Empty): Buffer => Buffer.from(Empty.encode(value).finish()),
     responseDeserialize: (value: Buffer): Empty => Empty.decode(value),
   },
-  /** Makes one occurrence now, apart from the cron expression. */
+  /** Creates one occurrence now, regardless of the cron expression. */
   triggerRecurring: {
     path: "/cronoq.v1.Admin/TriggerRecurring" as const,
     requestStream: false as const,
@@ -5195,7 +5198,7 @@ export const AdminService = {
       Buffer.from(TriggerRecurringResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): TriggerRecurringResponse => TriggerRecurringResponse.decode(value),
   },
-  /** Makes the occurrences of a past range, except those whose key is taken. */
+  /** Creates the occurrences of a past range, except those whose key already exists. */
   backfillRecurring: {
     path: "/cronoq.v1.Admin/BackfillRecurring" as const,
     requestStream: false as const,
@@ -5229,7 +5232,7 @@ export const AdminService = {
     responseSerialize: (value: ListPoolsResponse): Buffer => Buffer.from(ListPoolsResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ListPoolsResponse => ListPoolsResponse.decode(value),
   },
-  /** Stops a pool from starting attempts. What runs goes on, submissions are taken. */
+  /** Stops a pool from starting attempts. Running attempts continue, and submits are accepted. */
   pausePool: {
     path: "/cronoq.v1.Admin/PausePool" as const,
     requestStream: false as const,
@@ -5260,7 +5263,7 @@ export const AdminService = {
       Buffer.from(ListResourcesResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ListResourcesResponse => ListResourcesResponse.decode(value),
   },
-  /** Resizes a resource; holds until its configured size changes. */
+  /** Resizes a resource. The override lasts until its configured size changes. */
   setResource: {
     path: "/cronoq.v1.Admin/SetResource" as const,
     requestStream: false as const,
@@ -5281,7 +5284,7 @@ export const AdminService = {
       Buffer.from(ListOutboxesResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ListOutboxesResponse => ListOutboxesResponse.decode(value),
   },
-  /** Puts refused rows of an outbox back among the waiting ones. */
+  /** Requeues the refused rows of an outbox. */
   retryOutbox: {
     path: "/cronoq.v1.Admin/RetryOutbox" as const,
     requestStream: false as const,
@@ -5334,39 +5337,39 @@ export const AdminService = {
 } as const;
 
 export interface AdminServer extends UntypedServiceImplementation {
-  /** Shows counts and figures of the whole server or cluster. */
+  /** Returns statistics of the whole server or cluster. */
   snapshot: handleUnaryCall<Empty, SnapshotResponse>;
-  /** Puts a schedule: makes it, or replaces the one of that name. */
+  /** Creates a schedule, or replaces the one with the same name. */
   addRecurring: handleUnaryCall<RecurringRequest, Empty>;
-  /** Removes a schedule. Tasks that it has made stay. */
+  /** Removes a schedule. Tasks that it created are kept. */
   removeRecurring: handleUnaryCall<RemoveRecurringRequest, RemoveRecurringResponse>;
   /** Lists the workers that are connected. */
   listWorkers: handleUnaryCall<Empty, ListWorkersResponse>;
   /** Lists the schedules. */
   listRecurring: handleUnaryCall<Empty, ListRecurringResponse>;
-  /** Shows one schedule as it was put, and how it stands. */
+  /** Returns a schedule's definition and current state. */
   getRecurring: handleUnaryCall<GetRecurringRequest, RecurringDetail>;
   /** Pauses or resumes one schedule. */
   pauseRecurring: handleUnaryCall<PauseRecurringRequest, Empty>;
-  /** Makes one occurrence now, apart from the cron expression. */
+  /** Creates one occurrence now, regardless of the cron expression. */
   triggerRecurring: handleUnaryCall<TriggerRecurringRequest, TriggerRecurringResponse>;
-  /** Makes the occurrences of a past range, except those whose key is taken. */
+  /** Creates the occurrences of a past range, except those whose key already exists. */
   backfillRecurring: handleUnaryCall<BackfillRecurringRequest, BackfillRecurringResponse>;
   /** Computes the next occurrences of a schedule, stored or not. Changes nothing. */
   previewRecurring: handleUnaryCall<PreviewRecurringRequest, PreviewRecurringResponse>;
   /** Lists the pools. */
   listPools: handleUnaryCall<Empty, ListPoolsResponse>;
-  /** Stops a pool from starting attempts. What runs goes on, submissions are taken. */
+  /** Stops a pool from starting attempts. Running attempts continue, and submits are accepted. */
   pausePool: handleUnaryCall<PausePoolRequest, Empty>;
   /** Lets a paused pool start attempts again. */
   resumePool: handleUnaryCall<ResumePoolRequest, Empty>;
   /** Lists the resources. */
   listResources: handleUnaryCall<Empty, ListResourcesResponse>;
-  /** Resizes a resource; holds until its configured size changes. */
+  /** Resizes a resource. The override lasts until its configured size changes. */
   setResource: handleUnaryCall<SetResourceRequest, Resource>;
   /** Lists the configured outboxes with their waiting and refused rows. */
   listOutboxes: handleUnaryCall<Empty, ListOutboxesResponse>;
-  /** Puts refused rows of an outbox back among the waiting ones. */
+  /** Requeues the refused rows of an outbox. */
   retryOutbox: handleUnaryCall<RefusedRowsRequest, RefusedRowsResponse>;
   /** Deletes refused rows of an outbox. */
   dropOutbox: handleUnaryCall<RefusedRowsRequest, RefusedRowsResponse>;
@@ -5379,7 +5382,7 @@ export interface AdminServer extends UntypedServiceImplementation {
 }
 
 export interface AdminClient extends Client {
-  /** Shows counts and figures of the whole server or cluster. */
+  /** Returns statistics of the whole server or cluster. */
   snapshot(request: Empty, callback: (error: ServiceError | null, response: SnapshotResponse) => void): ClientUnaryCall;
   snapshot(
     request: Empty,
@@ -5392,7 +5395,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: SnapshotResponse) => void,
   ): ClientUnaryCall;
-  /** Puts a schedule: makes it, or replaces the one of that name. */
+  /** Creates a schedule, or replaces the one with the same name. */
   addRecurring(
     request: RecurringRequest,
     callback: (error: ServiceError | null, response: Empty) => void,
@@ -5408,7 +5411,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: Empty) => void,
   ): ClientUnaryCall;
-  /** Removes a schedule. Tasks that it has made stay. */
+  /** Removes a schedule. Tasks that it created are kept. */
   removeRecurring(
     request: RemoveRecurringRequest,
     callback: (error: ServiceError | null, response: RemoveRecurringResponse) => void,
@@ -5456,7 +5459,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ListRecurringResponse) => void,
   ): ClientUnaryCall;
-  /** Shows one schedule as it was put, and how it stands. */
+  /** Returns a schedule's definition and current state. */
   getRecurring(
     request: GetRecurringRequest,
     callback: (error: ServiceError | null, response: RecurringDetail) => void,
@@ -5488,7 +5491,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: Empty) => void,
   ): ClientUnaryCall;
-  /** Makes one occurrence now, apart from the cron expression. */
+  /** Creates one occurrence now, regardless of the cron expression. */
   triggerRecurring(
     request: TriggerRecurringRequest,
     callback: (error: ServiceError | null, response: TriggerRecurringResponse) => void,
@@ -5504,7 +5507,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: TriggerRecurringResponse) => void,
   ): ClientUnaryCall;
-  /** Makes the occurrences of a past range, except those whose key is taken. */
+  /** Creates the occurrences of a past range, except those whose key already exists. */
   backfillRecurring(
     request: BackfillRecurringRequest,
     callback: (error: ServiceError | null, response: BackfillRecurringResponse) => void,
@@ -5552,7 +5555,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ListPoolsResponse) => void,
   ): ClientUnaryCall;
-  /** Stops a pool from starting attempts. What runs goes on, submissions are taken. */
+  /** Stops a pool from starting attempts. Running attempts continue, and submits are accepted. */
   pausePool(
     request: PausePoolRequest,
     callback: (error: ServiceError | null, response: Empty) => void,
@@ -5600,7 +5603,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ListResourcesResponse) => void,
   ): ClientUnaryCall;
-  /** Resizes a resource; holds until its configured size changes. */
+  /** Resizes a resource. The override lasts until its configured size changes. */
   setResource(
     request: SetResourceRequest,
     callback: (error: ServiceError | null, response: Resource) => void,
@@ -5632,7 +5635,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ListOutboxesResponse) => void,
   ): ClientUnaryCall;
-  /** Puts refused rows of an outbox back among the waiting ones. */
+  /** Requeues the refused rows of an outbox. */
   retryOutbox(
     request: RefusedRowsRequest,
     callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,

@@ -52,7 +52,7 @@ export enum ErrorReason {
   TOO_LARGE = 3,
   /** CYCLE - INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path. */
   CYCLE = 4,
-  /** DUPLICATE_KEY_IN_BATCH - INVALID_ARGUMENT, 400: two members of one batch bear the same key. */
+  /** DUPLICATE_KEY_IN_BATCH - INVALID_ARGUMENT, 400: two members of one batch have the same key. */
   DUPLICATE_KEY_IN_BATCH = 5,
   /** BATCH_TOO_LARGE - INVALID_ARGUMENT, 400: a batch has too many members, or could never fit into the queue. */
   BATCH_TOO_LARGE = 6,
@@ -97,25 +97,25 @@ export enum ErrorReason {
   SCHEDULE_UNKNOWN = 24,
   /** RESOURCE_NOT_FOUND - NOT_FOUND, 404: an administrative call names a resource that does not exist. */
   RESOURCE_NOT_FOUND = 25,
-  /** RESERVATION_CONFLICT - FAILED_PRECONDITION, 409: a fixed start finds its pool booked out for that time. */
+  /** RESERVATION_CONFLICT - FAILED_PRECONDITION, 409: the pool is fully reserved at the time of a fixed start. */
   RESERVATION_CONFLICT = 26,
   /** WRONG_SHARD - FAILED_PRECONDITION, 409: another shard owns this; shard and endpoint come with the refusal. */
   WRONG_SHARD = 27,
   /** KEY_AMBIGUOUS - FAILED_PRECONDITION, 409: a key or a schedule name exists in more than one shard. */
   KEY_AMBIGUOUS = 28,
-  /** DEPENDENCY_IMPOSSIBLE - FAILED_PRECONDITION, 409: a redriven task has a dependency that cannot hold any more. */
+  /** DEPENDENCY_IMPOSSIBLE - FAILED_PRECONDITION, 409: a redriven task has a dependency that can no longer be met. */
   DEPENDENCY_IMPOSSIBLE = 29,
   /** NOT_TERMINAL - FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not. */
   NOT_TERMINAL = 30,
   /** QUEUE_FULL - RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline. */
   QUEUE_FULL = 31,
-  /** SHED_NONE - RESOURCE_EXHAUSTED, 429: the queue is full and holds nothing that may be pushed out. */
+  /** SHED_NONE - RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed. */
   SHED_NONE = 32,
   /** TOO_MANY_REQUESTS - RESOURCE_EXHAUSTED, 429: too many calls are being served at this moment. */
   TOO_MANY_REQUESTS = 33,
   /** TOO_MANY_STREAMS - RESOURCE_EXHAUSTED, 429: too many streams are open at this moment. */
   TOO_MANY_STREAMS = 34,
-  /** RATE_LIMITED - RESOURCE_EXHAUSTED, 429: this credential submits faster than it may. */
+  /** RATE_LIMITED - RESOURCE_EXHAUSTED, 429: this credential exceeds its submit rate limit. */
   RATE_LIMITED = 35,
   /** NOT_LEADER - UNAVAILABLE, 503: this server is a standby; nothing was executed. */
   NOT_LEADER = 36,
@@ -136,9 +136,9 @@ export enum ErrorReason {
   CURSOR_UNKNOWN = 42,
   /** UNSUPPORTED - UNIMPLEMENTED, 501: the peer does not know this call. */
   UNSUPPORTED = 43,
-  /** IDS_EXHAUSTED - INTERNAL, 500: no more task ids can be given out under this leadership. */
+  /** IDS_EXHAUSTED - INTERNAL, 500: no more task ids can be allocated under this leadership. */
   IDS_EXHAUSTED = 44,
-  /** INTERNAL - INTERNAL, 500: a defect of the server; the message has nothing the caller could act on. */
+  /** INTERNAL - INTERNAL, 500: a bug in the server; the message has nothing the caller could act on. */
   INTERNAL = 45,
   /** TASK_ENDED - FAILED_PRECONDITION, 409: a signal for a task that has ended. */
   TASK_ENDED = 46,

@@ -12,8 +12,7 @@ export const protobufPackage = "cronoq.v1";
 export const protobufFileName = "cronoq/v1/task.proto";
 
 /**
- * The values that calls and streams pass around: what a task is asked to be, what it is now, and
- * how it ended.
+ * Messages shared by all services: a task's spec, current state and result.
  *
  * Conventions of the whole contract: fields that end in `_s` are durations in seconds, fields that
  * end in `_unix_ns` are instants in nanoseconds since 1970-01-01 UTC, ids and lease ids are
@@ -22,9 +21,9 @@ export const protobufFileName = "cronoq/v1/task.proto";
  * characters without control characters, tag and label values 0 to 256.
  */
 
-/** The class of a task: the coarse part of its rank among tasks that are ready. */
+/** The priority class of a task, the main factor in the order of ready tasks. */
 export enum Priority {
-  /** UNSPECIFIED - Taken as normal. */
+  /** UNSPECIFIED - Defaults to NORMAL. */
   UNSPECIFIED = 0,
   /** CRITICAL - Before everything else. */
   CRITICAL = 1,
@@ -37,7 +36,7 @@ export enum Priority {
 }
 
 /**
- * Where a task is in its life. The values from SUCCEEDED on are terminal; only a redrive leaves
+ * The lifecycle status of a task. The values from SUCCEEDED on are terminal; only a redrive leaves
  * them.
  */
 export enum TaskStatus {
@@ -45,33 +44,33 @@ export enum TaskStatus {
   UNSPECIFIED = 0,
   /** BLOCKED - Waits for other tasks. */
   BLOCKED = 1,
-  /** SCHEDULED - Waits for its time. */
+  /** SCHEDULED - Waits for its start time. */
   SCHEDULED = 2,
   /** READY - May run as soon as a worker is free for it. */
   READY = 3,
-  /** RUNNING - One attempt is out with a worker. */
+  /** RUNNING - An attempt is leased to a worker. */
   RUNNING = 4,
   /** RETRYING - Waits out the backoff before its next attempt. */
   RETRYING = 5,
   /** SUCCEEDED - Terminal: an attempt completed. */
   SUCCEEDED = 6,
-  /** FAILED - Terminal: failed in a way that no retry would mend. */
+  /** FAILED - Terminal: failed with a permanent error. */
   FAILED = 7,
-  /** DEAD_LETTERED - Terminal: the last attempt it had was used up. */
+  /** DEAD_LETTERED - Terminal: all its attempts were used up. */
   DEAD_LETTERED = 8,
-  /** CANCELLED - Terminal: a client or its worker called it off. */
+  /** CANCELLED - Terminal: cancelled by a client or its worker. */
   CANCELLED = 9,
-  /** SKIPPED - Terminal: a dependency can no longer come true. */
+  /** SKIPPED - Terminal: a dependency can no longer be met. */
   SKIPPED = 10,
   /** MISSED - Terminal: it did not start in time. */
   MISSED = 11,
-  /** SHED - Terminal: it was pushed out of a full queue. */
+  /** SHED - Terminal: it was evicted from a full queue. */
   SHED = 12,
 }
 
-/** Which end of the task depended on satisfies a dependency. */
+/** Which outcome of the parent task satisfies a dependency. */
 export enum EdgeCond {
-  /** UNSPECIFIED - Taken as on success. */
+  /** UNSPECIFIED - Defaults to ON_SUCCESS. */
   UNSPECIFIED = 0,
   /** ON_SUCCESS - It succeeded. */
   ON_SUCCESS = 1,
@@ -83,7 +82,7 @@ export enum EdgeCond {
 
 /** What becomes of a task that could not start within its tolerance. */
 export enum MissPolicy {
-  /** UNSPECIFIED - Taken as run late. */
+  /** UNSPECIFIED - Defaults to RUN_LATE. */
   UNSPECIFIED = 0,
   /** RUN_LATE - It runs as soon as it can. */
   RUN_LATE = 1,
@@ -109,7 +108,7 @@ export enum EntryKind {
   SIGNAL = 5,
 }
 
-/** How a journal entry stands. */
+/** The state of a journal entry. */
 export enum EntryState {
   /** UNSPECIFIED - Never sent. */
   UNSPECIFIED = 0,
@@ -119,7 +118,7 @@ export enum EntryState {
   DONE = 2,
   /** TIMED_OUT - The wait reached its limit first. */
   TIMED_OUT = 3,
-  /** FAILED - The step failed for good, or the subtask did not succeed. */
+  /** FAILED - The step failed permanently, or the subtask did not succeed. */
   FAILED = 4,
 }
 
@@ -152,20 +151,20 @@ export interface TaskRef {
   /** The id or the key. */
   ref:
     | //
-    /** Id given out on submission; above 0. */
+    /** Id assigned on submission; above 0. */
     { $case: "id"; value: bigint }
     | //
     /**
-     * The submitter's own key: 1 to 256 bytes (the server's limit may differ) without NUL. Found
-     * in every shard; a key that two shards know is refused as ambiguous.
+     * The idempotency key: 1 to 256 bytes (the server's limit may differ) without NUL. Looked up in
+     * every shard; a key that two shards know is refused as ambiguous.
      */
     { $case: "key"; value: string }
     | undefined;
 }
 
-/** One dependency: a task that has to end before the task that holds this may run. */
+/** A dependency: a parent task that must end before this task may run. */
 export interface Dep {
-  /** The task depended on, in the same shard. Within a batch a key may name another member. */
+  /** The parent task, in the same shard. Within a batch a key may name another member. */
   target:
     | TaskRef
     | undefined;
@@ -178,7 +177,7 @@ export interface Dep {
  * then the server's default. A policy that is absent altogether is the pool's.
  */
 export interface RetryPolicy {
-  /** Attempts in all, the first one included. 0: the pool's, then 3. */
+  /** Total attempts, the first one included. 0: the pool's, then 3. */
   maxAttempts: number;
   /** Seconds before the second attempt; at most a year. 0: the pool's, then 1. */
   initialBackoffS: number;
@@ -186,13 +185,13 @@ export interface RetryPolicy {
   multiplier: number;
   /** Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60. */
   maxBackoffS: number;
-  /** Whether the wait is drawn evenly between 0 and the backoff. */
+  /** Whether the wait is drawn uniformly between 0 and the backoff. */
   jitter: boolean;
   /** Whether the pool decides on jitter; `jitter` is then only for servers without this field. */
   inheritJitter: boolean;
 }
 
-/** What a submitter asks for. */
+/** The definition of a task, as submitted. */
 export interface TaskSpec {
   /**
    * Input of the handler, not interpreted by the server. Together with the rest of the task at
@@ -205,26 +204,26 @@ export interface TaskSpec {
   kind: string;
   /** Selects the workers. Empty: "default", or the only pool there is. */
   pool: string;
-  /** Class. Unspecified: normal. */
+  /** Priority class. Unspecified: normal. */
   priority: Priority;
   /**
-   * The submitter's key; 1 to 256 bytes without NUL (the server's limit may differ). While a task
-   * with this key is live or retained, submitting it again yields that task. Empty: no key.
+   * Idempotency key; 1 to 256 bytes without NUL (the server's limit may differ). While a task with
+   * this key is live or retained, submitting it again returns that task. Empty: no key.
    */
   key: string;
   /**
-   * Wished end, in seconds from admission, 0 to one year. It raises the rank and ends nothing.
-   * Excludes deadline_unix_ns. Absent: no deadline.
+   * Soft deadline, in seconds from admission, 0 to one year. It moves the task up the queue and
+   * never ends it. Excludes deadline_unix_ns. Absent: no deadline.
    */
   deadlineInS?:
     | number
     | undefined;
-  /** Wished end as an instant in Unix nanoseconds. Excludes deadline_in_s. Absent: no deadline. */
+  /** Soft deadline as an instant in Unix nanoseconds. Excludes deadline_in_s. Absent: no deadline. */
   deadlineUnixNs?:
     | bigint
     | undefined;
   /**
-   * Fixed start, in seconds from admission, 0 to one year; capacity is booked for it. Excludes
+   * Fixed start, in seconds from admission, 0 to one year; capacity is reserved for it. Excludes
    * start_unix_ns. Absent: no fixed start.
    */
   startInS?:
@@ -235,13 +234,13 @@ export interface TaskSpec {
     | bigint
     | undefined;
   /**
-   * How many seconds after its fixed start a task still counts as in time, 0 to one year.
-   * Absent: 1.
+   * How many seconds after its fixed start a task still counts as on time, 0 to one year. Absent:
+   * 1.
    */
   toleranceS?:
     | number
     | undefined;
-  /** What happens past start and tolerance. Unspecified: run late. */
+  /** What happens if the task has not started within the tolerance. Unspecified: run late. */
   onMiss: MissPolicy;
   /** Expected run time in seconds, 0 to one year. Absent: learned from earlier tasks of the kind. */
   durationHintS?:
@@ -264,15 +263,15 @@ export interface TaskSpec {
    */
   deps: Dep[];
   /**
-   * Amount wanted of each resource, by its name, or by `name:value` for a resource that counts
-   * per value; each amount at least 1. Taken together or not at all. Empty: none.
+   * Amount required of each resource, by its name, or by `name:value` for a resource that counts
+   * per value; each amount at least 1. Acquired atomically. Empty: none.
    */
   resources: Map<string, number>;
-  /** Free marks to find the task by. Empty: none. */
+  /** Arbitrary tags for filtering. Empty: none. */
   tags: Map<string, string>;
-  /** Labels that a worker must bear, all of them with these values. Empty: any worker. */
+  /** Labels that a worker must have, all of them with these values. Empty: any worker. */
   labels: Map<string, string>;
-  /** On whose behalf it runs, for fair shares. Empty: the credential's tenant, or none. */
+  /** The tenant, for fair scheduling. Empty: the credential's tenant, or none. */
   tenant: string;
   /**
    * W3C trace context of the submitter (`traceparent`, `tracestate`), handed to the worker.
@@ -280,7 +279,7 @@ export interface TaskSpec {
    */
   traceContext: Map<string, string>;
   /**
-   * Not before this many seconds after admission, 0 to one year; nothing is booked and nothing
+   * Not before this many seconds after admission, 0 to one year; nothing is reserved and nothing
    * can be missed. Excludes not_before_unix_ns. Absent: at once.
    */
   delayS?:
@@ -317,22 +316,22 @@ export interface TaskSpec_TraceContextEntry {
   value: string;
 }
 
-/** How far a running attempt says it is. Kept in memory; lost with the leader. */
+/** Progress reported by a running attempt. Kept in memory; lost on a leader change. */
 export interface Progress {
   /**
    * Anything the handler wants to show or hand to its next attempt; at most 1024 bytes. Empty:
    * nothing.
    */
   data: Uint8Array;
-  /** Share done, 0 to 1. Absent: unknown. */
+  /** Fraction done, 0 to 1. Absent: unknown. */
   fraction?: number | undefined;
 }
 
-/** A task as it stands, without payload and output. */
+/** A task's current state, without payload and output. */
 export interface TaskInfo {
   /** Id. 0: asked for by key, and its row still waits in an outbox. */
   id: bigint;
-  /** Where it is in its life. */
+  /** Its status. */
   status: TaskStatus;
   /** Its pool. */
   pool: string;
@@ -356,17 +355,17 @@ export interface TaskInfo {
   finishedUnixNs?:
     | bigint
     | undefined;
-  /** Last failure or the reason of its end, for people. Empty: nothing to say. */
+  /** Human-readable last failure, or reason why it ended. Empty: none. */
   message: string;
   /** Whether its output can still be fetched. */
   outputAvailable: boolean;
   /** Its tenant. Empty: none. */
   tenant: string;
-  /** Its class. */
+  /** Its priority. */
   priority: Priority;
   /** Its tags. Empty: none. */
   tags: Map<string, string>;
-  /** The labels that it wants of a worker. Empty: none. */
+  /** The labels that it requires of a worker. Empty: none. */
   labels: Map<string, string>;
   /**
    * When it may run next, in Unix nanoseconds: a start, the end of a delay or of a backoff.
@@ -380,11 +379,11 @@ export interface TaskInfo {
     | Progress
     | undefined;
   /**
-   * What it waits for, for people: which resource, label, kind, dependency or pool. Empty:
-   * nothing that would be known.
+   * Human-readable description of what it waits for: a resource, label, kind, dependency or pool.
+   * Empty: no known reason.
    */
   waitingFor: string[];
-  /** Name of the schedule that made it. Empty: it was submitted. */
+  /** Name of the schedule that created it. Empty: it was submitted. */
   schedule: string;
   /** The task that started this one as a subtask. 0: none. */
   starter: bigint;
@@ -404,11 +403,11 @@ export interface TaskInfo_LabelsEntry {
   value: string;
 }
 
-/** How a task ended, or how it stands if it has not. */
+/** A task's result, or its current status if it has not ended. */
 export interface TaskResult {
   /** Id. */
   id: bigint;
-  /** Where it is in its life; terminal in the answer of a wait that did not time out. */
+  /** Its status; terminal in the answer of a wait that did not time out. */
   status: TaskStatus;
   /**
    * What the handler returned, at most 64 KiB less than the message limit. Absent: there is none,
@@ -417,7 +416,7 @@ export interface TaskResult {
   output?:
     | Uint8Array
     | undefined;
-  /** Last failure or the reason of its end, for people. Empty: nothing to say. */
+  /** Human-readable last failure, or reason why it ended. Empty: none. */
   message: string;
   /** Whether the output can be fetched; false after it was dropped, though the task succeeded. */
   outputAvailable: boolean;
@@ -439,11 +438,11 @@ export interface StatusEvent {
   attempt: number;
   /** When it changed, in Unix nanoseconds. */
   atUnixNs: bigint;
-  /** Failure or reason, for people. Empty: nothing to say. */
+  /** Human-readable failure or reason. Empty: none. */
   message: string;
   /**
-   * Opaque; a watch that resumes with it misses no end after this event. Empty: from a server
-   * that cannot resume, or bookmarks were not asked for.
+   * Opaque; a watch that resumes with it misses no terminal event after this event. Empty: from a
+   * server that cannot resume, or bookmarks were not asked for.
    */
   cursor: Uint8Array;
   /** Progress reported last. Absent: none. */
@@ -467,11 +466,11 @@ export interface Attempt {
    * Empty: it still runs.
    */
   outcome: string;
-  /** What the worker or the server said about it. Empty: nothing. */
+  /** Message from the worker or the server. Empty: none. */
   message: string;
 }
 
-/** One task that another depends on, and how it stands. */
+/** A task that another depends on, with its status. */
 export interface Parent {
   /** The task depended on, as the dependant named it. */
   task:
@@ -479,17 +478,17 @@ export interface Parent {
     | undefined;
   /** How it must end. */
   cond: EdgeCond;
-  /** Where it is in its life. Unspecified: not known any more. */
+  /** Its status. Unspecified: not known any more. */
   status: TaskStatus;
 }
 
 /** Everything that is known of one task. */
 export interface TaskDetail {
-  /** How it stands. */
+  /** Its current state. */
   info:
     | TaskInfo
     | undefined;
-  /** What was asked for, payload included. */
+  /** The submitted spec, including the payload. */
   spec:
     | TaskSpec
     | undefined;
@@ -524,7 +523,7 @@ export interface JournalEntry {
   name: string;
   /** What it records. */
   kind: EntryKind;
-  /** How it stands. */
+  /** Its current state. */
   state: EntryState;
   /** The step's result, the signal's payload or the subtask's output. */
   content: Uint8Array;
@@ -542,7 +541,7 @@ export interface JournalEntry {
   taskId: bigint;
   /** How the subtask ended. Unspecified: it has not, or there is none. */
   status: TaskStatus;
-  /** Why it failed, for people. Empty: nothing to say. */
+  /** Human-readable reason for the failure. Empty: none. */
   message: string;
   /** The signal that a receive waits for. Empty: it is no receive. */
   signal: string;

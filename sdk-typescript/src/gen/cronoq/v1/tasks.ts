@@ -28,7 +28,7 @@ export const protobufPackage = "cronoq.v1";
 export const protobufFileName = "cronoq/v1/tasks.proto";
 
 /**
- * Service Tasks: what submitters do.
+ * Service Tasks: calls for clients.
  *
  * A list in a request or an answer may be split over several messages or pages, so that no
  * message grows beyond the server's message limit.
@@ -36,7 +36,7 @@ export const protobufFileName = "cronoq/v1/tasks.proto";
 
 /** What a bulk call does to each task that it finds. */
 export enum BulkAction {
-  /** UNSPECIFIED - Refused: a bulk call says what it is for. */
+  /** UNSPECIFIED - Invalid: an action is required. */
   UNSPECIFIED = 0,
   /** CANCEL - Cancel it. */
   CANCEL = 1,
@@ -48,7 +48,7 @@ export enum BulkAction {
 
 /** One task to admit. */
 export interface SubmitRequest {
-  /** What is asked for. Required. */
+  /** The task. Required. */
   task:
     | TaskSpec
     | undefined;
@@ -68,13 +68,13 @@ export interface SubmitRequest {
 export interface SubmitResponse {
   /** Its id; of the earlier task when `duplicate` is true. */
   id: bigint;
-  /** Whether a task with this key was there already; nothing was changed then. */
+  /** Whether a task with this key already existed; nothing was changed then. */
   duplicate: boolean;
   /** How it ended. Absent: the call did not wait. */
   result: TaskResult | undefined;
 }
 
-/** Tasks that belong together. */
+/** Tasks to admit atomically. */
 export interface SubmitBatchRequest {
   /**
    * The members, at least 1, at most 1000 (the server's limit may differ). They may depend on
@@ -89,24 +89,24 @@ export interface SubmitBatchResponse {
   tasks: SubmitResponse[];
 }
 
-/** Tasks that have nothing to do with each other. */
+/** Tasks to admit independently of each other. */
 export interface SubmitManyRequest {
   /** The tasks, at least 1, at most 1000 (the server's limit may differ). */
   tasks: TaskSpec[];
 }
 
-/** What became of the tasks of a SubmitMany. */
+/** The outcomes of a SubmitMany. */
 export interface SubmitManyResponse {
   /** One per task, in the order of the request. */
   outcomes: SubmitOutcome[];
 }
 
-/** What became of one task of a SubmitMany. */
+/** The outcome for one task of a SubmitMany. */
 export interface SubmitOutcome {
   /** Exactly one is set. */
   outcome:
     | //
-    /** It was admitted, or was there already. */
+    /** It was admitted, or is a duplicate. */
     { $case: "response"; value: SubmitResponse }
     | //
     /** It was refused; the details hold the reason, as for a failed Submit. */
@@ -128,20 +128,17 @@ export interface CancelResponse {
 
 /** One task to redrive. */
 export interface RetryRequest {
-  /** Which one. Required; it must have ended otherwise than by success. */
+  /** The task. Required; it must have ended without success. */
   task: TaskRef | undefined;
 }
 
 /** Outcome of a redrive. */
 export interface RetryResponse {
-  /** Whether the task was put back. */
+  /** Whether the task was requeued. */
   retried: boolean;
 }
 
-/**
- * Which tasks are meant: those that match every field that is set. Numbers are those of
- * ListTasksRequest.
- */
+/** Selects the tasks that match every field that is set. Field numbers match ListTasksRequest. */
 export interface TaskFilter {
   /** Any of these pools. Empty: all that the caller may use. */
   pools: string[];
@@ -155,7 +152,7 @@ export interface TaskFilter {
   tags: Map<string, string>;
   /** Any of these tenants. Empty: all. */
   tenants: string[];
-  /** Made by the schedule of this name. Empty: no condition. */
+  /** Created by the schedule of this name. Empty: no condition. */
   schedule: string;
   /**
    * Search: part of a key, kind, tag or message; ASCII letters match in any case. At most 256
@@ -181,7 +178,7 @@ export interface TaskFilter_TagsEntry {
   value: string;
 }
 
-/** One step through the tasks that a filter matches. */
+/** One page of a bulk action on the tasks that match a filter. */
 export interface BulkRequest {
   /** Which tasks. Absent: all that the caller may use. */
   filter:
@@ -190,11 +187,11 @@ export interface BulkRequest {
   /** What to do to each. Required. */
   action: BulkAction;
   /**
-   * Most tasks to change in this call, at most 1000 (the server's limit may differ). 0: that
-   * limit.
+   * Maximum number of tasks to change in this call, at most 1000 (the server's limit may differ).
+   * 0: that limit.
    */
   limit: number;
-  /** Go on behind this id, from `next_after` of the call before. 0: from the start. */
+  /** Continue after this id, from `next_after` of the call before. 0: from the start. */
   after: bigint;
   /** Whether to count only and change nothing. */
   dryRun: boolean;
@@ -205,19 +202,19 @@ export interface BulkRequest {
   searchAction: BulkAction;
 }
 
-/** What one step of a bulk call did. */
+/** The outcome of one page of a bulk action. */
 export interface BulkResponse {
   /** Tasks found that matched. */
   matched: bigint;
   /** Tasks changed; 0 in a dry run. */
   changed: bigint;
-  /** Pass as `after` to go on. 0: there is nothing left. */
+  /** Pass as `after` to continue. 0: there is nothing left. */
   nextAfter: bigint;
-  /** Names of shards that could not be asked. Empty: all were. */
+  /** Names of shards that could not be reached. Empty: all were. */
   unavailableShards: string[];
 }
 
-/** One finished task to forget. */
+/** One finished task to delete. */
 export interface DeleteRequest {
   /** Which one. Required; it must be in a terminal status. */
   task: TaskRef | undefined;
@@ -225,7 +222,7 @@ export interface DeleteRequest {
 
 /** Outcome of a deletion. */
 export interface DeleteResponse {
-  /** Whether there was a task to forget. */
+  /** Whether there was a task to delete. */
   deleted: boolean;
 }
 
@@ -235,15 +232,18 @@ export interface GetRequest {
   task: TaskRef | undefined;
 }
 
-/** One page of a listing. Tasks match that meet every condition that is set. */
+/** Requests one page of the tasks that match every field that is set. */
 export interface ListTasksRequest {
   /** Any of these pools. Empty: all that the caller may use. */
   pools: string[];
   /** Any of these statuses. Empty: all. */
   statuses: TaskStatus[];
-  /** Go on behind this id, from `next_after` of the page before. 0: from the start. */
+  /** Continue after this id, from `next_after` of the page before. 0: from the start. */
   after: bigint;
-  /** Most tasks in the page, at most 1000 (the server's limit may differ). 0: the server's choice. */
+  /**
+   * Maximum number of tasks in the page, at most 1000 (the server's limit may differ). 0: the
+   * server's choice.
+   */
   limit: number;
   /** Any of these kinds. Empty: all. */
   kinds: string[];
@@ -253,7 +253,7 @@ export interface ListTasksRequest {
   tags: Map<string, string>;
   /** Any of these tenants. Empty: all. */
   tenants: string[];
-  /** Made by the schedule of this name. Empty: no condition. */
+  /** Created by the schedule of this name. Empty: no condition. */
   schedule: string;
   /** Whether the highest ids come first; `after` then means: below this id. */
   newestFirst: boolean;
@@ -299,7 +299,7 @@ export interface WaitRequest {
   task:
     | TaskRef
     | undefined;
-  /** Longest wait in seconds, 0 to one year, cut to the server's own limit. Absent: that limit. */
+  /** Longest wait in seconds, 0 to one year, capped at the server's own limit. Absent: that limit. */
   timeoutS?: number | undefined;
 }
 
@@ -310,7 +310,7 @@ export interface WaitManyRequest {
   /** By key. */
   keys: string[];
   /**
-   * Longest wait in seconds, 0 to one year, cut to the server's own limit; what has not ended by
+   * Longest wait in seconds, 0 to one year, capped at the server's own limit; what has not ended by
    * then is reported as an error. Absent: that limit.
    */
   timeoutS?:
@@ -343,8 +343,8 @@ export interface WaitError {
 }
 
 /**
- * Which status events to stream. Events match that meet every condition that is set; ids and keys
- * are one condition, met by either.
+ * Which status events to stream. An event must meet every condition that is set; ids and keys are
+ * one condition, met by either.
  */
 export interface WatchRequest {
   /** Any of these pools. Empty: all that the caller may use. */
@@ -356,9 +356,12 @@ export interface WatchRequest {
    * tasks.
    */
   keys: string[];
-  /** Whether to report every change of status. False: only the ends. */
+  /** Whether to report every change of status. False: only terminal ones. */
   allTransitions: boolean;
-  /** Resume behind this cursor: no end after it is missed, some may come twice. Empty: from now. */
+  /**
+   * Resume after this cursor: no terminal event after it is missed, some may come twice. Empty:
+   * from now.
+   */
   afterCursor: Uint8Array;
   /**
    * Whether to send cursors: in a first message, in each event, and alone every 10 seconds when
@@ -369,11 +372,14 @@ export interface WatchRequest {
 
 /** Some status events. */
 export interface StatusEvents {
-  /** The events, in the order in which they became durable. Empty: only the cursor is news. */
+  /**
+   * The events, in the order in which they became durable. Empty: the message carries only a
+   * cursor.
+   */
   events: StatusEvent[];
   /**
-   * Opaque; a watch that resumes with it misses no end after these events. Empty: bookmarks were
-   * not asked for.
+   * Opaque; a watch that resumes with it misses no terminal event after these events. Empty:
+   * bookmarks were not asked for.
    */
   cursor: Uint8Array;
 }
@@ -392,13 +398,13 @@ export interface SubmitColumnsRequest {
   atomic: boolean;
 }
 
-/** What became of tasks that were submitted in columns. */
+/** The outcomes of a SubmitColumns. */
 export interface SubmitColumnsResponse {
   /** One per task, in the order of the request; 0 for one that was refused. */
   ids: bigint[];
-  /** Indexes of the tasks whose key was there already, rising. */
+  /** Indexes of the tasks whose key already existed, ascending. */
   duplicates: number[];
-  /** The tasks that were refused, by rising index; none in an atomic request. */
+  /** The tasks that were refused, by ascending index; none in an atomic request. */
   errors: SubmitError[];
 }
 
@@ -433,8 +439,8 @@ export interface SignalRequest {
   /** Media type of the payload. Empty: not stated. */
   contentType: string;
   /**
-   * Makes a repetition harmless: an id among the task's last 100 is a duplicate. At most 256
-   * characters. Empty: none.
+   * Idempotency id: an id among the task's last 100 is a duplicate. At most 256 characters. Empty:
+   * none.
    */
   id: string;
 }
@@ -457,13 +463,13 @@ export interface ReadFeedRequest {
   attempt: number;
   /** Number of the last entry that was read of that attempt. 0: none. */
   after: bigint;
-  /** Longest wait for an entry in seconds, cut to the server's limit. Absent: that limit. */
+  /** Longest wait for an entry in seconds, capped at the server's limit. Absent: that limit. */
   waitS?:
     | number
     | undefined;
-  /** About the most bytes of entries to return. 0: the server's choice. */
+  /** Approximate limit on the bytes of entries to return. 0: the server's choice. */
   maxBytes: number;
-  /** Skip to the last so many entries; of `attempt` if that is set. 0: skip none. */
+  /** Skip to the last N entries; of `attempt` if that is set. 0: skip none. */
   last: number;
 }
 
@@ -483,7 +489,7 @@ export interface FeedPart {
   ended: TaskStatus;
   /** Whether the attempt began with a journal, so that it continues the output of the one before. */
   continues: boolean;
-  /** The task, for going on by id after a read by key. */
+  /** The task, for continuing by id after a read by key. */
   taskId: bigint;
 }
 
@@ -3997,15 +4003,12 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
   },
 };
 
-/**
- * Submitting tasks, asking about them, waiting for them and ending them. Every answer shows only
- * what is durable.
- */
+/** Submits, queries, awaits and cancels tasks. Responses show only durable state. */
 export type TasksService = typeof TasksService;
 export const TasksService = {
   /**
-   * Admits one task. Returns once it is durable; on a full queue that parks callers, once there
-   * is room.
+   * Admits one task, and returns once it is durable. If the queue is full and its overflow policy
+   * is to block, waits for capacity first.
    */
   submit: {
     path: "/cronoq.v1.Tasks/Submit" as const,
@@ -4080,8 +4083,8 @@ export const TasksService = {
     responseDeserialize: (value: Buffer): StatusEvent => StatusEvent.decode(value),
   },
   /**
-   * Admits tasks independently of each other: each is accepted or refused on its own. Never
-   * parks: a task for a full queue comes back refused.
+   * Admits tasks independently of each other: each is accepted or refused on its own. Never blocks:
+   * a task for a full queue comes back refused.
    */
   submitMany: {
     path: "/cronoq.v1.Tasks/SubmitMany" as const,
@@ -4142,7 +4145,7 @@ export const TasksService = {
     responseSerialize: (value: TaskDetail): Buffer => Buffer.from(TaskDetail.encode(value).finish()),
     responseDeserialize: (value: Buffer): TaskDetail => TaskDetail.decode(value),
   },
-  /** Forgets a finished task and its output. */
+  /** Deletes a finished task and its output. */
   delete: {
     path: "/cronoq.v1.Tasks/Delete" as const,
     requestStream: false as const,
@@ -4204,8 +4207,8 @@ export const TasksService = {
 
 export interface TasksServer extends UntypedServiceImplementation {
   /**
-   * Admits one task. Returns once it is durable; on a full queue that parks callers, once there
-   * is room.
+   * Admits one task, and returns once it is durable. If the queue is full and its overflow policy
+   * is to block, waits for capacity first.
    */
   submit: handleUnaryCall<SubmitRequest, SubmitResponse>;
   /**
@@ -4224,8 +4227,8 @@ export interface TasksServer extends UntypedServiceImplementation {
   /** Streams status events, one per message, until the caller ends it. */
   watch: handleServerStreamingCall<WatchRequest, StatusEvent>;
   /**
-   * Admits tasks independently of each other: each is accepted or refused on its own. Never
-   * parks: a task for a full queue comes back refused.
+   * Admits tasks independently of each other: each is accepted or refused on its own. Never blocks:
+   * a task for a full queue comes back refused.
    */
   submitMany: handleUnaryCall<SubmitManyRequest, SubmitManyResponse>;
   /** Waits for many tasks and streams each result as it comes; ends when every task was reported. */
@@ -4238,7 +4241,7 @@ export interface TasksServer extends UntypedServiceImplementation {
   bulk: handleUnaryCall<BulkRequest, BulkResponse>;
   /** Shows everything that is known of one task, its payload and its attempts included. */
   describe: handleUnaryCall<GetRequest, TaskDetail>;
-  /** Forgets a finished task and its output. */
+  /** Deletes a finished task and its output. */
   delete: handleUnaryCall<DeleteRequest, DeleteResponse>;
   /**
    * SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
@@ -4258,8 +4261,8 @@ export interface TasksServer extends UntypedServiceImplementation {
 
 export interface TasksClient extends Client {
   /**
-   * Admits one task. Returns once it is durable; on a full queue that parks callers, once there
-   * is room.
+   * Admits one task, and returns once it is durable. If the queue is full and its overflow policy
+   * is to block, waits for capacity first.
    */
   submit(
     request: SubmitRequest,
@@ -4357,8 +4360,8 @@ export interface TasksClient extends Client {
   watch(request: WatchRequest, options?: Partial<CallOptions>): ClientReadableStream<StatusEvent>;
   watch(request: WatchRequest, metadata?: Metadata, options?: Partial<CallOptions>): ClientReadableStream<StatusEvent>;
   /**
-   * Admits tasks independently of each other: each is accepted or refused on its own. Never
-   * parks: a task for a full queue comes back refused.
+   * Admits tasks independently of each other: each is accepted or refused on its own. Never blocks:
+   * a task for a full queue comes back refused.
    */
   submitMany(
     request: SubmitManyRequest,
@@ -4431,7 +4434,7 @@ export interface TasksClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: TaskDetail) => void,
   ): ClientUnaryCall;
-  /** Forgets a finished task and its output. */
+  /** Deletes a finished task and its output. */
   delete(
     request: DeleteRequest,
     callback: (error: ServiceError | null, response: DeleteResponse) => void,

@@ -25,10 +25,10 @@ export const protobufPackage = "cronoq.v1";
 export const protobufFileName = "cronoq/v1/testing.proto";
 
 /**
- * Service Testing: moving time, for tests of programs that use cronoq.
+ * Service Testing: clock control, for tests of programs that use cronoq.
  *
- * Only a server that was started with a test clock has this service; its time stands still
- * otherwise.
+ * Only a server that was started with a test clock has this service; its clock moves only on
+ * Advance.
  */
 
 /** How far to move the clock. */
@@ -92,7 +92,7 @@ export const AdvanceRequest: MessageFns<AdvanceRequest> = {
   },
 };
 
-/** What tests do to the clock. */
+/** Controls the test clock. */
 export type TestingService = typeof TestingService;
 export const TestingService = {
   /** Moves the server's clock forward. */

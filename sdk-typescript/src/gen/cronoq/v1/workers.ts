@@ -29,7 +29,7 @@ export const protobufPackage = "cronoq.v1";
 export const protobufFileName = "cronoq/v1/workers.proto";
 
 /**
- * Service Workers: how work gets out and results come back.
+ * Service Workers: delivers leases to workers and receives their reports.
  *
  * The worker opens the stream, sends Register and waits for Registered. From then on leases come
  * as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
@@ -37,7 +37,7 @@ export const protobufFileName = "cronoq/v1/workers.proto";
  * negotiated by flags, from version 4 on.
  */
 
-/** Whatever a worker says. */
+/** A message from a worker to the server. */
 export interface WorkerMessage {
   /** Exactly one is set; a message with none that the server knows is skipped. */
   message:
@@ -45,7 +45,7 @@ export interface WorkerMessage {
     /** Opens the session; first on the stream and only once. */
     { $case: "register"; value: Register }
     | //
-    /** A sign of life for one lease (up to version 3). */
+    /** A heartbeat for one lease (up to version 3). */
     { $case: "heartbeat"; value: Heartbeat }
     | //
     /** A result (up to version 3). */
@@ -54,10 +54,10 @@ export interface WorkerMessage {
     /** A failure (up to version 3). */
     { $case: "fail"; value: Fail }
     | //
-    /** Another number of slots. */
+    /** Changes the number of slots. */
     { $case: "setSlots"; value: SetSlots }
     | //
-    /** A lease given back unrun (up to version 3). */
+    /** A lease returned without being run (up to version 3). */
     { $case: "nack"; value: Nack }
     | //
     /** The end of an aborted handler (up to version 3). */
@@ -66,7 +66,7 @@ export interface WorkerMessage {
     /** Any number of reports, with a number for the receipt (version 4). */
     { $case: "reports"; value: Reports }
     | //
-    /** Signs of life for all leases at once (version 4). */
+    /** Heartbeats for all leases at once (version 4). */
     { $case: "heartbeats"; value: Heartbeats }
     | //
     /** Log lines and live output; only if Registered set `feeds`. */
@@ -80,17 +80,17 @@ export interface Register {
   pool: string;
   /** How many attempts it can run at a time. 0: none for now. */
   slots: number;
-  /** For people; need not be unique and identifies nothing. Empty: none. */
+  /** Display name; need not be unique. Empty: none. */
   workerName: string;
   /** Newest protocol version the worker speaks. The session uses the lower of both sides'. */
   protocolVersion: number;
-  /** What the worker offers to tasks that ask for labels. Empty: none. */
+  /** Labels, matched against those that tasks require. Empty: none. */
   labels: Map<string, string>;
-  /** The broken session to go on with (version 4). Absent: a new one. */
+  /** The disconnected session to resume (version 4). Absent: a new one. */
   resume:
     | Resume
     | undefined;
-  /** Name and version of the SDK, for people. Empty: unknown. */
+  /** Name and version of the SDK, for display. Empty: unknown. */
   sdk: string;
   /** The kinds it has handlers for; it gets no others. Empty: any kind. */
   kinds: string[];
@@ -103,7 +103,7 @@ export interface Register_LabelsEntry {
   value: string;
 }
 
-/** The broken session that a worker wants to go on with. */
+/** The disconnected session that a worker wants to resume. */
 export interface Resume {
   /** From the Registered of that session. One that is wrong or too old adopts nothing. */
   sessionToken: Uint8Array;
@@ -111,7 +111,7 @@ export interface Resume {
   leases: bigint[];
 }
 
-/** A sign of life for one lease. */
+/** A heartbeat for one lease. */
 export interface Heartbeat {
   /** The lease that still runs. */
   lease: bigint;
@@ -131,36 +131,36 @@ export interface Complete {
 export interface Fail {
   /** The lease that ends. */
   lease: bigint;
-  /** What went wrong, for people; cut by the server when too long. */
+  /** Human-readable error; the server truncates long ones. */
   message: string;
-  /** Whether a retry would be in vain: the task fails at once. */
+  /** Whether the error is permanent: the task fails without a retry. */
   permanent: boolean;
   /** Seconds to the next attempt in place of the backoff, 0 to 86400. Absent: the backoff. */
   retryAfterS?:
     | number
     | undefined;
   /**
-   * Whether the worker's own stop ended the attempt: it does not count against max_attempts, and
+   * Whether the worker's shutdown ended the attempt: it does not count against max_attempts, and
    * the task is ready again at once.
    */
   interrupted: boolean;
 }
 
-/** Another number of slots. */
+/** Changes the number of slots. */
 export interface SetSlots {
-  /** From now on. 0: send nothing more (drain). What runs goes on. */
+  /** The new number. 0: send no more leases (drain). Running attempts continue. */
   slots: number;
 }
 
-/** A lease given back unrun: it uses up no attempt and is offered to another worker. */
+/** A lease returned without being run: it uses up no attempt and is offered to another worker. */
 export interface Nack {
   /** The lease that ends. */
   lease: bigint;
-  /** Why, for people. Empty: not stated. */
+  /** Human-readable reason. Empty: not stated. */
   reason: string;
 }
 
-/** The handler of an aborted lease has ended; or a worker calls off a task of its own accord. */
+/** The handler of an aborted lease has ended, or the worker itself cancels the task. */
 export interface Cancelled {
   /** The lease that ends. */
   lease: bigint;
@@ -170,7 +170,7 @@ export interface Cancelled {
 export interface Reports {
   /** The reports, in the order in which the attempts ended. */
   reports: Report[];
-  /** Rises by one with each such message of a session, from 1, and goes on through resumes. */
+  /** Sequence number within the session, from 1. Continues across resumes. */
   number: bigint;
 }
 
@@ -188,13 +188,13 @@ export interface Report {
     /** It was not run. */
     { $case: "nack"; value: Nack }
     | //
-    /** It was called off. */
+    /** It was cancelled. */
     { $case: "cancelled"; value: Cancelled }
     | //
-    /** It finished a step and goes on (version 5). */
+    /** It finished a step and continues (version 5). */
     { $case: "record"; value: StepRecord }
     | //
-    /** It ended to wait (version 5). */
+    /** It suspended the task (version 5). */
     { $case: "suspend"; value: Suspend }
     | //
     /** Several attempts succeeded; only if Registered set `columns`. */
@@ -202,16 +202,16 @@ export interface Report {
     | undefined;
 }
 
-/** Signs of life for everything that a worker runs. */
+/** Heartbeats for everything that a worker runs. */
 export interface Heartbeats {
   /**
    * Every lease that runs: named until its report is written and, if aborted, until its handler
    * has really ended. Empty: nothing runs.
    */
   leases: bigint[];
-  /** News of how far some of them are. Empty: none. */
+  /** Progress updates for some of them. Empty: none. */
   progress: LeaseProgress[];
-  /** Rises by one with each such message of a stream, from 1. */
+  /** Sequence number within the stream, from 1. */
   number: bigint;
   /**
    * Highest lease id read so far: a lease up to it that is neither named nor reported was lost.
@@ -220,15 +220,15 @@ export interface Heartbeats {
   lastLease: bigint;
 }
 
-/** How far one attempt is. */
+/** The progress of one attempt. */
 export interface LeaseProgress {
   /** The lease that runs. */
   lease: bigint;
-  /** How far it is. */
+  /** Its progress. */
   progress: Progress | undefined;
 }
 
-/** Whatever the server says. */
+/** A message from the server to a worker. */
 export interface ServerMessage {
   /** Exactly one is set; a message with none that the worker knows is skipped. */
   message:
@@ -242,7 +242,7 @@ export interface ServerMessage {
     /** One attempt to stop (up to version 3). */
     { $case: "abort"; value: Abort }
     | //
-    /** The server goes away or stops leading. */
+    /** The server is shutting down or has lost leadership. */
     { $case: "shutdown"; value: Shutdown }
     | //
     /** Attempts to run (version 4). */
@@ -261,9 +261,12 @@ export interface ServerMessage {
 
 /** The session is open. */
 export interface Registered {
-  /** Number of the session, in listings of workers. */
+  /** Session id, as shown by ListWorkers. */
   workerId: bigint;
-  /** Seconds without a heartbeat after which a lease is lost; above 0. Absent: each lease says it. */
+  /**
+   * Seconds without a heartbeat after which a lease is lost; above 0. Absent: each lease specifies
+   * it.
+   */
   leaseTtlS?:
     | number
     | undefined;
@@ -274,14 +277,11 @@ export interface Registered {
   /** Largest message in bytes that either side may build. 0: not stated, 4 MiB. */
   maxMessageBytes: number;
   /**
-   * Secret for going on with this session after the stream broke (version 4). Empty: it cannot be
+   * Secret for resuming this session after the stream broke (version 4). Empty: it cannot be
    * resumed.
    */
   sessionToken: Uint8Array;
-  /**
-   * Leases of a resumed session that this one goes on with; the worker stops all others. Empty:
-   * none.
-   */
+  /** Leases of a resumed session that this one takes over; the worker stops all others. Empty: none. */
   adopted: bigint[];
   /**
    * Number of the last Reports that the server has read of a resumed session: those after it are
@@ -296,11 +296,11 @@ export interface Registered {
 
 /** One attempt to run. */
 export interface Lease {
-  /** Id of this lease; rises in the order of sending. */
+  /** Id of this lease; increases in the order of sending. */
   lease: bigint;
   /** The task. */
   taskId: bigint;
-  /** Number of the attempt, from 1; never falls, so it can fence writes to other systems. */
+  /** Number of the attempt, from 1; never decreases, so it can fence writes to other systems. */
   attempt: number;
   /** Input of the handler. Empty: an empty input. */
   payload: Uint8Array;
@@ -308,7 +308,7 @@ export interface Lease {
   contentType: string;
   /** Selects the handler. */
   kind: string;
-  /** The submitter's key. Empty: none. */
+  /** The idempotency key. Empty: none. */
   key: string;
   /** The task's tags. Empty: none. */
   tags: Map<string, string>;
@@ -316,13 +316,13 @@ export interface Lease {
   timeoutS?:
     | number
     | undefined;
-  /** Wished end of the task, in Unix nanoseconds. Absent: none. */
+  /** Soft deadline of the task, in Unix nanoseconds. Absent: none. */
   deadlineUnixNs?:
     | bigint
     | undefined;
   /** The task's pool. */
   pool: string;
-  /** The task's class. */
+  /** The task's priority. */
   priority: Priority;
   /**
    * Seconds without a heartbeat after which this lease is lost; above 0. Absent: as Registered
@@ -365,7 +365,7 @@ export interface LeaseBatch {
 export interface Abort {
   /** The lease; one that the worker does not have is ignored. */
   lease: bigint;
-  /** Why, for people. */
+  /** Human-readable reason. */
   reason: string;
 }
 
@@ -375,25 +375,25 @@ export interface AbortBatch {
   aborts: Abort[];
 }
 
-/** How far the server has come with what the worker sent. */
+/** Acknowledges the worker's messages. */
 export interface Receipt {
   /** Every Reports up to this number is durable; the worker may forget it. 0: none yet. */
   reports: bigint;
   /** Number of the last Heartbeats that was read. 0: none yet. */
   heartbeats: bigint;
-  /** Every Feeds up to this number is kept; the worker may forget it. 0: no news. */
+  /** Every Feeds up to this number is kept; the worker may forget it. 0: unchanged. */
   feeds: bigint;
-  /** Number of the last Feeds that was read; the worker may send the next. 0: no news. */
+  /** Number of the last Feeds that was read; the worker may send the next. 0: unchanged. */
   feedsRead: bigint;
 }
 
 /** No more leases come over this stream. */
 export interface Shutdown {
-  /** Why, for people. */
+  /** Human-readable reason. */
   reason: string;
   /**
-   * False: the server still takes reports, finish what runs. True: it leads no more, connect
-   * elsewhere.
+   * False: the server still accepts reports, so finish running attempts. True: it is no longer the
+   * leader, so connect to another.
    */
   notLeader: boolean;
 }
@@ -449,7 +449,7 @@ export interface CompleteColumns {
 
 /** The outcome of a step. It is durable with the receipt of its Reports. */
 export interface StepRecord {
-  /** The lease, which goes on. */
+  /** The lease, which stays active. */
   lease: bigint;
   /** Name of the step, 1 to 256 characters without control characters. */
   name: string;
@@ -457,15 +457,18 @@ export interface StepRecord {
   output: Uint8Array;
   /** Media type of the output. Empty: not stated. */
   contentType: string;
-  /** Why it failed for good. Absent: it succeeded. */
+  /** Why it failed permanently. Absent: it succeeded. */
   failure?: string | undefined;
 }
 
-/** An attempt ends to wait; it uses none of the task's attempts. An invalid one fails the task. */
+/**
+ * Ends an attempt so that the task can wait; it does not count against max_attempts. An invalid one
+ * fails the task.
+ */
 export interface Suspend {
   /** The lease that ends. */
   lease: bigint;
-  /** The task goes on when all of these are over. Empty: at once. */
+  /** The task continues when all of these are over. Empty: at once. */
   waits: JournalWait[];
 }
 
@@ -509,7 +512,7 @@ export interface GetJournalRequest {
 
 /** What a worker's attempts have written, at most 256 KiB. */
 export interface Feeds {
-  /** Rises by one with each such message, from 1. */
+  /** Sequence number, from 1. */
   number: bigint;
   /** The entries, by attempt and feed. */
   blocks: FeedBlock[];
@@ -4123,7 +4126,7 @@ export const FeedBlock: MessageFns<FeedBlock> = {
   },
 };
 
-/** What workers do. */
+/** Calls for workers. */
 export type WorkersService = typeof WorkersService;
 export const WorkersService = {
   /** One session of a worker. Register comes first; half-closing the stream ends the session. */
