@@ -178,11 +178,16 @@ func TestClient_ConcurrentSubmitsShareRequests(t *testing.T) {
 
 // TestClient_RepeatsOnlyWhatIsSafe loses a request with a keyed and an unkeyed task.
 func TestClient_RepeatsOnlyWhatIsSafe(t *testing.T) {
-	var requests atomic.Int32
+	// Counted by task, since the two may or may not share a request.
+	sent := map[string]*atomic.Int32{"k": {}, "keyed": {}}
 	tasks := &scriptedTasks{submitMany: func(
 		_ context.Context, asked *pb.SubmitManyRequest,
 	) (*pb.SubmitManyResponse, error) {
-		switch requests.Add(1) {
+		var times int32
+		for _, task := range asked.GetTasks() {
+			times = sent[task.GetKind()].Add(1)
+		}
+		switch times {
 		case 1:
 			return nil, refusal(t, codes.Unavailable, "NOT_LEADER", "standby", nil)
 		case 2:
@@ -192,11 +197,11 @@ func TestClient_RepeatsOnlyWhatIsSafe(t *testing.T) {
 	}}
 	client := newTestClient(t, tasks, ClientOptions{})
 	outcomes := client.SubmitMany(within(t), []TaskSpec{{Kind: "k"}, {Kind: "keyed", Key: "a"}})
-	if !errors.Is(outcomes[0].Err, ErrUnavailable) {
-		t.Errorf("got %v", outcomes[0].Err)
+	if !errors.Is(outcomes[0].Err, ErrUnavailable) || sent["k"].Load() != 2 {
+		t.Errorf("got %v after %d requests", outcomes[0].Err, sent["k"].Load())
 	}
-	if outcomes[1].Err != nil || outcomes[1].Handle.ID != 5 || requests.Load() != 3 {
-		t.Errorf("got %+v after %d requests", outcomes[1], requests.Load())
+	if outcomes[1].Err != nil || outcomes[1].Handle.ID != 5 || sent["keyed"].Load() != 3 {
+		t.Errorf("got %+v after %d requests", outcomes[1], sent["keyed"].Load())
 	}
 }
 

@@ -83,3 +83,18 @@ func TestWorker_CancelsHandlersWhenItGivesUp(t *testing.T) {
 		t.Error("the handler was not told to stop")
 	}
 }
+
+func TestOnAbort_IsCalledForAHandlerThatHasAlreadyObeyed(t *testing.T) {
+	var reasons []string
+	worker := &workerRun{hooks: newQueue[func()](), options: WorkerOptions{
+		Logger: quiet, OnAbort: func(_ *Attempt, reason string) { reasons = append(reasons, reason) },
+	}}
+	ended := newRunningAttempt(lease(1, "gate", ""), 0, 0)
+	ended.tell(stopAborted, "cancelled")
+	worker.stopAttempts([]*runningAttempt{ended})
+	worker.hooks.close()
+	worker.callHooks()
+	if !reflect.DeepEqual(reasons, []string{"cancelled"}) {
+		t.Errorf("got %q", reasons)
+	}
+}

@@ -105,9 +105,8 @@ func (w *workerRun) stopAttempts(runs []*runningAttempt) {
 		if place := slices.Index(w.backlog, each); place >= 0 {
 			w.backlog = slices.Delete(w.backlog, place, place+1)
 			w.end(each, nacked{"stopped before it began"})
-		} else if _, isActive := w.active[each]; !isActive {
-			continue // It has just ended.
 		}
+		// Also if it has ended by now: its context was cancelled first, and a handler may obey at once.
 		attempt := &Attempt{run: each, host: w}
 		reason := attempt.CancelReason()
 		w.options.Logger.Info("cronoq: handler told to stop",

@@ -327,8 +327,7 @@ class WorkerRun:
             if run in self._backlog:
                 self._backlog.remove(run)
                 self._report(run, Nacked("stopped before it began"))
-            elif run not in self._tasks:
-                continue  # It has just ended.
+            # A handler that polls may have obeyed already; the hook is still called for it.
             task = self._tasks.get(run)
             if task is not None:
                 # Not at once: a task cancelled before its first step would never say that it ended.
