@@ -1,4 +1,4 @@
-"""Decides how programs without an event loop submit calls of task functions."""
+"""The blocking interface of an `App`, for programs without an event loop."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ R = TypeVar("R")
 
 
 class BlockingApp:
-    """The calls of an app that return when they are done; it may be shared between threads.
+    """The blocking calls of an app; thread-safe.
 
     Attributes:
-        client: For everything that tasks without functions need.
+        client: The underlying client.
         is_closed: Whether `close` was called.
     """
 
@@ -45,7 +45,7 @@ class BlockingApp:
         self.close()
 
     def close(self) -> None:
-        """Ends every call that is under way and closes the connection; may be called again."""
+        """Cancels calls in flight and closes the connection; idempotent."""
         self.is_closed = True
         self.client.close()
 
@@ -67,7 +67,7 @@ class BlockingApp:
     def submit_many(
         self, calls: Iterable[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[BlockingHandle[Any] | CronoqError]:
-        """Submits many calls, each on its own; see `App.submit_many`."""
+        """Submits many calls, independently; see `App.submit_many`."""
         specs = list(calls)
         answers = self.client.submit_many(specs, call_deadline=call_deadline)
         return [

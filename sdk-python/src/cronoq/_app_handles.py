@@ -1,4 +1,4 @@
-"""Decides what the submitter of a task function's call holds: a handle that knows its result."""
+"""Task handles whose result is typed by the task function's return annotation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class AppHandle(TaskHandle, Generic[R]):
 
         Args:
             as_type: Type to decode into, instead of the one that the function names.
-            timeout: Longest wait, seconds; for ever when None.
+            timeout: Longest wait, seconds; forever when None.
         """
         wanted = self._returns if as_type is None else as_type
         return await self._client.result(self.id, wanted, timeout=timeout)

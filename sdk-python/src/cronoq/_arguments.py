@@ -1,10 +1,10 @@
-"""Decides how the arguments of a call become a payload, and a payload arguments again.
+"""Encodes a call's arguments as a payload, and decodes them again.
 
 The payload is one JSON object with the arguments by parameter name, so that people can read it in
-listings and other languages can write it. What the caller left to its default is not sent: the
-default of the worker's code counts. Positional arguments beyond the named ones travel as a list
-under the name of `*args`, keyword arguments beyond them as an object under that of `**kwargs`.
-A parameter annotated `Attempt` is the worker's to fill, and no argument of the call.
+listings and other languages can write it. Omitted arguments are not sent, so the worker's defaults
+apply. Positional arguments beyond the named ones travel as a list under the name of `*args`,
+keyword arguments beyond them as an object under that of `**kwargs`. A parameter annotated `Attempt`
+is filled in by the worker.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides how blocking calls ride on the async client: one event loop on a thread of its own.
+"""Runs blocking calls on the async client, using an event loop in a background thread.
 
 A forked child has no such thread; the first call there makes its own.
 """

@@ -1,7 +1,7 @@
-"""Decides which calls are made again, when, and for how long.
+"""The retry policy and deadlines of client calls.
 
-A call is repeated only on UNAVAILABLE: always when nothing was executed, else only if repeating it
-changes nothing. Delays grow with full jitter; the deadline covers all tries together.
+Only UNAVAILABLE is retried: always if nothing was executed, otherwise only for idempotent calls.
+Backoff uses full jitter, and the deadline covers all tries.
 """
 
 from __future__ import annotations

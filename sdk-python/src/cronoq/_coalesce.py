@@ -1,4 +1,4 @@
-"""Decides how concurrent submits share requests.
+"""Coalesces concurrent submits into batched requests.
 
 A submit goes out at the next turn of the event loop, together with all that arrived by then. Two
 requests of a pool may be in flight; what arrives meanwhile forms the next ones, each bounded by
@@ -7,7 +7,8 @@ count and by half a message. Every caller keeps its own deadline, cancellation a
 Rules a change must keep: tasks of different pools share no request and do not wait for each other,
 since they may be of different shards, one of which is slow or gone; a caller that gave up before
 its request went out is not submitted; a lost request is sent again only for tasks with a key,
-unless nothing was executed; a task for a full pool is sent again alone, as a call that parks.
+unless nothing was executed; a task for a full pool is sent again alone, as a call that waits for
+capacity.
 """
 
 from __future__ import annotations

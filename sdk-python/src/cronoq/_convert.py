@@ -1,6 +1,6 @@
-"""Decides how the SDK's values stand on the wire, in both directions.
+"""Converts between the SDK's values and protobuf messages.
 
-Filling a message sets only what the caller said: building protobuf is the dearest part of a submit.
+Only fields that the caller set are filled, since building protobuf dominates a submit's cost.
 """
 
 from __future__ import annotations

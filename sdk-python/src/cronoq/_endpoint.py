@@ -1,9 +1,9 @@
-"""Decides what an endpoint text means and whether it may be used at all.
+"""Parses and validates endpoints.
 
 A configured endpoint is `host:port`, `http://…` or `https://…`; a redirect is a URL, nothing else.
-Knows no sockets and resolves no names: whether a host is loopback is judged by how it is written.
-Read by hand: libraries for URLs mend what they find and fold letters that are not ASCII (a Kelvin
-sign is a `k` to them), and each in its own way, where all SDKs must agree on a refusal.
+No names are resolved: loopback is recognized from the host's spelling. The parser is our own
+because all SDKs must refuse the same input, while URL libraries each repair it differently and fold
+non-ASCII letters (a Kelvin sign becomes `k`).
 """
 
 from __future__ import annotations

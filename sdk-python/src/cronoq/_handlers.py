@@ -1,4 +1,4 @@
-"""Decides how a handler is called and what its end means.
+"""Calls a handler, and maps its return value or exception to an outcome.
 
 A handler takes nothing, the payload, the attempt, or both. Which is which follows from its type
 hints: a parameter annotated `Attempt` (or named `attempt` without a hint) gets the attempt, the

@@ -1,4 +1,4 @@
-"""Decides what a handler's end means for its task: the outcomes a worker can report."""
+"""The attempt outcomes that a worker can report."""
 
 from __future__ import annotations
 

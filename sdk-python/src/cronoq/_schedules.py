@@ -1,8 +1,7 @@
-"""Decides when a schedule that a program declares is put, and when it is left as it is.
+"""Syncs the schedules that a program declares to the server.
 
-To put a schedule again begins it anew: it would forget what it had still to catch up with, and that
-an operator paused it. So it is put only if it is not there, or says something else; then a pause
-stays.
+A schedule is saved only if it is missing or has changed, so that restarting the program does not
+reset its catch-up state. An operator's pause is preserved.
 """
 
 from __future__ import annotations
@@ -23,15 +22,15 @@ from .spec import CatchUp, Fold, Gap, Overlap, Priority, ScheduleSpec, TaskSpec
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cron:
-    """When a task function runs by itself: the option `schedule` of `App.task`.
+    """The schedule of a task function: the option `schedule` of `App.task`.
 
     Attributes:
-        cron: Five fields, or six with leading seconds, or `@hourly` and the like.
+        cron: Five fields, or six with leading seconds, or an alias such as `@hourly`.
         tz: IANA time zone.
         args: Positional arguments of each call.
         kwargs: Keyword arguments of each call.
         name: Unique within a shard; the task function's kind when empty.
-        overlap: What happens while the occurrence before is alive.
+        overlap: What happens if the previous occurrence has not ended.
         gap: Local times that do not exist.
         fold: Local times that come twice.
         catch_up: Occurrences that were missed.
@@ -64,10 +63,10 @@ class Cron:
 
 
 async def put_if_new(client: Client, spec: ScheduleSpec) -> bool:
-    """Puts a schedule unless it is there as it should be.
+    """Saves a schedule unless the server has an identical one.
 
     Returns:
-        Whether it was put.
+        Whether it was saved.
 
     Raises:
         CronoqError: As `Client.put_schedule`.

@@ -1,11 +1,11 @@
-"""Decides what a worker says to its server and believes of its leases: one session, no IO.
+"""The state machine of a worker session: leases, reports and receipts, without IO.
 
 Rules WP-01 … of docs/internals/worker-protocol.md, cited below. A session outlives its streams:
 reports keep their numbers and are kept until their receipt, leases are named in every resume.
 Messages in, messages out: `write` is whatever puts a message on the present stream, in order.
 
-Called from the thread that reads the stream, the one that keeps time and the handlers' loop, so
-every method takes the lock; none waits for anything else.
+Called from the thread that reads the stream, the timer thread and the handlers' loop, so every
+method takes the lock; none waits for anything else.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides what SIGTERM and SIGINT do to a program that runs workers until it is told to stop."""
+"""Handles SIGTERM and SIGINT for `run_forever`."""
 
 from __future__ import annotations
 

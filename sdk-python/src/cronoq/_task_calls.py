@@ -39,7 +39,7 @@ class TaskCalls(InsightCalls):
     """Calls that share no request or stream with other callers."""
 
     async def get(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskInfo:
-        """Returns where a task stands, by id or key."""
+        """Returns a task's current state, by id or key."""
         request = tasks_pb2.GetRequest()
         fill_ref(request.task, target)
         ends_at = self._ends_at(call_deadline)
@@ -84,9 +84,9 @@ class TaskCalls(InsightCalls):
             target: Id, key or handle.
             name: What the handler waits for.
             payload: Value for the handler.
-            id: Makes sending it again harmless; the task remembers its last 100 ids.
+            id: Idempotency id; the task remembers its last 100 ids.
             content_type: Overrides the codec's, for payloads that are bytes already.
-            call_deadline: Time for this call, seconds.
+            call_deadline: Deadline for this call, seconds.
 
         Returns:
             True if the signal is new, False if the task already had one with this `id`.
@@ -109,7 +109,7 @@ class TaskCalls(InsightCalls):
         return not (id and answer.duplicate)
 
     async def retry(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
-        """Puts a task that ended without success back, with fresh attempts.
+        """Requeues a task that ended without success, with a fresh attempt budget.
 
         Raises:
             KeyInUseError: Another live task has its key.
@@ -123,7 +123,7 @@ class TaskCalls(InsightCalls):
         return answer.retried
 
     async def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
-        """Forgets a finished task; True if it was there.
+        """Deletes a finished task; True if it existed.
 
         Raises:
             ConflictError: The task has not finished.
@@ -189,7 +189,7 @@ class TaskCalls(InsightCalls):
 
         Args:
             target: Id, key or handle.
-            as_type: Type to decode each chunk into; whatever is there when not given.
+            as_type: Type to decode each chunk into; untyped by default.
             after: The position of a chunk seen before; from the beginning when empty.
 
         Raises:
@@ -211,10 +211,10 @@ class TaskCalls(InsightCalls):
 
         Args:
             target: Id, key or handle.
-            follow: Go on until the task has ended, through retries and reconnects.
+            follow: Continue until the task has ended, through retries and reconnects.
             after: The position of a line seen before; from the beginning when empty.
             attempt: Only this attempt; all when 0.
-            last: Start with the last so many lines; with all when 0.
+            last: Start with the last N lines; with all when 0.
 
         Raises:
             TaskUnknownError: There is no such task.
@@ -233,16 +233,17 @@ class TaskCalls(InsightCalls):
         all_transitions: bool = False,
         after_cursor: bytes = b"",
     ) -> AsyncIterator[StatusEvent]:
-        """Watches tasks change; reconnects and resumes by itself, for ever.
+        """Streams status changes indefinitely, reconnecting and resuming automatically.
 
-        The end of a task is never missed and may come twice; other transitions may be missed
-        across a reconnection. Servers that know no cursors are watched anew after a break.
+        Terminal events are delivered at least once; other transitions may be missed across a
+        reconnection. With an older server that has no cursors, the watch restarts instead of
+        resuming.
 
         Args:
             pools: Tasks of these pools; with neither pools, ids nor keys: all.
             ids: These tasks.
             keys: Tasks with these keys.
-            all_transitions: Every change; else only ends.
+            all_transitions: Every change; else only terminal ones.
             after_cursor: Resume after an event seen before.
 
         Raises:

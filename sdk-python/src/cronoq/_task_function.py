@@ -1,4 +1,4 @@
-"""Decides what a decorated function is: the function itself, and how to make tasks of its calls."""
+"""`TaskFunction`: the wrapper that `@app.task` returns."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ Async: TypeAlias = Coroutine[Any, Any, R]
 
 
 class TaskFunction(Generic[P, T]):
-    """A function whose calls can be tasks; called directly it is the function.
+    """A function that can be submitted as a task, or called directly.
 
     Attributes:
         function: What was decorated.
-        kind: What the server calls it.
-        schedule: When it is called by itself, if ever.
+        kind: The task kind.
+        schedule: Its cron schedule, if any.
     """
 
     __name__: str
@@ -61,7 +61,7 @@ class TaskFunction(Generic[P, T]):
         return f"TaskFunction({self.kind!r})"
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Calls the function here and now."""
+        """Calls the function directly, without submitting a task."""
         return self.function(*args, **kwargs)
 
     @property

@@ -1,7 +1,7 @@
-"""Decides where sync handlers run: in daemon threads of the worker's own, made when needed.
+"""Runs sync handlers in daemon threads, created on demand.
 
-A thread cannot be ended from outside, so its slot is taken until it returns; being a daemon, it
-does not keep a program alive that has given up on it.
+A thread cannot be killed, so its slot stays taken until it returns. As a daemon, an abandoned
+thread does not keep the process alive.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Decides how concurrent waits share streams.
+"""Multiplexes concurrent waits over a few streams.
 
 Waits that begin in one turn of the event loop go out as one WaitMany stream. Few streams are open
 at a time: when all are in use, new waits gather for a moment and then join the smallest one, which
-is opened anew. Targets are ids, since answers carry ids only. Waits change nothing, so a stream
-that ends or breaks is simply opened again for what is still unanswered, in slices that the server
+is reopened. Targets are ids, since answers carry ids only. Waits change nothing, so a stream that
+ends or breaks is simply opened again for what is still unanswered, in slices that the server
 allows.
 """
 

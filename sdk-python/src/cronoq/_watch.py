@@ -1,4 +1,4 @@
-"""Decides how a watch goes on across breaks: from the cursor of the last event or bookmark."""
+"""Resumes a watch after a disconnect, from the cursor of the last event or bookmark."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .views import StatusEvent
 async def watch_events(
     caller: Caller, request: tasks_pb2.WatchRequest
 ) -> AsyncIterator[StatusEvent]:
-    """Yields events for ever, over as many streams as it takes.
+    """Yields events forever, over as many streams as it takes.
 
     Raises:
         CronoqError: The watch was refused, or cannot go on.

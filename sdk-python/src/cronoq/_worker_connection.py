@@ -1,7 +1,7 @@
-"""Decides nothing itself: carries a session over streams, as the reconnect policy says.
+"""Runs a session over gRPC streams, following the reconnect policy.
 
-Two threads. One opens streams and reads them; one keeps time: heartbeats and leases that run out.
-Neither depends on the handlers' event loop, so a handler that blocks it starves no heartbeat.
+Two threads. One opens streams and reads them; the other times heartbeats and lease expiry. Neither
+depends on the handlers' event loop, so a handler that blocks it starves no heartbeat.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides how a started worker runs what the connection brings, and how it stops.
+"""One run of a worker: executes leases, reports their outcomes, and drains on stop.
 
 One object per start: everything that belongs to one event loop. Leases come in batches from the
 connection; async handlers run as tasks, sync ones in threads; what ends in one turn of the loop

@@ -1,13 +1,12 @@
-"""Decides how functions become tasks: `@app.task` over a client and workers.
+"""`App`: turns functions into tasks with `@app.task`, on top of a client and workers.
 
 app = App()                                     knows the server and the task functions
 @app.task(retries=3, timeout=60)                makes a function one of them
 await app.submit(send, "ann", subject="hi")     a task that will call it
 app.run_forever()                               a worker that does
 
-A call's arguments are bound by the function's signature where it is submitted, travel as one JSON
-object by name, and become what the hints say where the worker calls it. Called directly, a task
-function is the function.
+Arguments are bound to the function's signature on submit, sent as one JSON object keyed by name,
+and decoded by their type hints on the worker. A task function can still be called directly.
 """
 
 from __future__ import annotations
@@ -77,10 +76,10 @@ class App:
             drain_timeout: Time that running attempts get when a worker stops, seconds.
             deadline: Time that a call to the server may take with all its retries, seconds.
             transforms: What arguments and results go through: compression, encryption.
-            interceptors: Each makes a context manager that is entered around every call.
-            trace_context: Asked for the trace context of each task that names none.
-            check_arguments: Read arguments as a worker would before they are sent, so that what
-                does not fit its hint fails at the caller.
+            interceptors: Factories of context managers, entered around every call.
+            trace_context: Supplies the trace context of each task that has none.
+            check_arguments: Validate arguments against their type hints before sending, so that a
+                mismatch fails in the caller.
         """
         self._endpoint = endpoint
         self._token = token
@@ -137,14 +136,14 @@ class App:
 
         Args:
             function: Async or not; a parameter annotated `Attempt` is filled by the worker.
-            kind: What the server calls it; the function's name when empty.
+            kind: The task kind; the function's name when empty.
             retries: Attempts after the first one; the pool's when None.
-            schedule: Calls it by itself: a cron expression, or a `Cron` with more to say.
-            options: What else holds for each of its tasks, see `TaskSpec`.
+            schedule: A cron expression, or a `Cron` for more options.
+            options: Default options for its tasks, see `TaskSpec`.
 
         Raises:
             ValueError: The kind has a function already, or an option contradicts another.
-            TypeError: It is no function, or there is no such option.
+            TypeError: It is not a function, or there is no such option.
         """
 
         def register(function: Any) -> TaskFunction[..., Any]:
@@ -177,13 +176,13 @@ class App:
         return {"endpoint": self.endpoint, "token": token, "tls": self._tls, "codec": self.codec}
 
     def client_options(self) -> dict[str, Any]:
-        """Returns what a client of this app is made with."""
+        """Returns the options for this app's client."""
         trace = {"trace_context": self._trace_context}
         return {**self._access(), "deadline": self._deadline, **trace}
 
     @property
     def client(self) -> Client:
-        """The client, for everything that tasks without functions need; made on first use."""
+        """The underlying client, created on first use."""
         if self._client is None:
             self._client = Client(**self.client_options())
         return self._client
@@ -209,7 +208,7 @@ class App:
         """Submits a call of a task function; concurrent submits share requests.
 
         Args:
-            task: The function; `task.options(delay=60)` for what this one call needs.
+            task: The function; `task.options(delay=60)` sets options for this call.
             args: Positional arguments of the call.
             kwargs: Keyword arguments of the call.
 
@@ -217,7 +216,7 @@ class App:
             The handle, once the task is acknowledged durably.
 
         Raises:
-            TypeError: The arguments do not bind, or it is no task function.
+            TypeError: The arguments do not bind, or it is not a task function.
             PayloadError: An argument cannot be encoded, or does not fit its hint.
             CronoqError: As `Client.submit`.
         """
@@ -228,7 +227,7 @@ class App:
     async def submit_many(
         self, calls: Iterable[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[AppHandle[Any] | CronoqError]:
-        """Submits many calls, each on its own: `app.submit_many(square.spec(n) for n in ns)`.
+        """Submits many calls, independently: `app.submit_many(square.spec(n) for n in ns)`.
 
         Returns:
             Per call, in order, its handle or the error that refused it.
@@ -273,7 +272,7 @@ class App:
         ]
 
     async def put_schedules(self) -> int:
-        """Makes the server have the declared schedules; those that it has are left alone.
+        """Creates or updates the declared schedules; unchanged ones are left alone.
 
         One that an operator paused stays paused. One that is no longer declared stays until
         `Client.remove_schedule`.
@@ -340,12 +339,12 @@ class App:
         """Keeps the client, and workers if wanted, for a `with` block; drains and closes after it.
 
         Args:
-            worker: Put the schedules and run a worker for each pool.
+            worker: Save the schedules and run a worker for each pool.
             pools: Which pools to work for; those that the task functions name when empty.
-            endpoint: Another server for the time of the block: that of a test.
+            endpoint: Overrides the endpoint within the block, for tests.
 
         Raises:
-            CronoqError: The schedules cannot be put; at the end, what made a worker give up.
+            CronoqError: The schedules cannot be saved; on exit, a worker's fatal error.
         """
         before = self._endpoint
         if endpoint is not None:
@@ -368,7 +367,7 @@ class App:
     def worker_lifespan(self, _web: object = None) -> AbstractAsyncContextManager[None]:
         """Client and workers for the life of a web application, on its event loop.
 
-        Put functions that compute for long into a process of their own instead.
+        Run CPU-heavy functions in a separate process instead.
         """
         return _nothing_of(self.running(worker=True))
 
@@ -379,8 +378,8 @@ class App:
             pools: Which pools to work for; those that the task functions name when empty.
 
         Raises:
-            CronoqError: The schedules cannot be put.
-            GaveUpError: A server's answer makes retries useless.
+            CronoqError: The schedules cannot be saved.
+            GaveUpError: The server returned a non-retryable error.
         """
         self._is_stopping = False
         async with self:
@@ -409,7 +408,7 @@ class App:
             self._putting = None
 
     async def stop(self, *, drain_timeout: Seconds | None = None) -> None:
-        """Ends `run`: its workers take no more, let calls finish, and report.
+        """Ends `run`: workers stop taking tasks, finish the running ones, and report.
 
         Args:
             drain_timeout: Time for running calls, seconds, instead of the option's.
@@ -426,7 +425,7 @@ class App:
             pools: Which pools to work for; those that the task functions name when empty.
 
         Raises:
-            GaveUpError: A server's answer makes retries useless.
+            GaveUpError: The server returned a non-retryable error.
         """
         asyncio.run(run_with_signals(lambda: self.run(*pools), self._stop_at_signal))
 

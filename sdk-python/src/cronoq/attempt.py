@@ -1,4 +1,4 @@
-"""Decides what a handler is given beside its payload, and what it can say beside a value.
+"""`Attempt`: the context that a handler receives with its payload.
 
 A handler ends an attempt by returning a value or by raising: `Retryable`, `Permanent`, `Cancel`,
 `Reject`, or anything else, which counts as retryable.
@@ -45,7 +45,7 @@ class Host(JournalHost, Protocol):
 
 
 class Attempt(JournalCalls):
-    """One try of one task, while its handler runs.
+    """One execution of a task, while its handler runs.
 
     `task_id` and `number` together are the fencing token toward outside systems: a higher number
     of the same task is the newer attempt.
@@ -90,12 +90,12 @@ class Attempt(JournalCalls):
 
     @property
     def priority(self) -> Priority:
-        """Class of the task."""
+        """Priority of the task."""
         return Priority(self._message.priority or Priority.NORMAL)
 
     @property
     def payload(self) -> bytes:
-        """The payload as it came."""
+        """The raw payload."""
         return self._run.payload
 
     @property
@@ -110,7 +110,7 @@ class Attempt(JournalCalls):
 
     @property
     def deadline(self) -> datetime | None:
-        """When the task should be done; nothing ends it then."""
+        """The task's soft deadline; it is not enforced."""
         message = self._message
         has_deadline = message.HasField("deadline_unix_ns")
         return instant_of(message.deadline_unix_ns) if has_deadline else None
@@ -127,7 +127,7 @@ class Attempt(JournalCalls):
 
     @property
     def last_progress(self) -> Progress | None:
-        """What the attempt before this one said last."""
+        """The last progress that the previous attempt reported."""
         message = self._message
         has_progress = message.HasField("last_progress")
         return read_progress(message.last_progress) if has_progress else None
@@ -146,7 +146,7 @@ class Attempt(JournalCalls):
         """Waits until the handler should stop; for handlers that run in threads.
 
         Args:
-            timeout: Longest wait, seconds; for ever when None.
+            timeout: Longest wait, seconds; forever when None.
 
         Returns:
             Whether it should stop.
@@ -160,11 +160,11 @@ class Attempt(JournalCalls):
         return "" if stop is None else self._run.stop_reason or stop.value
 
     def progress(self, data: bytes | str | int = b"", *, fraction: float | None = None) -> None:
-        """Says how far the handler is; only the last word counts, and it goes out soon.
+        """Reports progress. Updates are coalesced, so only the latest is sent.
 
         Args:
-            data: At most 1024 bytes, handed to the next attempt; an integer goes as its digits.
-            fraction: Done part, 0 to 1.
+            data: At most 1024 bytes, handed to the next attempt; an integer is sent in decimal.
+            fraction: Fraction completed, 0 to 1.
 
         Raises:
             ValueError: The data is too long or the fraction outside its range.
@@ -242,7 +242,7 @@ class Attempt(JournalCalls):
 
         Args:
             parent: Id of one of `parents`.
-            as_type: Type to decode into; whatever is there when not given.
+            as_type: Type to decode into; untyped by default.
 
         Raises:
             CronoqError: The server refused or could not be reached.

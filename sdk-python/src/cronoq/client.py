@@ -1,8 +1,8 @@
-"""Decides what a program can ask of a server, and how each call is made.
+"""The async client.
 
-Every call has a deadline (60 s unless told otherwise) that covers its repetitions; waits have none
-unless given. A client may be made anywhere and used from any event loop, and in a forked child: it
-notices both and makes what it needs there.
+Every call has a deadline (60 s by default) that includes its retries; waits have none by default. A
+client can be used from any event loop and in a forked child: it detects both and sets up what it
+needs there.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class TaskHandle:
         return await self._client.result(self.id, as_type, timeout=timeout)
 
     async def wait(self, *, timeout: Seconds | None = None) -> TaskResult:
-        """Waits until the task has ended, however; see `Client.wait`."""
+        """Waits until the task has ended with any status; see `Client.wait`."""
         return await self._client.wait(self.id, timeout=timeout)
 
     async def cancel(self) -> bool:
@@ -152,7 +152,7 @@ class Client(TaskCalls):
         """Makes a client; nothing is sent before its first call. See `ClientOptions`.
 
         Raises:
-            EndpointError: The endpoint cannot be read.
+            EndpointError: The endpoint is malformed.
             ValueError: An option is out of its range.
         """
         defaults = ClientOptions()
@@ -190,7 +190,7 @@ class Client(TaskCalls):
         await self.close()
 
     async def close(self) -> None:
-        """Ends every call that is under way and closes the connection; may be called again."""
+        """Cancels calls in flight and closes the connection; idempotent."""
         self._is_closed = True
         shared = self._shared.pop(asyncio.get_running_loop(), None)
         if shared is not None and shared.pid == os.getpid():
@@ -222,15 +222,15 @@ class Client(TaskCalls):
         Args:
             task: Kind of the task, or a whole spec (payload and options then replace its own).
             payload: Value for the handler.
-            call_deadline: Time for this call, seconds; the client's deadline when None.
-            options: What else to say about the task, see `TaskSpec`.
+            call_deadline: Deadline for this call, seconds; the client's deadline when None.
+            options: Task options, see `TaskSpec`.
 
         Returns:
             The handle, once the task is acknowledged durably.
 
         Raises:
             UnavailableError: No server answered; without a key the outcome may be unknown.
-            QueueFullError: There was no room before the deadline.
+            QueueFullError: The queue stayed full until the deadline.
             InvalidRequestError: The task is refused.
         """
         spec = make_spec(task, payload, options)
@@ -252,7 +252,7 @@ class Client(TaskCalls):
     async def submit_many(
         self, tasks: Iterable[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[TaskHandle | CronoqError]:
-        """Submits many tasks, each on its own: some may be refused while others are admitted.
+        """Submits many tasks, independently: some may be refused while others are admitted.
 
         Returns:
             Per task, in order, its handle or the error that refused it.
@@ -315,7 +315,7 @@ class Client(TaskCalls):
     async def submit_batch(
         self, tasks: Sequence[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[TaskHandle]:
-        """Submits tasks as one: all are admitted, or none and the error names the index.
+        """Submits tasks atomically: all are admitted, or none and the error names the index.
 
         Tasks may depend on each other's keys in any order.
         """
@@ -350,11 +350,11 @@ class Client(TaskCalls):
         ]
 
     async def wait(self, target: Target, *, timeout: Seconds | None = None) -> TaskResult:
-        """Waits until a task has ended, however it did; concurrent waits share streams.
+        """Waits until a task has ended with any status; concurrent waits share streams.
 
         Args:
             target: Id, key or handle.
-            timeout: Longest wait, seconds; for ever when None.
+            timeout: Longest wait, seconds; forever when None.
 
         Raises:
             WaitTimeoutError: The task had not ended by then.
@@ -434,8 +434,8 @@ class Client(TaskCalls):
 
         Args:
             target: Id, key or handle.
-            as_type: Type to decode into; whatever is there when not given.
-            timeout: Longest wait, seconds; for ever when None.
+            as_type: Type to decode into; untyped by default.
+            timeout: Longest wait, seconds; forever when None.
 
         Raises:
             TaskFailedError: The task ended otherwise.

@@ -1,4 +1,4 @@
-"""Decides which exception a refusal, a failed task or a broken call becomes.
+"""The SDK's exception hierarchy.
 
     CronoqError
     ├── InvalidRequestError            the call can never succeed as it is (INVALID_ARGUMENT)
@@ -112,7 +112,7 @@ __all__ = [
 
 
 class ErrorReason(str, enum.Enum):  # noqa: UP042 - StrEnum would change what str() gives
-    """Why a server refused, one word for all languages. The values are the words of the wire."""
+    """Why a server refused a call. The values are the wire names, the same in every SDK."""
 
     INVALID_FIELD = "invalid_field"
     FIELD_CONFLICT = "field_conflict"

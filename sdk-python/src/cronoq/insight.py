@@ -1,4 +1,4 @@
-"""What a server tells about failures, tenants and its replicas."""
+"""Result types for failure groups, tenant load and server replicas."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Decides which options a client and a worker have, and their defaults.
+"""Client and worker options and their defaults.
 
 The names and defaults are the same in every language; conformance/defaults.toml lists the shared
-ones and a test compares. Durations are seconds or timedeltas at the edge, float seconds inside.
+ones and a test compares. Durations are seconds or timedeltas in the public API, and float seconds
+internally.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:  # which itself needs this module
 Seconds = float | timedelta
 
 FOREVER_S = 365 * 86_400.0
-"""Stands for no deadline: gRPC takes a much later one for one that has passed."""
+"""Stands for no deadline; gRPC treats a much later one as already expired."""
 KEEPALIVE_MIN_S = 10.0
 MESSAGE_ROOM = 64 * 1024
 """Bytes of a message that are kept free around one payload or output."""
@@ -94,7 +95,7 @@ class Backoff:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Keepalive:
-    """How a dead connection is noticed.
+    """How a dead connection is detected.
 
     Attributes:
         interval: Silence before a ping, seconds, at least 10: servers close on pings that come
@@ -122,8 +123,8 @@ class ConnectOptions:
         tls: TLS files; with `https://` alone the system's certificates are trusted.
         backoff: Delays between tries.
         connect_timeout: Time to get a connection, seconds.
-        keepalive: How a dead connection is noticed.
-        codec: How values become bytes.
+        keepalive: How a dead connection is detected.
+        codec: Encodes and decodes payloads and outputs.
         max_message_bytes: Largest message that is built; the server's limit must not be smaller.
     """
 
@@ -153,7 +154,7 @@ class Submission:
     Attributes:
         operation: `submit`, `submit_many` or `submit_batch`.
         tasks: The tasks; of `submit_many` those that were taken so far, all at its end.
-        trace_context: Goes with each task that names none; set it as the submission begins.
+        trace_context: Goes with each task that has none; set it as the submission begins.
         task_ids: Once it has ended, the id of each task; 0 where it was refused.
     """
 
@@ -173,9 +174,9 @@ class ClientOptions(ConnectOptions):
     Attributes:
         deadline: Time that a call may take with all its retries, seconds. `wait` and `result`
             have none unless given.
-        max_wait: Length of one slice of a wait, seconds; the server's `max_wait_s` or less.
+        max_wait: Length of one long poll of a wait, seconds; the server's `max_wait_s` or less.
         max_tasks_per_batch: Tasks in one request.
-        trace_context: Asked for the W3C trace context of each task that names none;
+        trace_context: Supplies the W3C trace context of each task that has none;
             `cronoq.otel.current_trace_context` is one.
         on_submit: Called as a submission begins; what it returns is called with the error, or
             None, as it ends. `cronoq.otel.submitting()` is one.
@@ -203,9 +204,9 @@ class WorkerOptions(ConnectOptions):
         slots: Attempts that may run at once.
         name: Shown in listings; identifies nothing. Host and process id when empty.
         labels: What this worker can do; tasks may ask for labels.
-        insecure_redirect_http: Send the token over plain http to hosts that a server named.
+        insecure_redirect_http: Send the token over plain http when following a redirect.
         drain_timeout: Time that running attempts get when the worker stops, seconds.
-        session_reset: A session of this length starts the backoff anew, seconds.
+        session_reset: A session lasting this long resets the backoff, seconds.
     """
 
     pool: str = ""

@@ -1,4 +1,4 @@
-"""Decides how tasks show in OpenTelemetry traces: submissions as spans, attempts linked to them.
+"""OpenTelemetry tracing: a span per submission, and a linked span per attempt.
 
 Needs `opentelemetry-api` (the extra `otel`), which nothing else in the SDK does.
 

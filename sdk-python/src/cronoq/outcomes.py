@@ -20,11 +20,11 @@ class Retryable(Exception):
         """Ends the attempt as failed.
 
         Args:
-            message: Why, for people.
+            message: Human-readable reason.
             retry_after: Wait before the next attempt, seconds; replaces the backoff.
 
         Raises:
-            ValueError: The wait is negative or no number.
+            ValueError: The wait is negative or not a number.
         """
         super().__init__(message)
         self.message = message
@@ -35,12 +35,12 @@ class Retryable(Exception):
 
 
 class Permanent(Exception):
-    """The task failed for good; no further attempt."""
+    """The task failed permanently and is not retried."""
 
     message: str = ""
 
     def __init__(self, message: str = "", *args: object) -> None:
-        """Ends the task as failed, with a `message` for people."""
+        """Fails the task with a human-readable `message`."""
         super().__init__(message, *args)
         self.message = message
 
@@ -57,12 +57,12 @@ class Cancel(Exception):
 
 
 class Reject(Exception):
-    """The handler gives the attempt back unrun, for another worker."""
+    """Returns the attempt without running it (a nack), so that another worker can take it."""
 
     reason: str = ""
 
     def __init__(self, reason: str = "") -> None:
-        """Gives the attempt back; the `reason` is for people."""
+        """Returns the attempt with a human-readable `reason`."""
         super().__init__(reason)
         self.reason = reason
 

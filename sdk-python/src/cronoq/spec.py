@@ -1,7 +1,7 @@
-"""Decides what a caller can say about a task.
+"""Task specs, schedule specs and filters.
 
-Values only: how they travel is `_convert`'s business, whether they are allowed the server's. An
-absent value means the server's or the pool's default, never a zero.
+These are plain values: `_convert` serializes them and the server validates them. An absent value
+means the server's or the pool's default, never zero.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .options import Seconds
 
 
 class Priority(enum.IntEnum):
-    """The class of a task; higher classes go first."""
+    """The priority class of a task; higher classes run first."""
 
     CRITICAL = 1
     HIGH = 2
@@ -27,7 +27,7 @@ class Priority(enum.IntEnum):
 
 
 class TaskStatus(enum.IntEnum):
-    """Where a task stands. Terminal ones are left only by a retry from outside."""
+    """The status of a task. Only a redrive leaves a terminal status."""
 
     BLOCKED = 1
     SCHEDULED = 2
@@ -82,7 +82,7 @@ class BulkAction(enum.IntEnum):
 
 
 class Overlap(enum.IntEnum):
-    """What becomes of an occurrence while the one before it is alive."""
+    """What happens to an occurrence if the previous one has not ended."""
 
     SKIP = 1
     ALLOW = 2
@@ -132,7 +132,7 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HasId(Protocol):
-    """Whatever tells the id of a task: handles, results, descriptions."""
+    """Anything with a task id, such as a handle, result or `TaskInfo`."""
 
     @property
     def id(self) -> int:
@@ -159,16 +159,16 @@ NO_PAYLOAD: Final = _Nothing.NO_PAYLOAD
 
 
 class TaskSpec(msgspec.Struct, frozen=True):
-    """One task as the caller wants it. Durations are seconds or timedeltas, instants aware.
+    """A task to submit. Durations are seconds or timedeltas; datetimes are timezone-aware.
 
     Attributes:
         kind: Name of the handler; empty is `default`.
         payload: Value for the handler, encoded by the client's codec; bytes stay bytes.
         content_type: Overrides the codec's, for payloads that are bytes already.
         pool: Pool to run in; empty is the server's default.
-        priority: Class; None is normal.
+        priority: Priority class; None is normal.
         key: Idempotency key: submitting it again returns the same task.
-        deadline_in: Time within which the task should be done; raises urgency, ends nothing.
+        deadline_in: Soft deadline, from now; raises urgency but is not enforced.
         deadline_at: The same as an instant.
         start_in: Fixed start, from now.
         start_at: Fixed start as an instant.
@@ -179,7 +179,7 @@ class TaskSpec(msgspec.Struct, frozen=True):
         retry: Retry policy; None is the pool's.
         deps: Tasks that must end first: handles, ids, keys or `Dep`.
         resources: Amounts of named resources, held while an attempt runs.
-        tags: Free pairs, for listings and filters.
+        tags: Arbitrary key-value pairs, for listings and filters.
         labels: Labels that the worker must have.
         tenant: Whom the task belongs to.
         trace_context: W3C trace context of the submitter.
@@ -215,7 +215,7 @@ class TaskSpec(msgspec.Struct, frozen=True):
 
 
 class TaskOptions(TypedDict, total=False):
-    """What can be said about a task beside kind and payload; see `TaskSpec`."""
+    """A task's options besides kind and payload; see `TaskSpec`."""
 
     content_type: str
     pool: str
@@ -242,7 +242,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
-    """Which tasks a listing or bulk call means: all conditions must hold, empty ones hold for all.
+    """Selects tasks for a listing or bulk call. All non-empty conditions must match.
 
     Attributes:
         pools: Any of these pools.
@@ -274,18 +274,18 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A schedule as the caller wants it; putting it again under the same name replaces it.
+    """A schedule's definition; saving it again under the same name replaces it.
 
     Attributes:
         name: Unique within a shard.
-        cron: Five fields, or six with leading seconds, or `@hourly` and the like.
+        cron: Five fields, or six with leading seconds, or an alias such as `@hourly`.
         template: The task of each occurrence; without dependencies and fixed times.
         tz: IANA time zone.
-        overlap: What happens while the occurrence before is alive; None is `SKIP`.
+        overlap: What happens if the previous occurrence has not ended; None is `SKIP`.
         gap: Local times that do not exist; None is `RUN_AFTER`.
         fold: Local times that come twice; None is `FIRST`.
         catch_up: Occurrences that were missed; None is `LATEST`.
-        paused: Whether it rests.
+        paused: Whether it is paused.
     """
 
     name: str
@@ -300,5 +300,5 @@ class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def new_key() -> str:
-    """Returns a key that nobody else has, for a submission that shall be safe to repeat."""
+    """Returns a unique idempotency key, which makes a submit safe to retry."""
     return uuid.uuid4().hex

@@ -1,4 +1,4 @@
-"""Decides how a handler is run without a server, and a server on a clock that a test moves.
+"""Test helpers: run a handler without a server, or start a server with a manual clock.
 
 The handler is called just as a worker would call it: its signature is read, the payload goes
 through the codec, and its end becomes an outcome. The server is the program `cronoq-server`, in
@@ -162,11 +162,11 @@ async def run_handler(
         payload: What a client would submit; for a task function, `function.spec(...)`.
         codec: When None, the app's or JSON.
         outputs: Outputs of parents by task id; a `ParentResult` for one that did not succeed.
-        on_progress: Called with each progress the handler tells.
+        on_progress: Called with each progress the handler reports.
         journal: Results of steps and waits by name: a value, None for a sleep that is over, or a
             `StepFailedError`, `ReceiveTimeoutError` or `SubtaskFailedError`. A wait that has the
             name of an earlier step is given as `wait:NAME`.
-        fields: What the attempt tells: `task_id`, `number`, `kind`, `key`, `tags` and so on.
+        fields: Attributes of the attempt: `task_id`, `number`, `kind`, `key`, `tags` and so on.
     """
     host = LocalHost(
         codec or _default_codec(handler, payload), outputs or {}, on_progress, journal or {}
@@ -203,7 +203,7 @@ _ADVANCE_TIMEOUT_S = 300.0
 
 
 class TestServer:
-    """A server in memory whose time stands still until it is moved; see `start_test_server`.
+    """An in-memory server with a manual clock; see `start_test_server`.
 
     Attributes:
         endpoint: Where it listens, for clients and workers.
@@ -225,7 +225,7 @@ class TestServer:
             by: How far, seconds or a timedelta.
 
         Raises:
-            ValueError: It would go back.
+            ValueError: The duration is negative.
         """
         if seconds(by) < 0:
             raise ValueError("advance: time goes forward only")
@@ -260,7 +260,7 @@ def find_server() -> str:
     The latter is looked for beside this Python interpreter, then on the path.
 
     Raises:
-        FileNotFoundError: It is nowhere; says how to get it.
+        FileNotFoundError: It was not found; the message says how to install it.
     """
     if named := os.environ.get("CRONOQ_SERVER"):
         return named
@@ -288,7 +288,7 @@ async def start_test_server(
     Raises:
         FileNotFoundError: There is no such program; says how to get it.
         OSError: The program cannot be started.
-        RuntimeError: It ended before it served; has what it said.
+        RuntimeError: It exited during startup; the message includes its output.
     """
     program = command or find_server()
     fixed = ("--test-clock", "--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0")

@@ -1,6 +1,6 @@
-"""Decides what a caller is told: tasks, results, events, as plain values.
+"""Result types of the task calls: task info, results and events.
 
-Instants are aware UTC datetimes; None means not there (yet). Ids are ints of 64 bits.
+Instants are aware UTC datetimes, or None if not set. Ids are 64-bit integers.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from .spec import Dep, EdgeCond, Priority, TaskSpec, TaskStatus
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """What a running handler said last.
+    """The latest progress that a handler reported.
 
     Attributes:
-        data: Bytes of the handler's own, at most 1 KiB.
-        fraction: Done part, 0 to 1.
+        data: Arbitrary bytes, at most 1 KiB.
+        fraction: Fraction completed, 0 to 1.
     """
 
     data: bytes = b""
@@ -94,7 +94,7 @@ class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ParentRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """One dependency of a task and where it stands."""
+    """One dependency of a task, with its status."""
 
     target: int | str
     cond: EdgeCond
@@ -126,7 +126,7 @@ class EntryKind(enum.IntEnum):
 
 
 class EntryState(enum.IntEnum):
-    """How a journal entry stands."""
+    """The state of a journal entry."""
 
     OPEN = 1
     DONE = 2

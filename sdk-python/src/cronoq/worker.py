@@ -1,4 +1,4 @@
-"""Decides what a worker offers to a program: handlers by kind, start, readiness, stop."""
+"""`Worker`: handler registration and lifecycle."""
 
 from __future__ import annotations
 
@@ -72,23 +72,23 @@ class Worker:
             labels: What this worker can do.
             token: Bearer token.
             tls: TLS files.
-            insecure_redirect_http: Send the token over plain http to hosts that a server named.
+            insecure_redirect_http: Send the token over plain http when following a redirect.
             drain_timeout: Time that running attempts get at a stop, seconds.
             backoff: Delays between connections.
-            session_reset: A session of this length starts the backoff anew, seconds.
+            session_reset: A session lasting this long resets the backoff, seconds.
             connect_timeout: Time to get a connection, seconds.
-            keepalive: How a dead connection is noticed.
+            keepalive: How a dead connection is detected.
             codec: How values become bytes.
             max_message_bytes: Largest message until a server names its own.
-            interceptors: Each makes a context manager that is entered around every handler.
+            interceptors: Factories of context managers, entered around every handler.
             on_connect: Called with the endpoint when a server accepted the worker.
             on_disconnect: Called with endpoint and reason when such a stream ended.
-            on_redirect: Called with the endpoint that a server named, and why it is not followed
+            on_redirect: Called with the endpoint of a redirect, and why it is not followed
                 (empty if it is).
             on_abort: Called with attempt and reason when a handler is told to stop.
 
         Raises:
-            EndpointError: The endpoint cannot be read.
+            EndpointError: The endpoint is malformed.
             ValueError: An option is out of its range.
         """
         defaults = WorkerOptions()
@@ -190,7 +190,7 @@ class Worker:
         """Waits until the worker receives work.
 
         Raises:
-            GaveUpError: It never will.
+            GaveUpError: The server returned a non-retryable error.
             ClosedError: It is not running, or was stopped meanwhile.
         """
         await self._current().until(lambda: self.is_ready)
@@ -213,7 +213,7 @@ class Worker:
         """Runs until `stop` is called or the task is cancelled; drains in both cases.
 
         Raises:
-            GaveUpError: A server's answer makes retries useless.
+            GaveUpError: The server returned a non-retryable error.
         """
         self.start()
         worker_run = self._current()
@@ -228,7 +228,7 @@ class Worker:
         Outside the main thread it gets no signals: end it with `asyncio.run(worker.stop())`.
 
         Raises:
-            GaveUpError: A server's answer makes retries useless.
+            GaveUpError: The server returned a non-retryable error.
         """
         asyncio.run(run_with_signals(self.run, self._stop_at_signal))
 

@@ -103,7 +103,7 @@ def read_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("folder", nargs="?", type=Path, help="dev-certs: where to write them")
     parser.add_argument(
-        "--name", action="append", default=[], help="dev-certs: a further name of the server"
+        "--name", action="append", default=[], help="dev-certs: an additional server name"
     )
     parser.add_argument(
         "--above",
@@ -129,12 +129,12 @@ def read_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--insecure-no-auth",
         action="store_true",
-        help="listen beyond this machine although nobody is asked who they are",
+        help="allow listening on non-loopback addresses without authentication",
     )
     parser.add_argument(
         "--test-clock",
         action="store_true",
-        help="time stands still until a test moves it; with the memory store only",
+        help="freeze the clock until a test advances it; memory store only",
     )
     parser.add_argument("--version", action="version", version=f"cronoq-server {__version__}")
     given = parser.parse_args(arguments)

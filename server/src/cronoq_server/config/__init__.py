@@ -1,11 +1,11 @@
-"""What the configuration may say, what it means when it says nothing, and what is a mistake.
+"""Configuration: schema, defaults and validation.
 
 `cronoq.toml` and the environment become one frozen `Config`. Rules a change must keep:
 
-1. Every mistake is reported at once, each with its path (`pools[1].max`) and its line.
-2. An unknown key is a mistake, and the message names the nearest known key.
+1. All errors are reported at once, each with its path (`pools[1].max`) and its line.
+2. An unknown key is an error, and the message names the nearest known key.
 3. Defaults live in `sections` and nowhere else; durations are seconds and end in `_s`.
-4. A value that could hold a secret is never part of a message, nor of what is shown.
+4. A value that could hold a secret is never part of a message, nor printed.
 
 This package knows neither the engine nor the wire: `assembly` translates.
 """

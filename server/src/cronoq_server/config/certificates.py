@@ -1,4 +1,4 @@
-"""What is wrong with files of certificates and keys: found before anybody is told to use them."""
+"""Validates certificate and key files before they are used."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def _certificates(file: str) -> list[Certificate]:
     """The certificates in a file, none of them out of date.
 
     Raises:
-        ValueError: There are none, or one that nobody would take.
+        ValueError: There are none, or one is invalid.
     """
     from cryptography import x509
 
@@ -86,7 +86,7 @@ def _certificates(file: str) -> list[Certificate]:
 
 
 def _public_key(file: str) -> bytes:
-    """What belongs to the private key in a file. Nothing of the key may be told.
+    """The public key of the private key in a file. Errors must not reveal key material.
 
     Raises:
         ValueError: There is none that can be used.

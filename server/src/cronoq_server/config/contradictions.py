@@ -1,4 +1,4 @@
-"""Which values of the configuration don't go together."""
+"""Cross-field validation of the configuration."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OUTBOX_KEY_RETENTION_S = 60
 
 
 def contradictions(config: Config) -> list[Problem]:
-    """All of them."""
+    """Every conflict between settings."""
     problems: list[Problem] = []
     limits, store = config.limits, config.store
     if limits.request_timeout_s <= store.commit_timeout_s:
@@ -62,7 +62,7 @@ def contradictions(config: Config) -> list[Problem]:
 
 
 def _place_problems(store: StoreConfig) -> list[Problem]:
-    """What says where a store is and does not go with its kind, or is missing."""
+    """Store location settings that are missing or do not match the store's kind."""
     problems = []
     for name, kind in (("path", "sqlite"), ("url", "postgres"), ("lock_url", "postgres")):
         if store.kind != kind and getattr(store, name) is not None:
@@ -81,7 +81,7 @@ def _place_problems(store: StoreConfig) -> list[Problem]:
 
 
 def _pace_problems(store: StoreConfig) -> list[Problem]:
-    """Durations that leave no room for each other."""
+    """Timeouts and intervals that conflict with each other."""
     keepalive_max, renew_max = store.session_timeout_s / 4, store.lease_ttl_s / 2
     bounds = (
         ("keep_finished_s", store.keep_finished_s >= store.retention_s, "at least retention_s"),
@@ -149,7 +149,7 @@ def _outbox_problems(config: Config) -> Iterator[Problem]:
 
 
 def auth_problems(auth: AuthConfig, pools: Sequence[str]) -> list[Problem]:
-    """Credentials that are given twice, not at all, or for what there is not."""
+    """Credentials that are duplicated, incomplete, or refer to something undefined."""
     problems: list[Problem] = []
     for index, token in enumerate(auth.tokens):
         problems += _token_problems(f"auth.tokens[{index}]", token)
@@ -189,7 +189,7 @@ def _token_problems(path: str, token: TokenConfig) -> list[Problem]:
 def _reach_problems(
     path: str, credential: TokenConfig | CertConfig, pools: Sequence[str]
 ) -> list[Problem]:
-    """What a credential is limited to and does not go with its role, or does not exist."""
+    """Restrictions that do not match a credential's role, or refer to something undefined."""
     problems = []
     for name, role in (("labels", "worker"), ("subtask_pools", "worker"), ("tenant", "client")):
         if getattr(credential, name) is not None and credential.role != role:
@@ -216,7 +216,7 @@ def _same_credentials(auth: AuthConfig) -> list[Problem]:
 
 
 def _same_names(auth: AuthConfig) -> list[Problem]:
-    """Credentials of one name are one party, so they must be good for the same."""
+    """Credentials with the same name are one identity, so their permissions must match."""
     first: dict[str, tuple[str, object]] = {}
     problems = []
     for path, one in credentials(auth):

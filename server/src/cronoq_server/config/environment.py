@@ -1,8 +1,8 @@
-"""What environment variables change of the configuration: `CRONOQ_SERVER__GRPC_ADDR=0.0.0.0:7070`.
+"""Overrides from environment variables: `CRONOQ_SERVER__GRPC_ADDR=0.0.0.0:7070`.
 
-A name is `CRONOQ_` and the path with two underscores between its parts, a number where a list has
-its tables: `CRONOQ_POOLS__0__MAX=8`; the number after the last one adds a table. A value is the
-text itself where the key takes texts, and else TOML: `8`, `true`, `["a", "b"]`, `{ max = 8 }`.
+A name is `CRONOQ_` and the path with two underscores between its parts, and an index for lists:
+`CRONOQ_POOLS__0__MAX=8`; the number after the last one adds a table. A value is taken literally for
+string settings, and parsed as TOML otherwise: `8`, `true`, `["a", "b"]`, `{ max = 8 }`.
 
 A whole list may be given as well: `CRONOQ_RESOURCES=[{ name = "api", permits = 3 }]`. All other
 variables without two underscores have no effect; `ignored_variables` reports those that do not
@@ -33,15 +33,15 @@ _OF_OTHERS = re.compile(
 
 
 class Text(NamedTuple):
-    """A value from the environment: what it means depends on what its key takes."""
+    """A raw environment value, interpreted according to its setting's type."""
 
     text: str
 
     def as_toml(self) -> object:
-        """What it is as TOML.
+        """Parses it as TOML.
 
         Raises:
-            ValueError: It is none.
+            ValueError: It is not valid TOML.
         """
         if self.text.lower() in ("true", "false"):
             return self.text.lower() == "true"
@@ -127,7 +127,7 @@ def _put(document: dict[str, Any], parts: list[str], value: Text) -> str:
     """Puts one value where its path leads, and returns the path.
 
     Raises:
-        ValueError: It leads nowhere.
+        ValueError: The path is invalid.
     """
     here: Any = document
     path = ""
@@ -162,5 +162,5 @@ def _is_number(part: str) -> bool:
 
 
 def _opened(value: Any) -> Any:
-    """A value that parts are to be put into: one from the environment is read first."""
+    """Parses an environment value, if needed, so that nested values can be set in it."""
     return value.as_toml() if isinstance(value, Text) else value

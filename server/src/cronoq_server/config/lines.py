@@ -1,7 +1,7 @@
-"""On which line of a TOML file a value stands.
+"""Maps configuration paths to line numbers in a TOML file.
 
-The parser of the standard library tells values without places. Here a text that it has accepted is
-cut into its statements, and each is asked for the paths it sets.
+`tomllib` reports no positions, so valid TOML is split into statements and each is parsed to find
+the paths it sets.
 """
 
 from __future__ import annotations

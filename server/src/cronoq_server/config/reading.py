@@ -1,4 +1,4 @@
-"""How a `cronoq.toml` and the environment become one `Config`, or a list of all their mistakes."""
+"""Reads `cronoq.toml` and the environment into a `Config`, collecting all errors."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def load(path: Path, environment: Mapping[str, str] | None = None) -> Config:
         environment: Variables that change it; none if not given.
 
     Raises:
-        ConfigError: It can't be read, is no TOML, or has mistakes; all of them are named.
+        ConfigError: It can't be read, is not TOML, or has errors; all of them are named.
     """
     source = str(path)
     try:
@@ -52,7 +52,7 @@ def parse(
         environment: Variables that change it; none if not given.
 
     Raises:
-        ConfigError: It is no TOML, or has mistakes; all of them are named.
+        ConfigError: It is not TOML, or has errors; all of them are named.
     """
     text = text.removeprefix("\ufeff")
     try:
@@ -154,7 +154,7 @@ def _entry(
 
 
 def _fitting(rule: Rule, given: object) -> Any:
-    """What a rule makes of a value; one from the environment may be a text as it stands, or TOML.
+    """Applies a rule to a value; an environment value may be a literal string or TOML.
 
     Raises:
         ValueError: It fits neither way.

@@ -1,10 +1,9 @@
-"""What a single value of the configuration may be.
+"""Validation rules for single configuration values.
 
-A rule takes what TOML gave and returns what the configuration holds, or raises `ValueError` with
-what people need to know.
+A rule converts a TOML value, or raises `ValueError` with a message for the user.
 
-A value that could hold a secret is never part of a message. A rule that takes texts must take the
-text itself, so that an environment variable needs no quotes.
+Messages never contain a value that could be a secret. A rule for strings must accept the bare
+string, so that environment variables need no quotes.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ def number(low: float, high: float, *, above: bool = False) -> Rule:
 
 
 def _short(value: object) -> str:
-    """A number that is out of its range as a message tells it, however many digits it has."""
+    """Abbreviates an out-of-range number for an error message."""
     told = f"{value:g}" if isinstance(value, float) else str(value)
     return told if len(told) <= 24 else f"a number of {len(told.lstrip('-'))} digits"
 
@@ -179,7 +178,7 @@ def _split(value: object) -> tuple[str, str, bool] | None:
 
 
 def token(value: object) -> str:
-    """A bearer token. Nothing of it may be told."""
+    """A bearer token. Errors must not reveal any part of it."""
     if not isinstance(value, str) or len(value) < TOKEN_MIN:
         raise ValueError(f"must be a text of at least {TOKEN_MIN} characters")
     if not value.isascii() or not value.isprintable() or " " in value:
@@ -255,7 +254,7 @@ def weights(value: object) -> tuple[tuple[str, float], ...]:
 
 
 def kind_of(value: object) -> str:
-    """What a value is, in the words of TOML."""
+    """The TOML name of a value's type."""
     kinds = {str: "a text", bool: "a boolean", int: "a whole number", float: "a number"}
     return kinds.get(type(value), "a table" if isinstance(value, dict) else "a list")
 

@@ -1,7 +1,7 @@
-"""Which values the configuration has, and their defaults, which live here and nowhere else.
+"""The configuration schema, and the only place that defines defaults.
 
-Durations are seconds and end in `_s`. The reference in the documentation is drawn from these
-classes: a key needs its words there.
+Durations are seconds and end in `_s`. The configuration reference is generated from these classes,
+and each key needs a description there.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ STORES = ("memory", "sqlite", "postgres")
 """Kinds of stores."""
 
 ROLES = ("client", "worker", "metrics", "admin")
-"""What credentials may be good for."""
+"""Roles that a credential can have."""
 
 GRPC_ADDRESS = Address("127.0.0.1", 7070)
 HTTP_ADDRESS = Address("127.0.0.1", 7071)
@@ -27,7 +27,7 @@ HTTP_ADDRESS = Address("127.0.0.1", 7071)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsConfig:
-    """`server.tls`: what the server shows of itself, and whose client certificates it takes."""
+    """`server.tls`: the server's certificate, and the CA for client certificates."""
 
     cert: str | None = rules.entry(rules.path, None)
     key: str | None = rules.entry(rules.path, None)
@@ -65,7 +65,7 @@ class ServerConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TokenConfig:
-    """One of `[[auth.tokens]]`: a bearer token and what it is good for."""
+    """One of `[[auth.tokens]]`: a bearer token and its permissions."""
 
     token: str | None = rules.secret(rules.token)
     token_env: str | None = rules.entry(rules.token_variable, None)
@@ -80,7 +80,7 @@ class TokenConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CertConfig:
-    """One of `[[auth.certs]]`: a client certificate, by a name in it, and what it is good for."""
+    """One of `[[auth.certs]]`: a client certificate, by a name in it, and its permissions."""
 
     dns_name: str = rules.entry(rules.dns_name)
     role: str = rules.entry(rules.choice(*ROLES))
@@ -93,14 +93,14 @@ class CertConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuthConfig:
-    """`[auth]`: who may call; without any credential nobody is asked."""
+    """`[auth]`: credentials; with none, authentication is off."""
 
     tokens: tuple[TokenConfig, ...] = rules.tables(TokenConfig)
     certs: tuple[CertConfig, ...] = rules.tables(CertConfig)
 
     @property
     def is_on(self) -> bool:
-        """Whether callers are asked who they are."""
+        """Whether authentication is enabled."""
         return bool(self.tokens or self.certs)
 
 
@@ -173,7 +173,7 @@ class LimitsConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryConfig:
-    """`retry` of a pool: what tasks get that say nothing else."""
+    """`retry` of a pool: the default retry policy of its tasks."""
 
     max_attempts: int = rules.entry(rules.whole(1, 4_294_967_295), 3)
     initial_backoff_s: float = rules.entry(rules.seconds(above_zero=True), 1.0)
@@ -197,7 +197,7 @@ class AutoscaleConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScalerConfig:
-    """`scaler` of a pool: who is told how many slots it wants."""
+    """`scaler` of a pool: the webhook that receives its desired slot count."""
 
     webhook: str | None = rules.secret(rules.url)
     token_env: str | None = rules.entry(rules.set_variable, None)

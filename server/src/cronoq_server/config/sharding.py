@@ -1,7 +1,7 @@
-"""What `[[shards]]` asks of the rest of the configuration, and what one shard's server makes of it.
+"""Validates `[[shards]]` and derives one shard's configuration.
 
-All servers read the same file. `localized` cuts it down to the pools, resources and store of the
-shard that a server is started for; who owns the rest is known from the whole.
+All servers read the same file. `localized` reduces it to the pools, resources and store of the
+server's own shard; routing uses the full configuration.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def schema_of(store: StoreConfig, shard: ShardConfig | None) -> str:
 
 
 def localized(config: Config) -> Config:
-    """What concerns the shard that a server is started for; all of it without shards."""
+    """The configuration reduced to this server's shard; unchanged without shards."""
     shard = own_shard(config)
     store = dataclasses.replace(config.store, schema=schema_of(config.store, shard))
     if shard is None:

@@ -1,4 +1,4 @@
-"""How a configuration is shown to people: as TOML that would make it again, without its secrets."""
+"""Renders a configuration as TOML, with secrets redacted."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""What of a TOML text is read at all: the standard library's parser, with bounds where it has none.
+"""Wraps `tomllib` with limits on nesting depth and integer length.
 
-Its own errors are kept. A number of more digits than Python converts and a nesting deeper than
-anybody needs would end it in other ways; here they are errors of the text like any other.
+`tomllib` fails on these with other exception types; here they become ordinary decode errors.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ def loads(text: str) -> dict[str, Any]:
     """Reads a TOML text.
 
     Raises:
-        tomllib.TOMLDecodeError: It is none, or beyond what is read.
+        tomllib.TOMLDecodeError: It is invalid or exceeds the limits.
     """
     try:
         document = tomllib.loads(text)

@@ -1,4 +1,4 @@
-"""What the configuration is made of besides plain values: addresses and mistakes."""
+"""Value types of the configuration: addresses and errors."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 
 class Problem(NamedTuple):
-    """One mistake.
+    """One configuration error.
 
     Attributes:
-        path: Which value it is of, such as `pools[1].max`.
+        path: The setting, such as `pools[1].max`.
         message: What is wrong with it.
-        place: Where it stands: file and line, or an environment variable; empty = nowhere.
+        place: Its source: file and line, or an environment variable; empty = unknown.
     """
 
     path: str

@@ -1,7 +1,7 @@
-"""The scheduler in the caller's own process: the server's engine and stores, the SDK's handlers.
+"""The embedded scheduler: the server's engine and stores, running in the caller's process.
 
-A `Scheduler` leads as a server would, one of several over a shared store, and runs attempts with
-the code and the classes of the Python SDK's worker.
+A `Scheduler` takes part in leader election like a server, so several can share a store. It runs
+attempts with the Python SDK's handler code and classes.
 """
 
 from cronoq_server.embedded import sdk  # noqa: F401 - before any import of `cronoq`

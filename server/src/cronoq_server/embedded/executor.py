@@ -383,7 +383,7 @@ class Executor:
 
 
 def _stop(job: _Job, stop: sdk.Stop, reason: str = "") -> None:
-    """Cancels an async handler; a thread can only be told."""
+    """Cancels an async handler; a thread can only be asked to stop."""
     if job.run.stop is None:
         job.run.tell(stop, reason)
         if job.task is not None and job.is_cancellable:

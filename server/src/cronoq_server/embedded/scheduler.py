@@ -109,21 +109,21 @@ class Scheduler:
         interceptors: Sequence[cronoq.Interceptor] = (),
         forward: bool | str | Path = False,
     ) -> None:
-        """Prepares; `async with` begins.
+        """Creates the scheduler; `async with` starts it.
 
         Args:
             pools: The pools and their functions.
             store: Where state is kept; in memory if not given. A custom store will do.
             settings: Further tables of the configuration reference: limits, resources, outputs.
-            clock: Where time comes from. With a clock of a test's own, functions that are no
-                coroutines run in the event loop, so that moving the clock waits for them.
+            clock: The time source. With a manual clock, sync handlers run in the event loop, so
+                that moving the clock waits for them.
             codec: Encodes payloads and outputs; JSON if not given.
             interceptors: Context managers entered around each handler, as on a worker.
             forward: Whether a standby sends its calls to the leading process on this host, instead
                 of waiting in `async with`. A path names the Unix socket to use for that.
 
         Raises:
-            ConfigError: Something of it is wrong; all mistakes are named.
+            ConfigError: The settings are invalid; all errors are listed.
             TypeError: A store, pool or handler has the wrong type.
         """
         check_types(pools, store)
@@ -172,8 +172,8 @@ class Scheduler:
         """Starts, and returns when it leads or, with `forward`, stands by.
 
         Raises:
-            Unusable: The store must not be used as it is set up.
-            SchedulerError: The store keeps refusing what it is given.
+            Unusable: The store cannot be used as configured.
+            SchedulerError: The store keeps rejecting commits.
         """
         if self._running is not None:
             raise RuntimeError("a Scheduler can be entered only once; create a new one")
@@ -289,11 +289,11 @@ class Scheduler:
     async def submit(self, payload: object = None, **options: Unpack[TaskOptions]) -> int:
         """Submits a task and returns its id once it is durable.
 
-        With a key that is known already it returns the id of the task that has it.
+        If the key already exists, returns the id of the existing task.
 
         Args:
-            payload: What the function gets: bytes, or anything that JSON can say.
-            options: What else there is to say, see `TaskOptions`.
+            payload: What the function gets: bytes, or any value that the codec can encode.
+            options: Task options, see `TaskOptions`.
 
         Raises:
             SchedulerError: It was refused.
@@ -324,7 +324,7 @@ class Scheduler:
             return with_status(await self._calls.get(reference_of(target)))
 
     async def wait(self, target: TaskRef, timeout: cronoq.Seconds | None = None) -> Result:
-        """Waits for the end of a task, for so many seconds at most.
+        """Waits until a task has ended, for at most `timeout` seconds.
 
         Raises:
             SchedulerError: There is no such task, or with `WAIT_TIMEOUT`: it has not ended.
@@ -402,7 +402,7 @@ class Scheduler:
         return self._codec.decode(result.output, result.content_type, as_type)
 
     async def cancel(self, target: TaskRef) -> bool:
-        """Ends a task and its function; whether it is cancelled now."""
+        """Cancels a task and its running handler; returns whether it is now cancelled."""
         with refusals():
             return await self._calls.cancel(reference_of(target))
 
@@ -431,19 +431,19 @@ class Scheduler:
         return is_new or not id
 
     async def retry(self, target: TaskRef) -> bool:
-        """Puts an ended task back with a fresh budget; false if it had succeeded."""
+        """Requeues a finished task with a fresh attempt budget; false if it had succeeded."""
         with refusals():
             return await self._calls.retry(reference_of(target))
 
     async def delete(self, target: TaskRef) -> bool:
-        """Forgets an ended task."""
+        """Deletes a finished task."""
         with refusals():
             return await self._calls.delete(reference_of(target))
 
     async def list(
         self, wanted: TaskFilter | cronoq.TaskFilter | None = None
     ) -> AsyncGenerator[TaskView, None]:
-        """Goes through all tasks that a filter lets through, in the order of their ids."""
+        """Yields all tasks that match a filter, in id order."""
         after = 0
         while True:
             with refusals():
@@ -458,10 +458,13 @@ class Scheduler:
         self,
         wanted: WatchFilter = WatchFilter(),  # noqa: B008 - it is frozen
     ) -> AsyncGenerator[StatusEvent, None]:
-        """Tells of changes as they become durable, from now on; ends of named tasks at once.
+        """Yields status changes as they become durable.
+
+        Named tasks that have already ended are reported at once.
 
         Raises:
-            SchedulerError: A named task is unknown, the reader was too slow, or it leads no more.
+            SchedulerError: A named task is unknown, the reader was too slow, or leadership was
+                lost.
         """
         with refusals():
             async with contextlib.aclosing(self._calls.watch(wanted)) as events:
@@ -480,7 +483,7 @@ class Scheduler:
         overlap: str | cronoq.Overlap = "skip",
         **options: Unpack[TaskOptions],
     ) -> None:
-        """Puts a schedule, new or in place of the one with its name.
+        """Creates or replaces a schedule.
 
         Args:
             name: Its name.
@@ -488,7 +491,7 @@ class Scheduler:
             payload: What the function gets at each occurrence.
             zone: The IANA zone in which `cron` is read.
             overlap: `skip`, `allow`, `queue` or `queue_on_success`.
-            options: What else there is to say about its tasks.
+            options: Options for its tasks.
 
         Raises:
             SchedulerError: The expression or something else was refused.

@@ -81,7 +81,7 @@ def check_types(pools: Sequence[object], store: object) -> None:
 
 
 def document(pools: Sequence[Pool], store: object, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The configuration that a server would have for the same."""
+    """The equivalent server configuration."""
     if "outboxes" in settings:
         problem = configuration.Problem("outboxes", "are relayed only by cronoq-server")
         raise configuration.ConfigError("scheduler", [problem])
@@ -97,7 +97,7 @@ def document(pools: Sequence[Pool], store: object, settings: Mapping[str, Any]) 
 
 
 def shared_term(config: configuration.Config) -> TermSettings:
-    """How the leadership of a store of somebody else's is kept: as that of a database."""
+    """Leadership timing for a custom store: the same as for a database."""
     store = config.store
     return TermSettings(
         poll=nanoseconds(store.lock_poll_s),

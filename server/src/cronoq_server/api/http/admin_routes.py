@@ -1,4 +1,4 @@
-"""What operators may call over HTTP: schedules, pools, resources, workers, figures."""
+"""HTTP handlers for operators: schedules, pools, resources, workers and statistics."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class AdminRoutes:
         return answers.json(shown)
 
     async def put_schedule(self, call: Call) -> Response:
-        """Puts a schedule."""
+        """Creates or replaces a schedule."""
         call.query(NoQuery)
         request = parse.schedule_message(_name(call), call.body(NewSchedule))
         await self._calls["AddRecurring"](request)
@@ -152,6 +152,6 @@ def _name(call: Call) -> str:
 
 
 def _schedule(call: Call) -> dict[str, Any]:
-    """The schedule that a call is about, and the pool that it is in if that is said."""
+    """The schedule's name, and its pool if the request gives one."""
     pool = call.query(ScheduleQuery).pool
     return {"name": _name(call), "pool": validators.name(pool, "pool") if pool else None}

@@ -1,4 +1,4 @@
-"""Which routes there are for operators: method, path, server, and what is said."""
+"""The route table for operators: method, path, handler and documentation."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             method="PUT",
             path=one,
             serve=admin.put_schedule,
-            summary="Put a schedule, new or in place of the one with its name",
+            summary="Create or replace a schedule",
             group=SCHEDULES,
             body=requests.NewSchedule,
             example=NEW_SCHEDULE,
@@ -129,7 +129,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             method="POST",
             path=f"{one}/trigger",
             serve=admin.trigger_schedule,
-            summary="Make one occurrence now",
+            summary="Create one occurrence now",
             answers={201: Answers(shape=responses.Triggered, example={"task_id": ID})},
             mirrors=("TriggerRecurring",),
             group=SCHEDULES,
@@ -140,13 +140,13 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             method="POST",
             path=f"{one}/backfill",
             serve=admin.backfill_schedule,
-            summary="Make the occurrences of a past range",
+            summary="Create the occurrences of a past range",
             body=requests.Backfill,
             example={"from_unix_ns": NOW, "to_unix_ns": NOW, "dry_run": True},
             answers=answered(
                 responses.Backfilled,
                 {"created": 0, "next_unix_ns": None},
-                "How many were made, or would be.",
+                "How many were created, or would be.",
             ),
             mirrors=("BackfillRecurring",),
             group=SCHEDULES,
@@ -184,7 +184,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             method="GET",
             path="/v1/pools",
             serve=admin.listing("ListPools", serialize.pools),
-            summary="List the pools with their figures",
+            summary="List the pools with their statistics",
             group=CAPACITY,
             answers=answered(responses.Pools, None, "All of them."),
             mirrors=("ListPools",),
@@ -213,7 +213,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             method="GET",
             path="/v1/resources",
             serve=admin.listing("ListResources", serialize.resources),
-            summary="List the resources and how much of them is out",
+            summary="List the resources and their usage",
             group=CAPACITY,
             answers=answered(responses.Resources, None, "All of them."),
             mirrors=("ListResources",),
@@ -244,7 +244,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             method="GET",
             path="/v1/snapshot",
             serve=admin.listing("Snapshot", serialize.snapshot),
-            summary="Show figures of everything",
+            summary="Show statistics of the server or cluster",
             group=CAPACITY,
             answers=answered(responses.Snapshot, None, "At this moment."),
             mirrors=("Snapshot",),
@@ -276,7 +276,7 @@ def _outboxes(admin: AdminRoutes) -> list[Route]:
             mirrors=(method,),
         )
         for verb, method, summary in (
-            ("retry", "RetryOutbox", "Put refused rows back among the waiting ones"),
+            ("retry", "RetryOutbox", "Requeue refused rows"),
             ("drop", "DropOutbox", "Delete refused rows"),
         )
     )

@@ -1,6 +1,6 @@
-"""What an answer is made of: JSON or bytes, headers that belong to it, gzip when it pays.
+"""Builds HTTP responses: JSON or bytes, headers and gzip.
 
-Refusals become answers here, with their status from the one table in `api.errors`.
+Refusals get their status code from the table in `api.errors`.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from cronoq_server.engine import ErrorReason, Refusal
 
 JSON: Final = b"application/json"
 GZIP_MIN: Final = 1024
-"""Bytes of a body from which on compressing it pays."""
+"""Smallest body, in bytes, that is worth compressing."""
 
 GZIP_LEVEL: Final = 1
 IN_THREAD_MIN: Final = 64 * 1024
-"""Bytes from which on compressing would hold up the loop."""
+"""Bodies of at least this size are compressed in a thread, to keep the event loop free."""
 
 RETRY_LATER: Final = {429: b"1", 503: b"1"}
-"""Seconds after which a refused caller may come again, by status."""
+"""`Retry-After` in seconds, by status code."""
 
 _SHARD_HEADERS: Final = {"shard": b"cronoq-shard", "endpoint": b"cronoq-shard-endpoint"}
 _HEADER_SAFE: Final = re.compile(r"[\x21-\x7e]{1,512}")
@@ -37,7 +37,7 @@ Headers = list[tuple[bytes, bytes]]
 
 
 class Reply(Response):
-    """An answer with a body that is there as a whole."""
+    """A response with a fully buffered body."""
 
     def __init__(self, body: bytes, status: int = 200, headers: Headers | None = None) -> None:
         self.status_code = status
@@ -56,7 +56,7 @@ def json(value: Any, status: int = 200, headers: Headers | None = None) -> Reply
 
 
 def nothing() -> Reply:
-    """An answer that only says that it is done."""
+    """A success response without a body."""
     return Reply(b"", 204)
 
 
@@ -92,7 +92,7 @@ def _retry_after(refused: Refusal, default: bytes) -> bytes:
 
 
 async def finish(reply: Reply, accepts_gzip: bool) -> Reply:
-    """Adds what every answer has, and compresses it if that pays and is wanted."""
+    """Adds the common headers, and compresses a large body if the client accepts it."""
     body = reply.body
     if accepts_gzip and len(body) >= GZIP_MIN and not _is_packed(reply):
         if len(body) >= IN_THREAD_MIN:

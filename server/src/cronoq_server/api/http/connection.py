@@ -1,4 +1,4 @@
-"""How long a connection may be silent, slow or idle, and what ends with it.
+"""HTTP connections: timeouts, the connection limit, and cancellation on disconnect.
 
 Every connection is in one of four states, and each has a bound:
 
@@ -7,9 +7,9 @@ Every connection is in one of four states, and each has a bound:
     idle      kept alive between requests                `idle_connection_timeout_s`
     stuck     it does not read what it asked for         STALL_TIMEOUT_S
 
-When the server has as many connections as it takes, the one that has been silent or idle longest
-makes room for a new one, so that connections that say nothing never keep out those that do. A
-caller that goes away amid a request ends it: the task that serves it is cancelled.
+At the connection limit, the longest silent or idle connection is evicted for a new one, so that
+unused connections cannot lock out active ones. If a caller disconnects during a request, the task
+serving it is cancelled.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ CLOSE_TIMEOUT_S: Final = 10.0
 """How long a closed connection may take to read the rest of its answer."""
 
 IN_LINE_MAX: Final = 16
-"""Requests that may stand in line on a connection before no more is read from it."""
+"""Pipelined requests that may queue on a connection before reading pauses."""
 
 HEAD_BYTES_MAX: Final = 32 * 1024
-"""Most bytes of a request line with its headers, and of what follows a body in chunks."""
+"""Size limit of the request line plus headers, and of the trailers of a chunked body."""
 
 CHUNK_COST_MAX: Final = 16
-"""Bytes that each byte of a body may cost beside itself, for how it is cut into chunks."""
+"""Bytes of chunk framing allowed per byte of body."""
 
 CERTIFICATE_NAMES: Final = "cronoq.certificate_names"
 """Where a request's scope has the DNS names of the client's certificate."""
@@ -55,8 +55,8 @@ class Connections(ServerState):
     """All connections of one listener, and their bounds.
 
     Attributes:
-        most: How many there may be.
-        is_leading: Whether they may stay between requests.
+        most: The connection limit.
+        is_leading: Whether keep-alive is allowed.
         waiting: Those that are silent or idle, the longest first.
     """
 
@@ -69,14 +69,14 @@ class Connections(ServerState):
         self._dated = 0
 
     def date(self) -> None:
-        """Makes the header of this second, if that has not been done."""
+        """Refreshes the cached `Date` header, at most once per second."""
         now = int(time.time())
         if now != self._dated:
             self._dated = now
             self.default_headers = [(b"date", formatdate(now, usegmt=True).encode())]
 
     def make_room(self) -> bool:
-        """Whether one more connection has a place; one that only waits may lose its."""
+        """Whether a new connection fits; may evict a silent or idle one."""
         if len(self.connections) <= self.most:
             return True
         if not self.waiting:
@@ -114,7 +114,7 @@ class Connection(HttpToolsProtocol):
     # Coming and going
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Takes its place, or is closed at once."""
+        """Registers the connection, or closes it if the limit is reached."""
         super().connection_made(transport)
         self._certificate_names = certificate_names(transport)
         _keep_alive(transport, self.server_state.keepalive_interval_s)
@@ -125,7 +125,7 @@ class Connection(HttpToolsProtocol):
         self._set_timer(HEAD_TIMEOUT_S if self.server_state.is_leading else STANDBY_AGE_S)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Ends what it asked for."""
+        """Cancels the connection's requests."""
         self.server_state.waiting.pop(self, None)
         self._set_timer(None)
         self._unset_keepalive_if_required()
@@ -139,12 +139,12 @@ class Connection(HttpToolsProtocol):
             self._task.cancel()
 
     def abort(self) -> None:
-        """Closes without a word."""
+        """Closes without sending a response."""
         self.server_state.waiting.pop(self, None)
         self.transport.abort()
 
     def step_down(self) -> None:
-        """Closes when what is being answered is answered; at once if nothing is."""
+        """Closes after the current response, or at once if there is none."""
         if self._unanswered:
             self._end_after_this()
         else:
@@ -160,7 +160,7 @@ class Connection(HttpToolsProtocol):
     # Reading
 
     def data_received(self, data: bytes) -> None:
-        """Reads what came, and refuses what is no request."""
+        """Parses incoming data, and refuses malformed requests."""
         if self.transport.is_closing():
             return
         self._unset_keepalive_if_required()
@@ -179,7 +179,7 @@ class Connection(HttpToolsProtocol):
             self._refuse(*_HEAD_TOO_LARGE)
 
     def on_message_begin(self) -> None:
-        """A request begins: its head has so long."""
+        """Starts the timeout for the request's headers."""
         super().on_message_begin()
         if not self._in_head:
             self._in_head = True
@@ -203,7 +203,7 @@ class Connection(HttpToolsProtocol):
             self.flow.resume_reading()
 
     def on_body(self, body: bytes) -> None:
-        """A piece of a body makes room for what it costs."""
+        """Credits a piece of the body to the budget for chunk framing."""
         self._room += len(body) * (1 + CHUNK_COST_MAX)
         super().on_body(body)
 
@@ -225,9 +225,9 @@ class Connection(HttpToolsProtocol):
         self._set_timer(CLOSE_TIMEOUT_S)
 
     def _gives_up_body(self) -> bool:
-        """Ends the request whose body will never be whole; whether it is the next to be answered.
+        """Abandons a request with an incomplete body; returns whether it is next to be answered.
 
-        Whoever waits for the rest would wait as long as a slow body may take.
+        Otherwise its handler would wait for the full body timeout.
         """
         cycle = self.cycle
         if not cycle.more_body or cycle.response_started:
@@ -243,7 +243,7 @@ class Connection(HttpToolsProtocol):
     # Answering
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
-        """Serves one request; the caller's leaving ends it without a word."""
+        """Serves one request; a disconnect cancels it silently."""
         self._task = asyncio.current_task()
         self._answering = cycle = receive.__self__
         if self._is_last:
@@ -282,7 +282,7 @@ class Connection(HttpToolsProtocol):
                 self._set_timer(HEAD_TIMEOUT_S)
 
     def pause_writing(self) -> None:
-        """The caller does not read: it has so long to begin again."""
+        """Starts the stall timeout, because the client has stopped reading."""
         super().pause_writing()
         if self._stall is None:
             self._stall = self.loop.call_later(STALL_TIMEOUT_S, self.abort)
@@ -305,7 +305,7 @@ class Connection(HttpToolsProtocol):
 
 
 class Joined:
-    """A transport that sends the head of an answer together with what follows it."""
+    """A transport that sends response headers and the first body chunk in one write."""
 
     __slots__ = ("_head", "_transport")
 
@@ -314,7 +314,7 @@ class Joined:
         self._head: bytes | None = b""
 
     def write(self, content: bytes) -> None:
-        """Keeps the first piece for the second, and writes all others."""
+        """Buffers the first write until the second; passes later ones through."""
         if self._head is None:
             self._transport.write(content)
         elif self._head:
@@ -347,7 +347,7 @@ def certificate_names(transport: asyncio.BaseTransport) -> tuple[str, ...]:
 
 
 def _keep_alive(transport: asyncio.BaseTransport, interval_s: float) -> None:
-    """Lets the system notice peers that are gone without a word."""
+    """Enables TCP keepalive, to detect dead peers."""
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return

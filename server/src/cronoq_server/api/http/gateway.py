@@ -1,4 +1,4 @@
-"""How the gateway is put together: routes into an application, the middleware before it."""
+"""Assembles the HTTP gateway from routes, middleware and listeners."""
 
 from __future__ import annotations
 
@@ -57,10 +57,9 @@ log = logging.getLogger(__name__)
 
 
 class _Direct(APIRoute):
-    """A route that parses for itself: its endpoint takes the request and returns the answer.
+    """A route that bypasses FastAPI's request handling.
 
-    What the framework would do around it (bodies, dependencies, their clean-up) costs as much as
-    admitting a task, and there is nothing of it to do.
+    Body parsing and dependency injection are not needed here, and cost as much as admitting a task.
     """
 
     def __init__(self, path: str, endpoint: Endpoint, method: str) -> None:
@@ -76,7 +75,7 @@ class _Direct(APIRoute):
 
 
 class _Application(FastAPI):
-    """The routes with nothing around them but what turns errors into answers."""
+    """An application whose only middleware turns errors into responses."""
 
     def build_middleware_stack(self) -> Any:
         return ExceptionMiddleware(self.router, self.exception_handlers)
@@ -90,14 +89,14 @@ def application(
     further: Sequence[BaseRoute] = (),
     profiler: Profiler | None = None,
 ) -> FastAPI:
-    """The routes, for callers that are known.
+    """Builds the application for authenticated requests.
 
     Args:
         version: Of the server.
         backend: Answers the calls.
         reader: Knows the limits of requests.
         metrics: Makes a scrape.
-        further: Routes of others, such as pages; they find the caller in the request's scope.
+        further: Extra routes, such as the console; they find the caller in the request's scope.
         profiler: Takes profiles for operators; None = there is no such route.
     """
     app = _Application(
@@ -185,7 +184,7 @@ def _methods(app: FastAPI, path: str) -> list[str]:
 
 
 async def _failed(request: Request, error: Exception) -> Response:
-    """A defect: its cause is in the log alone."""
+    """Responds to an unexpected exception; the cause appears only in the log."""
     log.error(
         "%s %s failed",
         request.scope["method"],
@@ -197,7 +196,7 @@ async def _failed(request: Request, error: Exception) -> Response:
 
 
 class Probes:
-    """What is served at `metrics_addr`: figures and probes, for whoever can reach it."""
+    """Serves metrics and health probes at `metrics_addr`, without authentication."""
 
     def __init__(self, role: Role, metrics: Render) -> None:
         self._role = role
@@ -219,7 +218,7 @@ class Probes:
 
 
 class HttpServer:
-    """HTTP of one process: the gateway at `http_addr`, and figures at `metrics_addr` if given."""
+    """HTTP of one process: the gateway at `http_addr`, and metrics at `metrics_addr` if given."""
 
     def __init__(
         self,
@@ -236,8 +235,8 @@ class HttpServer:
         Args:
             config: Addresses and limits.
             app: As `application` makes it.
-            role: What the process is.
-            authenticator: Tells who calls.
+            role: Whether the process is leader or standby.
+            authenticator: Authenticates callers.
             metrics: Makes a scrape.
             tls: How connections to the gateway are encrypted; None = they are not.
             is_public: Whether a path is served without a credential.
@@ -268,11 +267,11 @@ class HttpServer:
 
     @property
     def metrics_address(self) -> Address | None:
-        """Where figures are served without a credential, if they are."""
+        """Where metrics are served without a credential, if they are."""
         return self._listeners[1].address if len(self._listeners) > 1 else None
 
     def replace_limits(self, limits: LimitsConfig) -> None:
-        """Takes other bounds on bodies and connections from now on."""
+        """Applies new limits on bodies and connections."""
         self._middleware.body_bytes_max = limits.max_http_body_bytes
         for listener in self._listeners:
             listener.bound(limits.max_concurrent_streams)
@@ -281,7 +280,7 @@ class HttpServer:
         """Begins to listen, as a standby.
 
         Raises:
-            AddressInUse: Somebody else listens there.
+            AddressInUse: The address is taken.
         """
         for listener in self._listeners:
             await listener.start()
@@ -297,5 +296,5 @@ class HttpServer:
             listener.stand_by()
 
     async def close(self, grace_s: float) -> None:
-        """Takes no requests any more; those under way get `grace_s` seconds."""
+        """Stops accepting; requests in flight get `grace_s` seconds to finish."""
         await asyncio.gather(*(listener.close(grace_s) for listener in self._listeners))

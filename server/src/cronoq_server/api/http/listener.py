@@ -1,4 +1,4 @@
-"""Where the server speaks HTTP, and how it behaves there as leader and as standby.
+"""The HTTP listener, and its behaviour as leader and as standby.
 
 One listener lives as long as the process, whatever the role: probes are always answered. On a
 standby every connection is closed about a second after it was accepted, and every answer says so;
@@ -68,14 +68,14 @@ class HttpListener:
         return len(self._state.connections)
 
     def bound(self, most: int) -> None:
-        """Takes another bound on connections from now on."""
+        """Applies a new connection limit."""
         self._state.most = most
 
     async def start(self) -> None:
         """Begins to listen, as a standby.
 
         Raises:
-            AddressInUse: Somebody else listens there.
+            AddressInUse: The address is taken.
         """
         loop = asyncio.get_running_loop()
         host, port = self.address
@@ -98,17 +98,17 @@ class HttpListener:
         return Connection(self._config, self._state, {})
 
     def lead(self) -> None:
-        """Lets connections stay from now on."""
+        """Allows keep-alive connections."""
         self._state.is_leading = True
 
     def stand_by(self) -> None:
-        """Closes connections from now on, those that are open as soon as they are answered."""
+        """Disables keep-alive; open connections close after their current response."""
         if self._state.is_leading:
             self._state.is_leading = False
             self._close_all()
 
     async def close(self, grace_s: float) -> None:
-        """Takes no connections any more; answers under way get `grace_s` seconds."""
+        """Stops accepting; requests in flight get `grace_s` seconds to finish."""
         if self._server is None:
             return
         self._server.close()

@@ -1,7 +1,7 @@
-"""What happens to a request before any route sees it: role, host, credentials, body.
+"""Checks each request before routing: leadership, host, credentials and body.
 
-The order matters and is kept: probes are answered to everybody; a standby answers nothing else;
-foreign hosts are refused; callers are identified; only then is a body read, within its bounds.
+The order matters: probes are served to everyone; a standby serves nothing else; foreign hosts are
+refused; the caller is authenticated; only then is the body read, within its limits.
 """
 
 from __future__ import annotations
@@ -32,22 +32,22 @@ Send: TypeAlias = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 WHO: Final = "cronoq.who"
-"""Where a request's scope has its `Principal`."""
+"""ASGI scope key of the caller's `Principal`."""
 
 HOLDING: Final = "cronoq.holding"
-"""Where it has what keeps streams for as long as their credential is good."""
+"""ASGI scope key of the `Holding` callback."""
 
 BODY: Final = "cronoq.body"
-"""Where it has the bytes of its body."""
+"""ASGI scope key of the body's bytes."""
 
 HEADERS: Final = "cronoq.headers"
-"""Where it has its headers by name."""
+"""ASGI scope key of the headers, by name."""
 
 BODY_TIMEOUT_S: Final = 30.0
 """How long a body may take to arrive."""
 
 HELD_BYTES_MAX: Final = 256 * MIB
-"""How much of all bodies that are arriving is held; whoever brings more is to come later."""
+"""Total bytes buffered for incoming bodies; beyond it, requests are refused as retryable."""
 
 TOO_MUCH_HELD: Final = Refusal(
     ErrorReason.TOO_MANY_REQUESTS, "the server is being sent too much at this moment"
@@ -59,7 +59,7 @@ LOCAL_NAMES: Final = frozenset({"localhost"})
 
 
 class Identify(Protocol):
-    """Tells who calls, or refuses; see `Authenticator.identify`."""
+    """Authenticates the caller, or refuses; see `Authenticator.identify`."""
 
     def __call__(
         self, authorization: str | None, certificate_names: Iterable[str] = ()
@@ -68,19 +68,19 @@ class Identify(Protocol):
 
 
 class Holding(Protocol):
-    """Keeps a stream for as long as its credential is good; see `Authenticator.holding`."""
+    """Ends a stream when its credential is revoked; see `Authenticator.holding`."""
 
     def __call__(self, who: Principal, end: Callable[[], object]) -> AbstractContextManager[Hold]:
-        """Keeps it within the context."""
+        """Guards the stream for the duration of the context."""
 
 
 def holding_nothing(who: Principal, end: Callable[[], object]) -> AbstractContextManager[Hold]:
-    """Where credentials never change."""
+    """A no-op `Holding`, for credentials that never change."""
     return nullcontext(Hold(who, end))
 
 
 class Role(Protocol):
-    """What the process is at this moment."""
+    """The current leadership state of the process."""
 
     @property
     def is_leading(self) -> bool:
@@ -100,27 +100,26 @@ class Role(Protocol):
 
 
 class Middleware:
-    """Stands before the routes.
+    """ASGI middleware in front of all routes.
 
     Attributes:
         body_bytes_max: Most bytes of a body, before and after decompression.
-        only_local: Whether requests must be meant for this machine by their `Host`: where nobody
-            is asked who they are, a page in a browser could otherwise reach it under a name of
-            its own.
+        only_local: Whether `Host` must name this machine. Prevents DNS rebinding when
+            authentication is off.
         is_open: Paths that are served whatever the role.
-        held_bytes: How much of bodies that are arriving is held.
-        holding: Keeps streams for as long as their credential is good.
+        held_bytes: Bytes currently buffered for incoming bodies.
+        holding: Ends streams whose credential is revoked.
     """
 
     def __init__(
         self, inner: App, role: Role, identify: Identify, *, is_open: frozenset[str] = frozenset()
     ) -> None:
-        """Stands before an application.
+        """Wraps an application.
 
         Args:
             inner: The application.
-            role: What the process is.
-            identify: Tells who calls.
+            role: Whether the process is leader or standby.
+            identify: Authenticates callers.
             is_open: Paths that are served whatever the role.
         """
         self.body_bytes_max = 4 * MIB
@@ -211,7 +210,7 @@ class Middleware:
 
 
 def probe(role: Role, path: str, method: str) -> Reply:
-    """What probes hear. They need no credential, so a cause is left to the log."""
+    """The response to a health probe. Probes are public, so causes appear only in the log."""
     note = b"" if role.takeover_blocker is None else b"cannot take over; the log has the cause\n"
     if method not in ("GET", "HEAD"):
         reply = Reply(b"only GET and HEAD\n", 405, [(b"allow", b"GET, HEAD")])
@@ -226,11 +225,11 @@ def probe(role: Role, path: str, method: str) -> Reply:
 
 
 class Unreadable(Exception):
-    """A request that has no place in the table of reasons.
+    """An HTTP-level error whose status is not in the table of reasons.
 
     Attributes:
         code: Its status.
-        refusal: What is said about it.
+        refusal: Its reason and message.
     """
 
     def __init__(self, code: int, reason: ErrorReason, text: str, *details: tuple[str, str]):
@@ -321,7 +320,7 @@ def _is_local_origin(origin: str) -> bool:
 
 
 def closing(reply: Reply) -> Reply:
-    """The same answer as the last of its connection."""
+    """Marks the response as the last on its connection."""
     reply.add(*CLOSE)
     return reply
 

@@ -1,8 +1,8 @@
-"""Words of the JSON for what the engine has as numbers, and how numbers beyond 53 bits look.
+"""JSON names of the engine's enums, and the encoding of integers beyond 53 bits.
 
-JSON readers of many languages keep numbers as doubles. Ids, leases and instants do not fit, so
-they are texts of digits. Callers may also send them as whole numbers up to 2**53 - 1: above that
-nobody can tell whether the number arrived as it was meant.
+JSON readers of many languages keep numbers as doubles. Ids, leases and instants do not fit, so they
+are decimal strings. Callers may also send them as integers up to 2**53 - 1: above that they may
+already have been rounded.
 """
 
 from __future__ import annotations
@@ -88,20 +88,20 @@ ENTRY_KIND_WORDS: Final = _words(_numbers(EntryKind))
 ENTRY_STATE_WORDS: Final = _words(_numbers(EntryState))
 
 Digits: TypeAlias = Annotated[str, Meta(pattern="^[0-9]{1,20}$", examples=["72057594037927937"])]
-"""An id or an instant as it is told."""
+"""An id or instant in a response."""
 
 Whole: TypeAlias = (
     Annotated[str, Meta(pattern="^[0-9]{1,20}$", examples=["72057594037927937"])]
     | Annotated[int, Meta(ge=0, le=SAFE_MAX)]
 )
-"""An id or an instant as it may be sent."""
+"""An id or instant in a request."""
 
 
 def whole(given: Whole, field: str, most: int) -> int:
-    """The number that a caller means.
+    """Parses an integer given as a number or string.
 
     Raises:
-        Refused: It is larger than it can be.
+        Refused: It is out of range.
     """
     number = int(given)
     if number > most:
@@ -110,7 +110,7 @@ def whole(given: Whole, field: str, most: int) -> int:
 
 
 def identity(given: Whole, field: str) -> int:
-    """The id of a task that a caller means.
+    """Parses a task id.
 
     Raises:
         Refused: It is 0 or beyond 64 bits.
@@ -122,7 +122,7 @@ def identity(given: Whole, field: str) -> int:
 
 
 def instant(given: Whole, field: str) -> int:
-    """The instant that a caller means; whether it is one is checked where all are.
+    """Parses an instant; the shared validation checks its range later.
 
     Raises:
         Refused: It is beyond 63 bits.
@@ -131,9 +131,9 @@ def instant(given: Whole, field: str) -> int:
 
 
 def identities(given: Iterable[Whole], field: str) -> list[int]:
-    """The ids that a caller names.
+    """Parses a list of task ids.
 
     Raises:
-        Refused: One of them is none.
+        Refused: One of them is invalid.
     """
     return [identity(one, f"{field}[{index}]") for index, one in enumerate(given)]

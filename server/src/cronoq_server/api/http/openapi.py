@@ -1,4 +1,4 @@
-"""What the OpenAPI document says: drawn from the table of routes and the types that it names."""
+"""Generates the OpenAPI document from the route table and its types."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ WORDS: Final = {
     400: "A field is wrong; the message names it.",
     401: "No valid credential.",
     403: "The credential does not allow this.",
-    404: "There is no such thing, or not for this caller.",
+    404: "Not found, or not visible to this caller.",
     408: "The request did not arrive in time.",
-    409: "Not as things stand.",
+    409: "The request conflicts with the current state.",
     413: "The body is too large.",
-    415: "The body is of a type that is not read.",
-    429: "Too much at this moment; `Retry-After` says when to come again.",
+    415: "The body's content type is not supported.",
+    429: "A limit is reached; `Retry-After` says when to retry.",
     431: "The headers are too large.",
-    500: "A defect of the server.",
+    500: "An internal server error.",
     503: "This server can't answer now; `not_leader` and `stopping`: nothing was executed.",
     504: "The task has not ended in time.",
 }
@@ -48,8 +48,8 @@ ERRORS: Final[dict[int, dict[str, str]]] = {
     504: {"reason": "wait_timeout", "message": "the task has not ended yet"},
 }
 DESCRIPTION: Final = (
-    "Ids, leases and instants are texts of digits, since they do not fit into the numbers of many "
-    "languages; whole numbers up to 2**53 - 1 are taken as well. Instants are Unix nanoseconds, "
+    "Ids, leases and instants are decimal strings, since they do not fit into the numbers of many "
+    "languages; integers up to 2**53 - 1 are accepted as well. Instants are Unix nanoseconds, "
     "durations are seconds."
 )
 _VARIABLE: Final = re.compile(r"\{(\w+)\}")
@@ -170,7 +170,7 @@ def _variable(name: str) -> dict[str, Any]:
 
 
 def query_parameters(shape: type) -> list[dict[str, Any]]:
-    """What a query may say."""
+    """The OpenAPI parameters for a query type."""
     (_,), schemas = msgspec.json.schema_components([shape], ref_template=REFERENCE)
     schema = schemas[shape.__name__]
     told = []
@@ -209,11 +209,11 @@ def _plain_paths() -> dict[str, Any]:
         return {"get": told}
 
     ok = {"200": {"description": HTTPStatus.OK.phrase, "content": text}}
-    not_ready = {"503": {"description": "It does not lead, or the store is late.", "content": text}}
+    not_ready = {"503": {"description": "Not the leader, or the store is slow.", "content": text}}
     return {
-        "/healthz": get("Whether the process lives: health", dict(ok), is_public=True),
-        "/readyz": get("Whether calls are served here: readiness", ok | not_ready, is_public=True),
-        "/metrics": get("Figures for Prometheus: metrics", dict(ok), is_public=False),
+        "/healthz": get("Check the process's health", dict(ok), is_public=True),
+        "/readyz": get("Check the server's readiness", ok | not_ready, is_public=True),
+        "/metrics": get("Scrape Prometheus metrics", dict(ok), is_public=False),
         "/openapi.json": get(
             "This document: openapi",
             {"200": {"description": "OK", "content": {"application/json": {}}}},

@@ -1,4 +1,4 @@
-"""From what callers say in JSON to the messages that gRPC callers send.
+"""Converts JSON requests to protobuf request messages.
 
 Only the shape is checked here; the calls validate these messages like those of the wire. Their
 refusals are reported with the field names that the JSON has.
@@ -32,13 +32,13 @@ from cronoq_server.runtime.refusals import Refused
 T = TypeVar("T")
 
 LARGE_BYTES: Final = 64 * 1024
-"""Bodies up to this size are read without a look at how many entries they have."""
+"""Bodies up to this size are decoded without counting their entries first."""
 
 ENTRIES_MAX: Final = 10_000
-"""More entries than this are in no list that a limit allows."""
+"""Upper bound on the entries of any list or object in a body."""
 
 TOLD_MAX: Final = 400
-"""Longest account, in characters, of what is wrong with a shape."""
+"""Maximum length of a validation message, in characters."""
 
 _TASK: Final = msgspec.json.Decoder(NewTask)
 _AT: Final = re.compile(r"(.*?)(?: - at `(?:key in )?\$\.?(.*)`)?", re.DOTALL)
@@ -59,10 +59,10 @@ _INSTANTS: Final = tuple(
 
 
 def body(content: bytes, shape: type[T]) -> T:
-    """What a body says.
+    """Decodes a JSON body.
 
     Raises:
-        Refused: It is no JSON, or of another shape; the field is named.
+        Refused: It is not JSON or does not match the schema; the field is named.
     """
     try:
         if not content.isascii():
@@ -81,13 +81,13 @@ def body(content: bytes, shape: type[T]) -> T:
 
 
 def _check_entries(content: bytes | msgspec.Raw, field: str = "") -> None:
-    """Makes sure that no list or object in a large body is longer than any may be.
+    """Refuses a large body that contains an oversized list or object.
 
-    To read a million of anything takes long enough for others to notice; to count them does not.
-    A payload is kept as it is, and so may be of any length.
+    Decoding a million entries would stall the event loop; counting them is cheap. Payloads are not
+    decoded, so they are exempt.
 
     Raises:
-        Refused: One is.
+        Refused: A list or object is too long.
     """
     if bytes(content).startswith(b"["):
         count = len(msgspec.json.decode(content, type=list[msgspec.Raw]))
@@ -109,12 +109,12 @@ def _check_entries(content: bytes | msgspec.Raw, field: str = "") -> None:
 
 
 def misshapen(error: msgspec.ValidationError, whole: str, within: str = "") -> Refused:
-    """A refusal of something that has another shape.
+    """Converts a schema validation error to a refusal.
 
     Args:
-        error: What is wrong with it.
-        whole: What messages call all of it.
-        within: What stands before the names of its fields.
+        error: The validation error.
+        whole: Name of the whole value in messages.
+        within: Prefix for field names.
     """
     told = str(error)
     if len(told) > TOLD_MAX:  # a field whose name is as long as the body
@@ -132,7 +132,7 @@ def misshapen(error: msgspec.ValidationError, whole: str, within: str = "") -> R
 
 
 def _in_words(match: re.Match[str]) -> str:
-    """A type as whoever writes JSON would call it."""
+    """The JSON name of a type."""
     kinds = [_WORDS.get(kind, kind) for kind in match[1].split(" | ")]
     return " or ".join(kind for kind in kinds if kind != "null")
 
@@ -167,10 +167,10 @@ def _json_path(field: str, index: int | None) -> str:
 
 
 def fill_task(target: task_pb2.TaskSpec, task: NewTask) -> None:
-    """Copies a task that a caller wants.
+    """Copies a JSON task into its protobuf message.
 
     Raises:
-        Refused: A form of the payload, an instant or a dependency has no sense.
+        Refused: A form of the payload, an instant or a dependency is invalid.
     """
     target.payload, target.content_type = payload.read(
         task.payload, task.payload_text, task.payload_base64, task.content_type
@@ -229,7 +229,7 @@ def add_members(
 
 
 def filter_message(wanted: TaskFilter) -> tasks_pb2.TaskFilter:
-    """The message that a filter would be."""
+    """Converts a filter to its protobuf message."""
     return tasks_pb2.TaskFilter(
         pools=wanted.pools,
         statuses=[names.STATUSES[status] for status in wanted.statuses],  # type: ignore[misc]
@@ -289,10 +289,10 @@ def query_filter(query: ListQuery) -> TaskFilter:
 
 
 def schedule_message(name: str, schedule: NewSchedule) -> admin_pb2.RecurringRequest:
-    """The message that a schedule would be.
+    """Converts a schedule to its protobuf message.
 
     Raises:
-        Refused: Its template has no sense.
+        Refused: Its template is invalid.
     """
     message = admin_pb2.RecurringRequest(
         name=name, cron=schedule.cron, tz=schedule.tz, paused=schedule.paused

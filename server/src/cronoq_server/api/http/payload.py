@@ -1,8 +1,8 @@
-"""Which of three forms bytes take in JSON: a JSON value, a text, or base64.
+"""The three JSON encodings of bytes: a JSON value, text, or base64.
 
-Reading, the caller chooses by the name of the field. Writing, the media type decides, and bytes
-that are not what their type says become base64: what is there is always told, and told exactly.
-Bytes of a JSON value pass through as they are; nothing is rounded, reordered or escaped anew.
+In requests, the field name selects the encoding. In responses the media type does, and bytes that
+do not match their type fall back to base64, so nothing is lost. JSON values pass through byte for
+byte, without rounding, reordering or re-escaping.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def is_json(content_type: str) -> bool:
 
 
 def is_text(content_type: str) -> bool:
-    """Whether a media type is one of texts that are UTF-8 for all we know."""
+    """Whether a media type is text that can be assumed to be UTF-8."""
     media, _, rest = content_type.lower().partition(";")
     charset = rest.partition("charset=")[2].strip(" \"'")
     return media.strip().startswith("text/") and charset in ("", "utf-8", "utf8", "us-ascii")
@@ -75,7 +75,7 @@ def _decoded(encoded: str) -> bytes:
 
 
 def write(content: bytes, content_type: str) -> Form:
-    """The form in which bytes of a media type are told."""
+    """Encodes bytes according to their media type."""
     if is_json(content_type):
         value = _json(content)
         if value is not None:
@@ -88,7 +88,7 @@ def write(content: bytes, content_type: str) -> Form:
 
 
 def guess(content: bytes) -> Form:
-    """The form of bytes that bear no media type: the first that they have."""
+    """Encodes bytes without a media type in the first form that fits."""
     if not content:
         return Form()
     value = _json(content)

@@ -1,12 +1,11 @@
-"""What the process spends its time on, for an operator who asks: sampled stacks, counted.
+"""A sampling profiler for operators.
 
-One profile is taken at a time, for a bounded time and with a bounded number of stacks. It has names
-of modules and functions and nothing of what they were given, so that nothing secret can be in it.
-Samples are taken by a thread of its own, every `INTERVAL_S`: what holds the interpreter for longer
-is seen, what is shorter is seen as often as its share of the time says.
+One profile runs at a time, with bounded duration and number of stacks. It contains module and
+function names but no arguments, so it cannot leak secrets. A separate thread samples every
+`INTERVAL_S`.
 
-Each line is a stack from its thread's name and outermost function to the innermost, joined by `;`,
-and how often it was met: what tools that draw flame graphs call collapsed.
+The output is the collapsed format of flame graph tools: one line per stack, from the thread name to
+the innermost function, joined by `;` and followed by the sample count.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ def read_seconds(query: bytes) -> float:
     """How long a profile is to be, from the query of its request.
 
     Raises:
-        Refused: The query says something else, or too much or too little.
+        Refused: The query has an unknown parameter, or the duration is out of range.
     """
     seconds = SECONDS_DEFAULT
     for name, value in parse_qsl(query.decode("latin-1"), keep_blank_values=True):

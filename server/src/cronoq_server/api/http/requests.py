@@ -1,7 +1,7 @@
-"""What callers may say in a body or a query: the shapes, their words, and what is absent.
+"""Schemas of HTTP request bodies and queries.
 
-A field that is not known is refused, so that a typing mistake is no silent default. What a value
-may be beyond its shape is said where gRPC asks the same.
+Unknown fields are refused, so a typo cannot silently select a default. Validation beyond the schema
+is shared with gRPC.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Seconds: TypeAlias = Annotated[float, Meta(ge=0, description="Seconds, at most a
 
 
 class Request(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """Base of all shapes that callers send."""
+    """Base class of request schemas."""
 
 
 class NewDep(Request, kw_only=True):
@@ -46,9 +46,9 @@ class Retry(Request, kw_only=True):
     """When a failed attempt is tried again; a number that is 0 or absent is the pool's."""
 
     max_attempts: Annotated[Uint32, Meta(description="Attempts in total.")] = 0
-    initial_backoff_s: Annotated[float, Meta(description="Seconds before the second.")] = 0.0
-    multiplier: Annotated[float, Meta(description="Growth from one to the next.")] = 0.0
-    max_backoff_s: Annotated[float, Meta(description="Bound on the seconds.")] = 0.0
+    initial_backoff_s: Annotated[float, Meta(description="First backoff, in seconds.")] = 0.0
+    multiplier: Annotated[float, Meta(description="Backoff factor per attempt.")] = 0.0
+    max_backoff_s: Annotated[float, Meta(description="Longest backoff, in seconds.")] = 0.0
     jitter: Annotated[
         bool | None, Meta(description="Draw from zero to the backoff. Absent: the pool's.")
     ] = None
@@ -60,17 +60,17 @@ class TaskOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     key: Annotated[
         str,
-        Meta(description="Unique while the task lives or is retained; makes a repeat harmless."),
+        Meta(description="Idempotency key; unique while the task is live or retained."),
     ] = ""
-    deadline_in_s: Annotated[float | None, Meta(description="Wished end, from now.")] = None
+    deadline_in_s: Annotated[float | None, Meta(description="Soft deadline, from now.")] = None
     start_in_s: Annotated[float | None, Meta(description="Fixed start, from now.")] = None
     tolerance_s: Annotated[float | None, Meta(description="How late a fixed start may be.")] = None
     duration_hint_s: Annotated[float | None, Meta(description="Expected run time.")] = None
     timeout_s: Annotated[float | None, Meta(description="Longest run time of an attempt.")] = None
     resources: Annotated[dict[str, Uint32], Meta(description="Amounts taken while it runs.")] = {}
-    tags: Annotated[dict[str, str], Meta(description="Kept and shown; filters find them.")] = {}
-    labels: Annotated[dict[str, str], Meta(description="What its worker must offer.")] = {}
-    tenant: Annotated[str, Meta(description="On whose account it runs.")] = ""
+    tags: Annotated[dict[str, str], Meta(description="Arbitrary pairs for filtering.")] = {}
+    labels: Annotated[dict[str, str], Meta(description="Labels that its worker must have.")] = {}
+    tenant: Annotated[str, Meta(description="The tenant that it belongs to.")] = ""
     trace_context: Annotated[
         dict[str, str],
         Meta(description="W3C trace context. Absent: that of the request's headers."),
@@ -99,8 +99,8 @@ class NewTask(TaskOptions, forbid_unknown_fields=True):
     ] = None
     payload_base64: Annotated[str | None, Meta(description="Any bytes, in base64.")] = None
     content_type: Annotated[str, Meta(description="Media type of the payload.")] = ""
-    priority: Annotated[PriorityName, Meta(description="Its class.")] = "normal"
-    deadline_unix_ns: Annotated[Whole | None, Meta(description="Wished end.")] = None
+    priority: Annotated[PriorityName, Meta(description="Priority class.")] = "normal"
+    deadline_unix_ns: Annotated[Whole | None, Meta(description="Soft deadline.")] = None
     start_unix_ns: Annotated[Whole | None, Meta(description="Fixed start.")] = None
     on_miss: Annotated[MissPolicyName, Meta(description="If the start is missed.")] = "run_late"
     retry: Annotated[Retry | None, Meta(description="Absent: the pool's policy.")] = None
@@ -116,18 +116,18 @@ class NewSignal(Request, kw_only=True):
     payload_text: Annotated[str | None, Meta(description="A text, kept as UTF-8.")] = None
     payload_base64: Annotated[str | None, Meta(description="Any bytes, in base64.")] = None
     content_type: Annotated[str, Meta(description="Media type of the payload.")] = ""
-    id: Annotated[str, Meta(description="Makes a repeat harmless, among the last 100.")] = ""
+    id: Annotated[str, Meta(description="Idempotency id; the task remembers its last 100.")] = ""
 
 
 class NewBatch(Request, kw_only=True):
     """Tasks to submit together."""
 
-    tasks: Annotated[list[NewTask], Meta(description="In any order of dependence.")]
+    tasks: Annotated[list[NewTask], Meta(description="Parents need not come first.")]
     atomic: Annotated[
         bool,
         Meta(
             description="True: all are admitted or none, and members may depend on each other's "
-            "keys. False: each stands on its own, and has an outcome of its own."
+            "keys. False: each is admitted or refused independently."
         ),
     ] = True
 
@@ -166,11 +166,11 @@ class TaskFilter(Search):
 
 
 class BulkOrder(Request, kw_only=True):
-    """Something to do to one page of tasks."""
+    """An action to apply to one page of tasks."""
 
     action: ActionName
     filter: TaskFilter = msgspec.field(default_factory=TaskFilter)
-    limit: Annotated[Uint32, Meta(description="Most tasks of this call. 0: the limit.")] = 0
+    limit: Annotated[Uint32, Meta(description="Maximum tasks to change. 0: the limit.")] = 0
     after: Annotated[Whole, Meta(description="`next_after` of the call before.")] = 0
     dry_run: Annotated[bool, Meta(description="Count only.")] = False
 
@@ -181,7 +181,7 @@ class WaitOrder(Request, kw_only=True):
     ids: Annotated[list[Whole], Meta(description="By id.")] = []
     keys: Annotated[list[str], Meta(description="By key.")] = []
     timeout_s: Annotated[
-        float | None, Meta(description="Longest wait, cut to the server's limit.")
+        float | None, Meta(description="Longest wait, capped at the server's limit.")
     ] = None
     without_output: Annotated[bool, Meta(description="Leave outputs out.")] = False
 
@@ -190,15 +190,15 @@ class NewSchedule(Request, kw_only=True):
     """A schedule; its name is in the path."""
 
     cron: Annotated[
-        str, Meta(description="5 fields, 6 with seconds first, or `@hourly` and its like.")
+        str, Meta(description="5 fields, 6 with seconds first, or an alias such as `@hourly`.")
     ]
-    template: Annotated[NewTask, Meta(description="What each occurrence asks for.")]
+    template: Annotated[NewTask, Meta(description="Task template for each occurrence.")]
     tz: Annotated[str, Meta(description="IANA time zone.")] = "UTC"
-    overlap: Annotated[OverlapName, Meta(description="While an occurrence is alive.")] = "skip"
+    overlap: Annotated[OverlapName, Meta(description="If the last one has not ended.")] = "skip"
     gap: Annotated[GapName, Meta(description="Local times that are skipped.")] = "run_after"
     fold: Annotated[FoldName, Meta(description="Local times that come twice.")] = "first"
     catch_up: Annotated[CatchUpName, Meta(description="Occurrences missed.")] = "latest"
-    paused: Annotated[bool, Meta(description="Whether it is put paused.")] = False
+    paused: Annotated[bool, Meta(description="Whether to save it as paused.")] = False
 
 
 class SchedulePreview(Request, kw_only=True):
@@ -220,11 +220,11 @@ class Backfill(Request, kw_only=True):
 
 
 class ResourceSize(Request, kw_only=True):
-    """Another size for a resource; what is absent stays."""
+    """A new size for a resource; absent fields are unchanged."""
 
     permits: Annotated[Uint32 | None, Meta(description="Of a semaphore.")] = None
     rate: Annotated[float | None, Meta(description="Tokens per second of a bucket.")] = None
-    burst: Annotated[Uint32 | None, Meta(description="Most tokens of a bucket.")] = None
+    burst: Annotated[Uint32 | None, Meta(description="Capacity of a token bucket.")] = None
     restore: Annotated[bool, Meta(description="Back to the configured size instead.")] = False
 
 
@@ -239,7 +239,7 @@ class RefusedRows(Request, kw_only=True):
 
 
 class NoQuery(Request, kw_only=True):
-    """Nothing may be said."""
+    """An empty query."""
 
 
 class KeyQuery(Request, kw_only=True):
@@ -253,11 +253,11 @@ class SubmitQuery(Request, kw_only=True):
 
     wait: Annotated[bool, Meta(description="Answer when the task has ended.")] = False
     wait_timeout_s: Annotated[
-        float | None, Meta(description="Longest wait for the end, cut to the server's limit.")
+        float | None, Meta(description="Longest wait for the end, capped at the server's limit.")
     ] = None
     timeout_s: Annotated[
         float | None,
-        Meta(description="How long to be parked at a full queue, cut to the server's limit."),
+        Meta(description="How long to wait at a full queue, capped at the server's limit."),
     ] = None
 
 
@@ -266,7 +266,7 @@ class BatchQuery(Request, kw_only=True):
 
     timeout_s: Annotated[
         float | None,
-        Meta(description="How long to be parked at a full queue, cut to the server's limit."),
+        Meta(description="How long to wait at a full queue, capped at the server's limit."),
     ] = None
 
 
@@ -274,7 +274,7 @@ class WaitQuery(Request, kw_only=True):
     """How long to wait."""
 
     timeout_s: Annotated[
-        float | None, Meta(description="Longest wait, cut to the server's limit.")
+        float | None, Meta(description="Longest wait, capped at the server's limit.")
     ] = None
 
 
@@ -285,7 +285,7 @@ class KeyWaitQuery(WaitQuery, kw_only=True):
 
 
 class ListQuery(Search):
-    """Which tasks to list. Conditions may be repeated: any of them, and of tags all."""
+    """Which tasks to list. A repeated parameter matches any value; repeated tags must all match."""
 
     pool: list[str] = []
     status: list[StatusName] = []
@@ -295,7 +295,7 @@ class ListQuery(Search):
     tenant: list[str] = []
     schedule: str = ""
     after: Annotated[Whole, Meta(description="`next_after` of the page before.")] = 0
-    limit: Annotated[Uint32, Meta(description="Most tasks of the page. 0: the limit.")] = 0
+    limit: Annotated[Uint32, Meta(description="Page size. 0: the limit.")] = 0
     newest_first: bool = False
 
 
@@ -305,9 +305,9 @@ class WatchQuery(Request, kw_only=True):
     pool: list[str] = []
     id: list[Whole] = []
     key: list[str] = []
-    all_transitions: Annotated[bool, Meta(description="Not only ends.")] = False
+    all_transitions: Annotated[bool, Meta(description="Include non-terminal statuses.")] = False
     after_cursor: Annotated[
-        str, Meta(description="Resume behind this; the header `Last-Event-ID` overrides it.")
+        str, Meta(description="Resume after this; the header `Last-Event-ID` overrides it.")
     ] = ""
 
 

@@ -1,7 +1,6 @@
-"""What a route is: how it is called, what it serves, and how the documentation tells of it.
+"""The `Route` type: a handler with its schemas and documentation.
 
-One table of these serves requests and makes the OpenAPI document, so that neither can say what
-the other does not.
+The same table serves requests and generates the OpenAPI document, so they cannot diverge.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class Call:
 
     Attributes:
         who: The caller.
-        holding: Keeps a stream for as long as their credential is good.
+        holding: Ends a stream when the credential is revoked.
         headers: By name, in lower case.
         path: The variables of the path.
     """
@@ -82,10 +81,10 @@ class Call:
             raise validators.invalid("query", text, QUERY_FIELDS_MAX) from error
 
     def query(self, shape: type[T]) -> T:
-        """What the query says.
+        """Decodes the query.
 
         Raises:
-            Refused: It says something unknown, twice, or of another shape.
+            Refused: A parameter is unknown, repeated or of the wrong type.
         """
         lists = _lists(shape)
         values: dict[str, Any] = {}
@@ -102,11 +101,11 @@ class Call:
             raise parse.misshapen(error, "query") from error
 
     def body(self, shape: type[T]) -> T:
-        """What the body says.
+        """Decodes the body.
 
         Raises:
-            Unreadable: It is not said to be JSON.
-            Refused: It is none, or of another shape.
+            Unreadable: The content type is not JSON.
+            Refused: It is not valid JSON or does not match the schema.
         """
         media = self.headers.get("content-type", "").partition(";")[0].strip().lower()
         if media != "application/json":
@@ -117,7 +116,7 @@ class Call:
         return parse.body(self._scope[BODY], shape)
 
     def optional_body(self, shape: type[T]) -> T:
-        """What the body says; without one, what its defaults are."""
+        """Decodes the body, or returns the defaults if there is none."""
         return self.body(shape) if self._scope[BODY] else shape()
 
 
@@ -126,7 +125,7 @@ Handler: TypeAlias = Callable[[Call], Awaitable[Response]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answers:
-    """One way in which a route answers.
+    """One documented response of a route.
 
     Attributes:
         shape: Type of its JSON; None = there is no body, or one that is described by `media`.
@@ -142,7 +141,7 @@ class Answers:
 
 
 def answered(shape: type, example: Any, text: str = "It is there.") -> dict[int, Answers]:
-    """The one way in which most routes answer."""
+    """The single success response that most routes have."""
     return {200: Answers(shape=shape, text=text, example=example)}
 
 
@@ -153,13 +152,13 @@ class Route:
     Attributes:
         method: The HTTP method.
         path: With variables in braces.
-        serve: What serves it.
+        serve: The handler.
         summary: What it does, in one sentence.
         group: Which chapter of the documentation it belongs to.
-        answers: Ways in which it answers when nothing is refused, by status.
+        answers: Success responses, by status.
         refusals: Statuses of refusals beyond those that every route knows.
-        query: What its query may say.
-        body: What its body has to say; None = there is none.
+        query: Schema of the query.
+        body: Schema of the body; None = there is none.
         example: A body, as JSON would have it.
         headers: Request headers that it knows, with what they mean.
         mirrors: Methods of the gRPC contract that it offers; the first decides which role may call.

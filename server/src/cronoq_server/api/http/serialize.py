@@ -85,7 +85,7 @@ def digits(number: int) -> str | None:
 def error_body(
     refusal: Refusal, *, code: int | None = None, submitting: bool = False
 ) -> responses.ErrorBody:
-    """A refusal as it is told.
+    """The JSON form of a refusal.
 
     Args:
         refusal: What was refused.
@@ -163,7 +163,7 @@ _spec_fields: Final = converter(
 
 
 def spec(message: task_pb2.TaskSpec) -> responses.Spec:
-    """What was asked for."""
+    """The JSON form of a task's spec."""
     shown = _spec_fields(message)
     if content := message.payload:
         form = payload.write(content, message.content_type)
@@ -209,7 +209,7 @@ def detail(message: task_pb2.TaskDetail) -> responses.TaskDetail:
 
 
 def outcome(answer: tasks_pb2.SubmitResponse | Refusal) -> responses.Outcome:
-    """What became of one member of a batch."""
+    """The outcome for one task of a batch: an id or an error."""
     if isinstance(answer, Refusal):
         return responses.Outcome(error=error_body(answer, submitting=True))
     return responses.Outcome(id=str(answer.id), duplicate=answer.duplicate)

@@ -1,7 +1,7 @@
-"""What goes on for a while: events as they happen, results as they come.
+"""Streaming routes: status events and results.
 
-A stream ends with its reader: when the reader goes away, the task that writes is cancelled, and
-what it had opened is closed. What ends a stream from this side is its last event or line.
+When the reader disconnects, the writing task is cancelled and releases what it opened. When the
+server ends a stream, the last event or line gives the reason.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Write = Callable[[bytes], Awaitable[None]]
 
 
 class Stream(Response):
-    """An answer that is written as it comes about."""
+    """A streaming response."""
 
     def __init__(self, media: str, produce: Callable[[Write], Awaitable[None]]) -> None:
         self.status_code = 200
@@ -167,9 +167,9 @@ def _lines(message: tasks_pb2.TaskResults) -> Iterator[responses.WaitLine]:
 
 
 def pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Joins parts into few writes, none of which is much longer than it has to be.
+    """Joins parts into few writes of bounded size.
 
-    What is told at once may be hundreds of megabytes; only as much is made of it as is read.
+    One message may expand to hundreds of megabytes, so it is encoded only as fast as it is read.
     """
     held: list[bytes] = []
     size = 0
@@ -184,7 +184,7 @@ def pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def one_line(value: responses.Answer) -> bytes:
-    """A value in JSON without any line break: values of others may hold some between tokens."""
+    """Single-line JSON; raw user values may contain line breaks between tokens."""
     told = msgspec.json.encode(value)
     if b"\n" in told or b"\r" in told:
         return msgspec.json.format(told, indent=-1)
@@ -195,7 +195,7 @@ def read_cursor(text: str, field: str) -> bytes:
     """The cursor that a watcher resumes from; empty = from now.
 
     Raises:
-        Refused: It is none that this server could have given.
+        Refused: It is malformed.
     """
     if text == FROM_NOW:
         return b""
@@ -208,7 +208,7 @@ def read_cursor(text: str, field: str) -> bytes:
 
 
 def cursor_text(cursor: bytes) -> str:
-    """A cursor as it is told."""
+    """Encodes a cursor as text."""
     return base64.urlsafe_b64encode(cursor).decode()
 
 

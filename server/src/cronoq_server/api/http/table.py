@@ -1,4 +1,4 @@
-"""Which routes there are for tasks, and all together: method, path, server, and what is said."""
+"""The route table for tasks: method, path, handler and documentation."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _submitting(tasks: TaskRoutes) -> list[Route]:
                 201: submitted,
                 200: Answers(
                     shape=responses.Submitted,
-                    text="A task with that key is there already; nothing was changed.",
+                    text="A task with that key already exists; nothing was changed.",
                     example=admitted | {"duplicate": True},
                 ),
             },
@@ -89,7 +89,7 @@ def _submitting(tasks: TaskRoutes) -> list[Route]:
             method="POST",
             path="/v1/batches",
             serve=tasks.submit_batch,
-            summary="Submit many tasks, all or none, or each on its own",
+            summary="Submit many tasks, atomically or independently",
             group=TASKS,
             query=requests.BatchQuery,
             body=requests.NewBatch,
@@ -97,7 +97,7 @@ def _submitting(tasks: TaskRoutes) -> list[Route]:
             answers={
                 200: Answers(
                     shape=responses.SubmittedBatch,
-                    text="What became of each, in order. In an atomic batch none has an error.",
+                    text="One outcome per task, in order. In an atomic batch none has an error.",
                     example={"tasks": [admitted]},
                 )
             },
@@ -115,19 +115,19 @@ def _single(tasks: TaskRoutes) -> list[Route]:
     """What can be done to one task, by id and by key."""
     kinds: list[tuple[str, str, Make, str, dict[int, Answers], tuple[int, ...], str]] = [
         ("GET", "", tasks.get, "Show {}", answered(responses.Task, TASK), (), "Get"),
-        ("GET", "detail", tasks.detail, "Show everything known of {}", _DETAIL, (), "Describe"),
+        ("GET", "detail", tasks.detail, "Show the details of {}", _DETAIL, (), "Describe"),
         (
             "GET",
             "output",
             tasks.output,
-            "Fetch, as it is, the output of {}",
+            "Fetch the raw output of {}",
             _OUTPUT,
             (409,),
             "Wait",
         ),
         ("POST", "cancel", tasks.cancel, "Cancel {}", _CANCELLED, (), "Cancel"),
-        ("POST", "retry", tasks.retry, "Put back, after its end, {}", _RETRIED, (409,), "Retry"),
-        ("DELETE", "", tasks.delete, "Forget, after its end, {}", _DELETED, (409,), "Delete"),
+        ("POST", "retry", tasks.retry, "Redrive {}", _RETRIED, (409,), "Retry"),
+        ("DELETE", "", tasks.delete, "Delete {}", _DELETED, (409,), "Delete"),
     ]
     routes = []
     for by, where, query, named, suffix in (
@@ -196,9 +196,9 @@ _CANCELLED: Final = answered(
     responses.Cancelled, {"cancelled": True}, "Whether it is cancelled now."
 )
 _RETRIED: Final = answered(
-    responses.Retried, {"retried": True}, "Whether it was put back; not if it had succeeded."
+    responses.Retried, {"retried": True}, "Whether it was requeued; not if it had succeeded."
 )
-_DELETED: Final = answered(responses.Deleted, {"deleted": True}, "It is forgotten.")
+_DELETED: Final = answered(responses.Deleted, {"deleted": True}, "The finished task was deleted.")
 
 
 def _waits(tasks: TaskRoutes) -> list[Route]:
@@ -260,14 +260,14 @@ def _many(tasks: TaskRoutes, streams: StreamRoutes) -> list[Route]:
             method="POST",
             path="/v1/waits",
             serve=streams.wait_many,
-            summary="Wait for many tasks, and hear of each end as it comes",
+            summary="Wait for many tasks, and stream their results",
             group=TASKS,
             body=requests.WaitOrder,
             example={"ids": [ID], "timeout_s": 30},
             answers={
                 200: Answers(
                     shape=responses.WaitLine,
-                    text="One JSON object per line; the last one when all is told.",
+                    text="One JSON object per line, until every task is reported.",
                     media=LINES,
                     example={"result": RESULT},
                 )
@@ -281,7 +281,7 @@ def _many(tasks: TaskRoutes, streams: StreamRoutes) -> list[Route]:
             summary="Watch statuses change, as server-sent events",
             group=TASKS,
             query=requests.WatchQuery,
-            headers={"Last-Event-ID": "The id of the last event that was read: resume behind it."},
+            headers={"Last-Event-ID": "The id of the last event that was read: resume after it."},
             answers={
                 200: Answers(
                     shape=responses.Event,

@@ -1,4 +1,4 @@
-"""What submitters may call over HTTP."""
+"""HTTP handlers for tasks."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class TaskRoutes:
         """The id in the path.
 
         Raises:
-            Refused: It is none.
+            Refused: It is not a valid id.
         """
         given = call.path["id"]
         if not given.isascii() or not given.isdecimal() or len(given) > 20:
@@ -165,7 +165,7 @@ class TaskRoutes:
         return serve
 
     def cancel(self, by: By) -> Handler:
-        """Ends a task."""
+        """Cancels a task."""
 
         async def serve(call: Call) -> Response:
             done = await self._calls["Cancel"](tasks_pb2.CancelRequest(task=by(call)))
@@ -174,7 +174,7 @@ class TaskRoutes:
         return serve
 
     def retry(self, by: By) -> Handler:
-        """Puts an ended task back."""
+        """Redrives a finished task."""
 
         async def serve(call: Call) -> Response:
             done = await self._calls["Retry"](tasks_pb2.RetryRequest(task=by(call)))
@@ -183,7 +183,7 @@ class TaskRoutes:
         return serve
 
     def delete(self, by: By) -> Handler:
-        """Forgets an ended task."""
+        """Deletes a finished task."""
 
         async def serve(call: Call) -> Response:
             done = await self._calls["Delete"](tasks_pb2.DeleteRequest(task=by(call)))
@@ -324,10 +324,10 @@ def _idempotency_key(call: Call, given: str, field: str) -> str:
 
 
 def _add_headers(message: task_pb2.TaskSpec, call: Call) -> None:
-    """What the headers say of a task: its key, and the trace that it belongs to.
+    """Takes a task's key and trace context from the headers.
 
     Raises:
-        Refused: The body says another key.
+        Refused: The body has a different key.
     """
     message.key = _idempotency_key(call, message.key, "key")
     trace = call.headers.get("traceparent", "")
@@ -339,7 +339,7 @@ def _add_headers(message: task_pb2.TaskSpec, call: Call) -> None:
 
 
 def raw(content: bytes, content_type: str) -> Reply:
-    """Stored bytes as they are, in a way that lets no browser take them for a page of ours."""
+    """Serves stored bytes so that no browser treats them as a page of this origin."""
     media = content_type if _MEDIA.fullmatch(content_type) else "application/octet-stream"
     reply = Reply(content, headers=[(b"content-type", media.encode())])
     if media.partition(";")[0].strip().lower() not in INLINE:
