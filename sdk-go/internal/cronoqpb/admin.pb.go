@@ -280,13 +280,13 @@ type PoolSnapshot struct {
 	Succeeded uint64 `protobuf:"varint,9,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
 	// Tasks that ended as failed or dead-lettered.
 	Failed uint64 `protobuf:"varint,10,opt,name=failed,proto3" json:"failed,omitempty"`
-	// Share of recent starts that overtook no task with a higher score, 0 to 1.
+	// Share of starts at which no task of a higher priority was ready, 0 to 1.
 	PriorityAdherence float64 `protobuf:"fixed64,11,opt,name=priority_adherence,json=priorityAdherence,proto3" json:"priority_adherence,omitempty"`
 	// Share of fixed starts that were on time, 0 to 1.
 	FixedStartHitRate float64 `protobuf:"fixed64,12,opt,name=fixed_start_hit_rate,json=fixedStartHitRate,proto3" json:"fixed_start_hit_rate,omitempty"`
-	// Share of slots that are busy now, 0 to 1.
+	// Share of slot time that was busy, 0 to 1.
 	Utilization float64 `protobuf:"fixed64,13,opt,name=utilization,proto3" json:"utilization,omitempty"`
-	// Busy slots divided by those that could be busy, min(capacity, busy + ready); 0 to 1.
+	// Share of busy slot time that went into attempts that succeeded, 0 to 1.
 	ScheduleEfficiency float64 `protobuf:"fixed64,14,opt,name=schedule_efficiency,json=scheduleEfficiency,proto3" json:"schedule_efficiency,omitempty"`
 	// Median time from ready to start of recent attempts, in seconds.
 	WaitP50S float64 `protobuf:"fixed64,15,opt,name=wait_p50_s,json=waitP50S,proto3" json:"wait_p50_s,omitempty"`
@@ -294,7 +294,7 @@ type PoolSnapshot struct {
 	WaitP90S float64 `protobuf:"fixed64,16,opt,name=wait_p90_s,json=waitP90S,proto3" json:"wait_p90_s,omitempty"`
 	// 99th percentile of the same, in seconds.
 	WaitP99S float64 `protobuf:"fixed64,17,opt,name=wait_p99_s,json=waitP99S,proto3" json:"wait_p99_s,omitempty"`
-	// Slot seconds used by attempts.
+	// Slot seconds provided.
 	Cost float64 `protobuf:"fixed64,18,opt,name=cost,proto3" json:"cost,omitempty"`
 	// Worker sessions.
 	WorkersConnected uint64 `protobuf:"varint,19,opt,name=workers_connected,json=workersConnected,proto3" json:"workers_connected,omitempty"`

@@ -58,7 +58,7 @@ class TaskHandle:
         return self._thread.run(self._handle.result(as_type, timeout=timeout))
 
     def wait(self, *, timeout: Seconds | None = None) -> TaskResult:
-        """Waits until the task has ended, however; see `Client.wait`."""
+        """Waits until the task has ended with any status; see `Client.wait`."""
         return self._thread.run(self._handle.wait(timeout=timeout))
 
     def cancel(self) -> bool:
@@ -93,7 +93,7 @@ class Client:
         """Makes a client; nothing is sent before its first call. See `ClientOptions`.
 
         Raises:
-            EndpointError: The endpoint cannot be read.
+            EndpointError: The endpoint is malformed.
             ValueError: An option is out of its range.
         """
         self._client = _client.Client(
@@ -131,7 +131,7 @@ class Client:
         return TaskHandle(self._thread, handle)
 
     def close(self) -> None:
-        """Ends every call that is under way and closes the connection; may be called again."""
+        """Cancels calls in flight and closes the connection; idempotent."""
         self._thread.run(self._client.close())
         self._thread.close()
 
@@ -148,15 +148,15 @@ class Client:
         Args:
             task: Kind of the task, or a whole spec (payload and options then replace its own).
             payload: Value for the handler.
-            call_deadline: Time for this call, seconds; the client's deadline when None.
-            options: What else to say about the task, see `TaskSpec`.
+            call_deadline: Deadline for this call, seconds; the client's deadline when None.
+            options: Task options, see `TaskSpec`.
 
         Returns:
             The handle, once the task is acknowledged durably.
 
         Raises:
             UnavailableError: No server answered; without a key the outcome may be unknown.
-            QueueFullError: There was no room before the deadline.
+            QueueFullError: The queue stayed full until the deadline.
             InvalidRequestError: The task is refused.
         """
         return self._told(
@@ -168,7 +168,7 @@ class Client:
     def submit_many(
         self, tasks: Iterable[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[TaskHandle | CronoqError]:
-        """Submits many tasks, each on its own: some may be refused while others are admitted.
+        """Submits many tasks, independently: some may be refused while others are admitted.
 
         Returns:
             Per task, in order, its handle or the error that refused it.
@@ -181,7 +181,7 @@ class Client:
     def submit_batch(
         self, tasks: Sequence[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[TaskHandle]:
-        """Submits tasks as one: all are admitted, or none and the error names the index.
+        """Submits tasks atomically: all are admitted, or none and the error names the index.
 
         Tasks may depend on each other's keys in any order.
         """
@@ -193,11 +193,11 @@ class Client:
         ]
 
     def wait(self, target: Target, *, timeout: Seconds | None = None) -> TaskResult:
-        """Waits until a task has ended, however it did; concurrent waits share streams.
+        """Waits until a task has ended with any status; concurrent waits share streams.
 
         Args:
             target: Id, key or handle.
-            timeout: Longest wait, seconds; for ever when None.
+            timeout: Longest wait, seconds; forever when None.
 
         Raises:
             WaitTimeoutError: The task had not ended by then.
@@ -225,8 +225,8 @@ class Client:
 
         Args:
             target: Id, key or handle.
-            as_type: Type to decode into; whatever is there when not given.
-            timeout: Longest wait, seconds; for ever when None.
+            as_type: Type to decode into; untyped by default.
+            timeout: Longest wait, seconds; forever when None.
 
         Raises:
             TaskFailedError: The task ended otherwise.
@@ -241,7 +241,7 @@ class Client:
         return self._client.decode(result, as_type)
 
     def get(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskInfo:
-        """Returns where a task stands, by id or key."""
+        """Returns a task's current state, by id or key."""
         return self._thread.run(self._client.get(target, call_deadline=call_deadline))
 
     def detail(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskDetail:
@@ -272,9 +272,9 @@ class Client:
             target: Id, key or handle.
             name: What the handler waits for.
             payload: Value for the handler.
-            id: Makes sending it again harmless; the task remembers its last 100 ids.
+            id: Idempotency id; the task remembers its last 100 ids.
             content_type: Overrides the codec's, for payloads that are bytes already.
-            call_deadline: Time for this call, seconds.
+            call_deadline: Deadline for this call, seconds.
 
         Returns:
             True if the signal is new, False if the task already had one with this `id`.
@@ -290,7 +290,7 @@ class Client:
         )
 
     def retry(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
-        """Puts a task that ended without success back, with fresh attempts.
+        """Requeues a task that ended without success, with a fresh attempt budget.
 
         Raises:
             KeyInUseError: Another live task has its key.
@@ -300,7 +300,7 @@ class Client:
         return self._thread.run(self._client.retry(target, call_deadline=call_deadline))
 
     def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
-        """Forgets a finished task; True if it was there.
+        """Deletes a finished task; True if it existed.
 
         Raises:
             ConflictError: The task has not finished.
@@ -368,7 +368,7 @@ class Client:
 
         Args:
             target: Id, key or handle.
-            as_type: Type to decode each chunk into; whatever is there when not given.
+            as_type: Type to decode each chunk into; untyped by default.
             after: The position of a chunk seen before; from the beginning when empty.
 
         Raises:
@@ -390,10 +390,10 @@ class Client:
 
         Args:
             target: Id, key or handle.
-            follow: Go on until the task has ended, through retries and reconnects.
+            follow: Continue until the task has ended, through retries and reconnects.
             after: The position of a line seen before; from the beginning when empty.
             attempt: Only this attempt; all when 0.
-            last: Start with the last so many lines; with all when 0.
+            last: Start with the last N lines; with all when 0.
 
         Raises:
             TaskUnknownError: There is no such task.
@@ -412,16 +412,17 @@ class Client:
         all_transitions: bool = False,
         after_cursor: bytes = b"",
     ) -> Iterator[StatusEvent]:
-        """Watches tasks change; reconnects and resumes by itself, for ever.
+        """Streams status changes indefinitely, reconnecting and resuming automatically.
 
-        The end of a task is never missed and may come twice; other transitions may be missed
-        across a reconnection. Servers that know no cursors are watched anew after a break.
+        Terminal events are delivered at least once; other transitions may be missed across a
+        reconnection. With an older server that has no cursors, the watch restarts instead of
+        resuming.
 
         Args:
             pools: Tasks of these pools; with neither pools, ids nor keys: all.
             ids: These tasks.
             keys: Tasks with these keys.
-            all_transitions: Every change; else only ends.
+            all_transitions: Every change; else only terminal ones.
             after_cursor: Resume after an event seen before.
 
         Raises:

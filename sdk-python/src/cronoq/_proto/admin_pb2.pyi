@@ -191,13 +191,13 @@ class PoolSnapshot(_message.Message):
     failed: _builtins.int
     """Tasks that ended as failed or dead-lettered."""
     priority_adherence: _builtins.float
-    """Share of recent starts that overtook no task with a higher score, 0 to 1."""
+    """Share of starts at which no task of a higher priority was ready, 0 to 1."""
     fixed_start_hit_rate: _builtins.float
     """Share of fixed starts that were on time, 0 to 1."""
     utilization: _builtins.float
-    """Share of slots that are busy now, 0 to 1."""
+    """Share of slot time that was busy, 0 to 1."""
     schedule_efficiency: _builtins.float
-    """Busy slots divided by those that could be busy, min(capacity, busy + ready); 0 to 1."""
+    """Share of busy slot time that went into attempts that succeeded, 0 to 1."""
     wait_p50_s: _builtins.float
     """Median time from ready to start of recent attempts, in seconds."""
     wait_p90_s: _builtins.float
@@ -205,7 +205,7 @@ class PoolSnapshot(_message.Message):
     wait_p99_s: _builtins.float
     """99th percentile of the same, in seconds."""
     cost: _builtins.float
-    """Slot seconds used by attempts."""
+    """Slot seconds provided."""
     workers_connected: _builtins.int
     """Worker sessions."""
     paused: _builtins.bool

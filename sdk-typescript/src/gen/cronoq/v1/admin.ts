@@ -104,13 +104,13 @@ export interface PoolSnapshot {
   succeeded: bigint;
   /** Tasks that ended as failed or dead-lettered. */
   failed: bigint;
-  /** Share of recent starts that overtook no task with a higher score, 0 to 1. */
+  /** Share of starts at which no task of a higher priority was ready, 0 to 1. */
   priorityAdherence: number;
   /** Share of fixed starts that were on time, 0 to 1. */
   fixedStartHitRate: number;
-  /** Share of slots that are busy now, 0 to 1. */
+  /** Share of slot time that was busy, 0 to 1. */
   utilization: number;
-  /** Busy slots divided by those that could be busy, min(capacity, busy + ready); 0 to 1. */
+  /** Share of busy slot time that went into attempts that succeeded, 0 to 1. */
   scheduleEfficiency: number;
   /** Median time from ready to start of recent attempts, in seconds. */
   waitP50S: number;
@@ -118,7 +118,7 @@ export interface PoolSnapshot {
   waitP90S: number;
   /** 99th percentile of the same, in seconds. */
   waitP99S: number;
-  /** Slot seconds used by attempts. */
+  /** Slot seconds provided. */
   cost: number;
   /** Worker sessions. */
   workersConnected: bigint;
