@@ -131,7 +131,7 @@ def shown_default(entry: dataclasses.Field[object]) -> str:
     """Return a default as TOML would have it; a key that must be given has none."""
     match entry.default:
         case dataclasses.MISSING:
-            return "must be given"
+            return "required"
         case None | ():
             return "none"
         case bool() as claim:
@@ -162,9 +162,9 @@ def configuration() -> str:
             "",
             "`cronoq-server --config cronoq.toml` reads one TOML file; without it every value is",
             "the default. Defaults come from `server/src/cronoq_server/config/sections.py`.",
-            "Durations are seconds. An unknown key is a mistake; all mistakes are reported at",
+            "Durations are seconds. An unknown key is an error; all errors are reported at",
             "once, each with its path and line, and `--check` reports them without serving.",
-            "`cronoq-server config` prints what holds in the end, without secrets. A whole file to",
+            "`cronoq-server config` prints the effective settings, without secrets. A full file to",
             "start from is `server/deploy/cronoq.example.toml`; a short one:",
             "",
             "<!-- config -->",
@@ -177,7 +177,7 @@ def configuration() -> str:
             "A variable changes a value: `CRONOQ_`, then its path in capitals, with two",
             "underscores between the parts. `CRONOQ_SERVER__GRPC_ADDR=0.0.0.0:7070` sets",
             "`server.grpc_addr`, `CRONOQ_POOLS__0__MAX=8` the first pool's `max`; the number",
-            "after the last adds a table. What is not a text is written as in TOML:",
+            "after the last adds a table. Values other than strings are written as in TOML:",
             "`CRONOQ_AUTH__TOKENS__0__POOLS='[\"mail\"]'`, or a whole list at once,",
             "`CRONOQ_POOLS='[{ name = \"mail\" }]'`. The command line wins over the environment,",
             "the environment over the file.",
@@ -272,10 +272,10 @@ def metrics() -> str:
             "",
             MARK,
             "",
-            "What `GET /metrics` tells, drawn from `server/src/cronoq_server/api/metrics.py`. A",
-            "standby tells `cronoq_info` and `cronoq_leader` alone. A leader whose store does not",
-            "answer tells of itself and the store, not of tasks, pools and resources. Counts begin",
-            "anew with each leadership. With shards, scrape the servers of each shard. The usual",
+            "`GET /metrics` serves these, from `server/src/cronoq_server/api/metrics.py`. A",
+            "standby reports only on its own process. A leader whose store does not",
+            "answer omits the metrics of tasks, pools and resources. Counters",
+            "reset with each new leader. With shards, scrape the servers of each shard. The usual",
             "`process_*` and `python_*` families come with them.",
             "",
             "| name | kind | labels | meaning |",
@@ -304,7 +304,7 @@ def command_line() -> str:
         MARK,
         "",
         "Comes with the `cli` extra of the Python SDK: see [Installation](../install.md).",
-        "`--json`, `--endpoint`, `--token`, `--profile` and `--deadline` may stand anywhere.",
+        "`--json`, `--endpoint`, `--token`, `--profile` and `--deadline` may appear anywhere.",
         "",
         "| exit code | meaning |",
         "| --- | --- |",

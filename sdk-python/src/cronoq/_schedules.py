@@ -1,7 +1,7 @@
 """Syncs the schedules that a program declares to the server.
 
-A schedule is saved only if it is missing or has changed, so that restarting the program does not
-reset its catch-up state. An operator's pause is preserved.
+A schedule is saved only if it is missing or has changed, because older servers reset its catch-up
+state on every save. An operator's pause is preserved.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""What the configuration means: the settings of engine, driver, replica and store.
+"""Translates the configuration into the settings of engine, driver, replica and store.
 
-The configuration speaks seconds and names of TOML keys; everything below speaks nanoseconds and
-words of its own. Only here do they meet.
+This is the only place where TOML keys and seconds become internal names and nanoseconds.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def nanoseconds(seconds: float) -> Duration:
 
 
 def webhooks(config: Config) -> list[Webhook]:
-    """Who is told how many slots pools want."""
+    """The webhooks that receive the pools' desired slots."""
     return [
         Webhook(pool.name, pool.scaler.webhook, os.environ.get(pool.scaler.token_env or "", ""))
         for pool in config.pools
@@ -86,7 +85,7 @@ def shard_number(config: Config) -> int | None:
 
 
 def topology(config: Config) -> Topology:
-    """Who owns what; from the whole configuration, not from what concerns one shard."""
+    """The shard topology, from the full configuration and not the localized one."""
     shard = own_shard(config)
     if shard is None:
         pools = [pool.name for pool in config.pools]
@@ -122,12 +121,12 @@ def peer_settings(config: Config) -> PeerSettings:
 
 
 def told_of_leader(config: Config, epoch: int, address: Address) -> list[tuple[str, str]]:
-    """What whoever probes the leader of a shard hears of it; nothing where there are no shards.
+    """The metadata of a shard leader's health check responses; empty without shards.
 
     Args:
         config: The configuration.
         epoch: Of its leadership.
-        address: Where it serves gRPC; one that means every address is told as this host's name.
+        address: Where it serves gRPC; a wildcard address is replaced by this host's name.
     """
     if not config.shards:
         return []
@@ -147,7 +146,7 @@ def api_of(
 
     Args:
         config: The server's settings.
-        leader: The driver of this moment; raises `Refused` when this process does not lead.
+        leader: The current driver; raises `Refused` when this process does not lead.
         connect: Makes a channel to another shard's servers.
     """
     owners, pools = topology(config), [pool.name for pool in config.pools]
@@ -178,7 +177,7 @@ def postgres_settings(config: Config) -> PostgresSettings:
 
 
 def replica_settings(config: Config) -> ReplicaSettings:
-    """What a replica is told."""
+    """The replica's settings."""
     store = config.store
     return ReplicaSettings(
         driver=driver_settings(config),
@@ -193,7 +192,7 @@ def replica_settings(config: Config) -> ReplicaSettings:
 
 
 def term_settings(config: Config) -> TermSettings:
-    """How leadership is sought and kept over the configured store."""
+    """Leader election timing for the configured store."""
     store = config.store
     poll = nanoseconds(store.lock_poll_s)
     if store.kind == "sqlite":
@@ -210,7 +209,7 @@ def term_settings(config: Config) -> TermSettings:
 
 
 def engine_settings(config: Config, leadership: Leadership, store: Store) -> EngineSettings:
-    """What an engine is told at the start of a leadership."""
+    """The engine's settings for one leadership."""
     limits = config.limits
     return EngineSettings(
         pools=tuple(pool_settings(pool) for pool in config.pools),
@@ -283,7 +282,7 @@ def resource_settings(resource: ResourceConfig) -> ResourceSettings:
 
 
 def driver_settings(config: Config) -> DriverSettings:
-    """What a driver is told."""
+    """The driver's settings."""
     limits = config.limits
     return DriverSettings(
         commit_timeout=nanoseconds(config.store.commit_timeout_s),

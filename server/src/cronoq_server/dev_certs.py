@@ -1,6 +1,6 @@
-"""Certificates for trying TLS out: a CA of one's own, a server's certificate, a client's.
+"""Development certificates: a private CA, and a server and a client certificate.
 
-They are no certificates for production: the CA's key lies beside them.
+Not for production: the CA's key is stored next to them.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def write(folder: Path, name: str, certificate: x509.Certificate, key: object) -
     """Writes `name.pem` and `name-key.pem`; the key is for its owner to read only.
 
     Raises:
-        FileExistsError: One of them is there already.
+        FileExistsError: One of them already exists.
     """
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     pem = serialization.Encoding.PEM
@@ -126,12 +126,12 @@ def make(folder: Path, server_names: Sequence[str], client_name: str = CLIENT_NA
     """Makes a CA, a server's and a client's certificate, and returns the files.
 
     Args:
-        folder: Where; made if it is not there.
+        folder: Where; created if missing.
         server_names: Names of the server besides those of this machine.
         client_name: The DNS name in the client's certificate.
 
     Raises:
-        OSError: They can't be written there, or one of them is there already.
+        OSError: They can't be written there, or one of them already exists.
     """
     folder.mkdir(parents=True, exist_ok=True)
     wanted = [folder / f"{name}{part}.pem" for name in ("ca", "server", "client") for part in PARTS]

@@ -1,8 +1,7 @@
-"""What of a configuration that was read again holds from now on, and what waits for a restart.
+"""Configuration reload: which changes apply at once, and which need a restart.
 
-Credentials, certificates, outboxes, most limits and the figures of resources are taken live. For
-everything else the server goes on with what it was started with, and says so. A configuration with
-a mistake changes nothing at all.
+Credentials, certificates, outboxes, most limits and resource sizes apply at once. For the rest the
+server keeps its startup values, and logs that. An invalid configuration changes nothing.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ FIXED_LIMITS: Final = frozenset(
         "max_batch_mutations",
     }
 )
-"""Limits that ports and drivers are made with."""
+"""Limits that are fixed when listeners and drivers are created."""
 
 
 class Plan(NamedTuple):
-    """What becomes of a configuration that was read again.
+    """The outcome of a reload.
 
     Attributes:
-        config: What holds from now on.
+        config: The new effective configuration.
         taken: Paths that change now.
         waiting: Paths that change at a restart.
     """
@@ -97,7 +96,7 @@ def _is_live(path: str, now: Config, read: Config) -> bool:
 
 
 def _asks_clients_otherwise(now: Config, read: Config) -> bool:
-    """Whether TLS, or the wish for certificates of clients, is switched on or off: ports can't."""
+    """Whether TLS or client certificates were switched on or off, which needs a restart."""
     before, after = now.server.tls, read.server.tls
     return (before.cert is None, before.client_ca is None) != (
         after.cert is None,
@@ -106,6 +105,6 @@ def _asks_clients_otherwise(now: Config, read: Config) -> bool:
 
 
 def _same_kinds(before: tuple[ResourceConfig, ...], after: tuple[ResourceConfig, ...]) -> bool:
-    """Whether no resource has become one of another kind: what is out of it could not be kept."""
+    """Whether every resource kept its kind; current usage cannot be converted to another."""
     kinds = {one.name: (one.kind, one.per_value) for one in before}
     return all(kinds.get(one.name) in (None, (one.kind, one.per_value)) for one in after)

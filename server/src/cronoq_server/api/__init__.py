@@ -1,1 +1,1 @@
-"""The server's edge: what callers and workers say becomes events, and effects become answers."""
+"""The API layer: turns requests into engine events, and effects into responses."""

@@ -1,4 +1,4 @@
-"""Who makes the current call, until when, and which shards its answer lacks.
+"""Per-call context: the caller, its deadline, and the shards missing from the response.
 
 A transport sets the context before the call runs. It holds the caller's credential, so it is never
 printed.

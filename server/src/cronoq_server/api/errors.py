@@ -1,7 +1,7 @@
-"""How a refusal looks outside: THE table from reason to gRPC and HTTP status.
+"""Maps error reasons to gRPC and HTTP statuses.
 
-Every reason has exactly one row; a test holds the table complete. Transports build their errors
-from here and know no status of their own.
+Every reason has exactly one row; a test checks this. Transports build their errors from here and
+know no status of their own.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ STATUSES: dict[ErrorReason, StatusPair] = {
 }
 
 DEFECT = Refusal(ErrorReason.INTERNAL, "the server failed; its log has the cause")
-"""What a caller is told of a defect: nothing that it could act on."""
+"""The refusal for an internal error; it reveals no details."""
 
 FOREIGN_KEY_IN_USE = _DENIED
 """A submit whose key belongs to a task in a pool that its caller may not use."""
@@ -104,7 +104,7 @@ def status_of(refusal: Refusal, *, submitting: bool = False) -> StatusPair:
 
     Args:
         refusal: What was refused.
-        submitting: Whether a submission was: a key in use is foreign then.
+        submitting: Whether the call is a submit, for which `key_in_use` is a permission error.
     """
     if submitting and refusal.reason is ErrorReason.KEY_IN_USE:
         return FOREIGN_KEY_IN_USE

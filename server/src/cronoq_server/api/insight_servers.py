@@ -52,7 +52,7 @@ class Servers:
         """Reports nothing before `run`.
 
         Args:
-            port: Tells it from other servers of this host.
+            port: Distinguishes it from other servers of this host.
             version: Of this server.
             config: What it runs with.
             blocker: Why it could not take over now, if so.

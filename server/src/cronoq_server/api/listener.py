@@ -1,4 +1,4 @@
-"""Where the server listens, and how it behaves there as leader and as standby.
+"""The gRPC listener, and its behaviour as leader and as standby.
 
 Rules a change must keep:
 
@@ -41,7 +41,7 @@ STEP_DOWN_GRACE_S = 0.5
 STANDBY_GRACE_MS = 100
 SERVICES = ("cronoq.v1.Tasks", "cronoq.v1.Workers", "cronoq.v1.Admin")
 TESTING = "cronoq.v1.Testing"
-"""Offered on top where time is moved by hand."""
+"""The extra service of a server with a test clock."""
 
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
@@ -68,7 +68,7 @@ class AddressInUse(Exception):
 
 
 def claim(address: Address) -> Address:
-    """Makes sure that nobody listens at an address, and turns port 0 into a free port.
+    """Checks that nobody listens at an address, and turns port 0 into a free port.
 
     Raises:
         AddressInUse: Somebody does, or it is not this machine's.
@@ -92,10 +92,10 @@ def claim(address: Address) -> Address:
 
 
 def hold(address: Address) -> list[socket.socket]:
-    """Keeps an address for those who share it: nobody is given its port by chance meanwhile.
+    """Reserves an address with SO_REUSEPORT, so that its port is not assigned to anything else.
 
     Raises:
-        AddressInUse: Somebody who does not share it was faster.
+        AddressInUse: Another socket bound it first.
     """
     held: list[socket.socket] = []
     try:
@@ -133,13 +133,13 @@ class Listener:
         certificates: Certificates | None = None,
         services: Sequence[str] = SERVICES,
     ) -> None:
-        """Prepares to listen, and holds the port; `close` lets go of it.
+        """Prepares to listen, and holds the port; `close` releases it.
 
         Args:
             address: As `claim` gave it.
             limits: Message sizes and keepalive.
             handlers: Makes the handlers of a leader.
-            certificates: What it shows of itself; None = connections are not encrypted.
+            certificates: The server's TLS certificates; None = connections are not encrypted.
             services: Names of the services that the handlers offer.
         """
         self._certificates = certificates
@@ -156,7 +156,7 @@ class Listener:
         """Serves as leader from now on.
 
         Args:
-            told: Metadata of answers to health checks, for everybody who can connect.
+            told: Metadata of answers to health checks, foreverybody who can connect.
         """
         self._told = tuple(told)
         await self._switch(leading=True)
@@ -246,7 +246,7 @@ class Listener:
 
 
 class Checks(health.aio.HealthServicer):  # type: ignore[misc]  # it has no types
-    """Answers health checks, and tells in metadata who has answered."""
+    """Answers health checks, with metadata that identifies this server."""
 
     def __init__(self, told: tuple[tuple[str, str], ...]) -> None:
         super().__init__()

@@ -1,12 +1,12 @@
-"""What Prometheus is told: one reading of the leader per scrape, in the exposition format.
+"""Prometheus metrics, from one engine snapshot per scrape.
 
 Rules a change must keep:
 
 1. A scrape asks the engine once, whatever number of families it fills; scrapes within a second
-   share one reading, so that nobody can make work by asking often.
+   share one reading, so that frequent scrapes add no load.
 2. Labels are names that the configuration gives, never what callers choose: no keys or tags.
    Tenants and values of `per_value` resources appear only if `Metrics.top` asks for the busiest.
-3. Counts begin anew with each leadership, as Prometheus expects of a restarted process.
+3. Counters reset with each leadership, as Prometheus expects of a restarted process.
 4. A leader whose store does not answer says so: what only the engine knows is left out then, and
    nobody waits for it longer than a scrape may take.
 
@@ -53,7 +53,7 @@ from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.refusals import Refused
 
 TOKEN: Final = 10**9
-"""Parts that the engine counts a token of a bucket in."""
+"""The engine's units per token of a bucket."""
 
 SHARED_FOR: Final = SECOND
 """Scrapes that come within this time of a reading get the same one."""

@@ -1,7 +1,7 @@
-"""What tests in any language may do to the clock of a server that was started for them.
+"""The `Testing` service, which controls the clock of a test server.
 
-Time moves alarm by alarm, and at each the server does all that is due before it moves on. Workers
-are other processes: what they do about it is not waited for.
+Time moves from timer to timer, and at each the server does all that is due before it moves on.
+Workers are other processes: their reactions are not waited for.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.manual_clock import ManualClock, settle
 
 ROUNDS = 2
-"""Questions after which everything that was due, and what it led to, has been done."""
+"""Engine round trips after which all due work, and its consequences, is done."""
 
 
 class ClockService:
@@ -32,7 +32,7 @@ class ClockService:
 
         Args:
             clock: The one that the server goes by.
-            leader: The driver of this moment; raises `Refused` when this process does not lead.
+            leader: The current driver; raises `Refused` when this process does not lead.
         """
         self._clock = clock
         self._leader = leader

@@ -1,7 +1,7 @@
-"""How both listeners show their certificate, and how it is exchanged while connections stay.
+"""TLS certificates of both listeners, reloaded without dropping connections.
 
 A connection keeps what it was made with; each new one gets what is current. The files are polled
-and loaded all or none, so that a certificate never meets another one's key.
+and loaded all or none, so that a certificate is never paired with the wrong key.
 """
 
 from __future__ import annotations

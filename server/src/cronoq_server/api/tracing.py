@@ -1,9 +1,9 @@
-"""Which part of a task's life the server adds to its submitter's trace.
+"""The server's OpenTelemetry spans.
 
 A task that was submitted within a trace gets three spans there: `cronoq.submit` from the call to
 its answer, within it `cronoq.commit` while its batch was on the way to the store, and
 `cronoq.queue_wait` from ready to handed to a worker, once for each attempt. The attempt itself is
-the worker's to record. Tasks without a trace, and traces that are not sampled, cost one look.
+the worker's to record. Tasks without a trace, and traces that are not sampled, cost one check.
 
 Span attributes are ids and names of the configuration: no payload, key, tag or tenant.
 """
@@ -62,7 +62,7 @@ class Tracing:
         Args:
             driver: Whose batch holds them: it was the last one to be confirmed.
             specs: The tasks.
-            admitted: What became of them.
+            admitted: The outcome of them.
             began: When the call arrived.
         """
         traced = [(at, spec) for at, spec in enumerate(specs) if spec.trace_context]

@@ -1,4 +1,4 @@
-"""One worker's stream: who speaks first, what is read, what is written, and how it ends.
+"""Serves one worker's stream: registration, reading, writing and closing.
 
 Rules a change must keep:
 
@@ -50,7 +50,7 @@ from cronoq_server.runtime.sessions import Outbound, Session, ShutdownNotice, le
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 REGISTER_TIMEOUT_S = 10.0
-"""How long a stream may be open before it says who it is."""
+"""How long a stream may stay open without sending `Register`."""
 
 BREAK_NOTICE_S = 0.05
 """A stream that breaks reads like a half-close at first; the call is cancelled just after."""
@@ -77,7 +77,7 @@ class WorkApi:
         """Serves one stream to its end.
 
         Raises:
-            Refused: The worker was not let in, or broke the protocol.
+            Refused: The worker was refused, or broke the protocol.
         """
         with self._engine.limiter.stream():
             await context.send_initial_metadata(PROTOCOL_METADATA)
@@ -169,7 +169,7 @@ class WorkerStream:
         """Reads and writes until either side is done.
 
         Raises:
-            Refused: The worker was not let in, or broke the protocol.
+            Refused: The worker was refused, or broke the protocol.
         """
         session = self._session
         clean = not self._registration.batches

@@ -1,18 +1,18 @@
-"""The engine: a pure state machine that decides everything, and does nothing itself.
+"""The engine: a pure state machine that makes every decision and performs no IO.
 
-House rules, for every module in this package:
+Rules forevery module in this package:
 
 1. `Engine.step` never raises for bad input: a refusal is a value with an `ErrorReason`. It raises
    only on a broken invariant, and then its leader stops.
 2. Events in, mutations and effects out. Time passes only through `now`; `mono` never goes back.
-   Chance comes only from the injected `Chance`, in whole numbers.
+   Randomness comes only from the injected `Chance`, as integers.
 3. All state sits in `state`; every change of a status passes `UnitOfWork.transition` and with it
    the table in `lifecycle`.
 4. Order is total: ties break by instant, then id. No iteration over a set, no `hash()`, no `id()`,
    no float as an instant. The same seed, events and instants give the same step, byte for byte.
 5. Reads are events too: their answers are effects, so that no reader sees what a crash could undo.
 6. What has a limit has a named constant.
-7. No input or output, no await, no clock, no logging: the runtime logs from mutations and effects.
+7. No IO, no await, no clock, no logging: the runtime logs from mutations and effects.
 """
 
 from cronoq_server.engine.cron import Calendar, CatchUp, Fold, Gap

@@ -1,8 +1,8 @@
-"""Handlers that were told to stop and may still run: each keeps its slot and its permits.
+"""Aborted handlers that may still be running: each keeps its slot and its permits.
 
 Both are released when the worker reports on the lease, stops naming it in heartbeats, or closes its
 session. Permits are also released after a lease TTL without a heartbeat, so that a dead worker
-cannot hold them for ever.
+cannot hold them forever.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Who gets in: submits of one, of a batch, of many, and the callers that wait for room.
+"""Admission of submitted tasks, and parking of calls while a queue is full.
 
-What is admitted is never refused later: retries, redrives, schedule occurrences and recovered
-tasks don't pass here. Ids are taken only after everything about a call was validated.
+An admitted task is never refused later: retries, redrives, schedule occurrences and recovered tasks
+bypass this module. Ids are allocated only after the whole call is validated.
 
-Parked callers wait in order of arrival per pool; each is validated anew when there is room.
+Parked calls wait in FIFO order per pool, and are validated again when there is capacity.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.validation import PlannedTask, resources_refusal, validate_batch
 
 PARKED_GONE_MIN: Final = 64
-"""So many callers may give up without a pool's line of callers being swept."""
+"""Abandoned calls tolerated in a pool's queue of parked calls before it is compacted."""
 
 _SUBMITTED = int(Total.SUBMITTED)
 
@@ -59,7 +59,7 @@ def submit(unit: UnitOfWork, event: Submit) -> None:
 
 
 def _submit_many(unit: UnitOfWork, event: Submit) -> None:
-    """Each task on its own: what can't get in comes back with its refusal."""
+    """Admits each task independently; refusals are returned per task."""
     ids: list[int] = []
     duplicates: list[int] = []
     refusals: list[tuple[int, Refusal]] = []
@@ -95,7 +95,7 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
 def _is_simple(
     state: State, spec: TaskSpec, found: Found, valid_resources: tuple[tuple[str, int], ...] = ()
 ) -> bool:
-    """The common case, decided quickly: a valid new task that concerns no other, and has room."""
+    """The fast path's test: a valid new task that involves no other task and fits the queue."""
     key = spec.key
     pool = state.pools.get(spec.pool)
     return (
@@ -159,7 +159,7 @@ def _enter(
 
 
 def _park(unit: UnitOfWork, event: Submit, pool: Pool) -> None:
-    """The caller waits, in order of arrival, until there is room or its time is over."""
+    """Queues a call until there is capacity or its deadline passes."""
     state = unit.state
     if event.until <= unit.now.mono:
         unit.reply(event.call, queue_full(pool))
@@ -248,9 +248,9 @@ def derive_instants(task: Task) -> None:
 
 
 def drop_past(task: Task, wall: int) -> None:
-    """Takes from a task that was put back at `wall` the instants that were past then.
+    """Clears the instants that had already passed when a task was redriven at `wall`.
 
-    One that has had an attempt keeps none: only a first attempt has a start to keep.
+    A task that has had an attempt loses all of them: they apply only to a first attempt.
     """
     if task.attempt or (task.due_at is not None and task.due_at <= wall):
         task.due_at = task.miss_at = None
@@ -259,7 +259,7 @@ def drop_past(task: Task, wall: int) -> None:
 
 
 def arm_instants(state: State, task: Task) -> None:
-    """Arms what ends a task that does not start in time."""
+    """Arms the timers for a task's expiry and missed start."""
     if task.expires_at is not None:
         state.wall_timers.arm(task.expires_at, TimerKind.EXPIRES, task)
     if task.miss_at is not None:
@@ -316,7 +316,7 @@ def _tie(unit: UnitOfWork, task: Task, planned: PlannedTask, created: dict[int, 
 
 
 def arrived(unit: UnitOfWork, parent: Task) -> None:
-    """A key that others awaited is there: their edges lead to its task from now on."""
+    """Points the edges that awaited a key at the task that now has it."""
     state = unit.state
     waiting = state.awaited.pop(parent.spec.key, None)
     if waiting is None:

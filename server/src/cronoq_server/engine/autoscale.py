@@ -1,4 +1,4 @@
-"""How many slots a pool wants: a pure signal from its load, sampled at an interval.
+"""The autoscaling signal: a pool's desired slots, computed from periodic load samples.
 
 Demand is the largest of three: what arrives (rate x service time / target utilization), what has
 piled up (backlog x service time / drain time), and what is reserved (fixed starts that will be
@@ -32,7 +32,7 @@ DEMANDS_MAX = 2000
 """Combinations of resources that one sample looks at; further ones count as unlimited."""
 
 _RATE_WINDOW: Duration = 10 * SECOND
-"""The arrival rate forgets with this time constant."""
+"""Time constant of the arrival rate's moving average."""
 
 
 class Autoscaler:
@@ -82,7 +82,7 @@ class Autoscaler:
         now: Instant,
         demands: Iterable[Demand] = (),
     ) -> bool:
-        """Looks at the load; returns whether `desired` has changed.
+        """Samples the load; returns whether `desired` has changed.
 
         Args:
             arrived: Tasks that have arrived so far, ever.
@@ -130,7 +130,7 @@ class Autoscaler:
         return slots if self._max is None else min(slots, self._max)
 
     def _remember(self, wanted: int, now: Instant) -> None:
-        """Keeps the highest wants of the window, falling from the oldest on."""
+        """Maintains the sliding-window maximum of demand, as a descending queue."""
         window = self._window
         while window and window[-1][1] <= wanted:
             window.pop()

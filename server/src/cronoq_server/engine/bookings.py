@@ -1,8 +1,8 @@
-"""Which stretches of time are booked for fixed starts, and how many overlap.
+"""The calendar of fixed-start reservations: how many overlap at any time.
 
-A step function of time: `_times[i]` begins a stretch in which `_counts[i]` bookings overlap. Adding
-and removing touch the stretches between the two ends; looking for the highest count likewise.
-Neighbours with equal counts are merged, so that what is removed leaves nothing behind.
+A step function of time: `_times[i]` begins an interval in which `_counts[i]` bookings overlap.
+Adding and removing touch the intervals between the two ends; looking for the highest count
+likewise. Neighbours with equal counts are merged, so that what is removed leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from cronoq_server.engine.model import Instant
 
 
 class Bookings:
-    """The bookings of one pool, by wall time. A stretch includes its start, not its end."""
+    """The bookings of one pool, by wall time. An interval includes its start, not its end."""
 
     __slots__ = ("_counts", "_times", "total")
 
@@ -28,12 +28,12 @@ class Bookings:
         return max(self._counts[first : bisect_left(self._times, end)], default=0)
 
     def add(self, start: Instant, end: Instant) -> None:
-        """Books a stretch."""
+        """Books an interval."""
         self.total += 1
         self._change(start, end, 1)
 
     def remove(self, start: Instant, end: Instant) -> None:
-        """Gives back a stretch that was booked with the same ends."""
+        """Releases an interval that was booked with the same ends."""
         self.total -= 1
         self._change(start, end, -1)
 
@@ -49,7 +49,7 @@ class Bookings:
         self._merge(first)
 
     def _cut(self, at: Instant) -> int:
-        """Makes a stretch begin at this instant; returns its place."""
+        """Splits the timeline at this instant; returns the index of the new interval."""
         place = bisect_left(self._times, at)
         if place == len(self._times) or self._times[place] != at:
             before = self._counts[place - 1] if place else 0
@@ -58,7 +58,7 @@ class Bookings:
         return place
 
     def _merge(self, place: int) -> None:
-        """Drops a cut that no longer divides anything."""
+        """Removes a boundary between intervals with equal counts."""
         before = self._counts[place - 1] if place else 0
         if self._counts[place] == before:
             del self._times[place]

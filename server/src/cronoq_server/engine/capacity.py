@@ -1,9 +1,8 @@
-"""Changes of capacity at run time: pools paused, resources resized and shown, old ends let go.
+"""Runtime capacity changes: pausing pools, resizing resources, reloading and pruning.
 
-All are durable, but for what the configuration says. A resize holds until the configured size
-itself changes: recovery compares what the configuration said when the resize was made with what it
-says now, and a configuration that is read again does the same. The size of a single value holds
-until it is restored.
+Pauses and resizes are durable. A resize lasts until the configured size changes: recovery and
+reload compare the size configured at the time of the resize with the current one. The size of a
+single value lasts until it is restored.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ def set_pool_paused(unit: UnitOfWork, event: SetPoolPaused) -> None:
 
 
 def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
-    """Gives a resource, or one value of it, another size; permits that are out stay out."""
+    """Resizes a resource or one of its values; permits already held are not revoked."""
     state = unit.state
     rules = _rules_of(state, event.name)
     if rules is None or rules.name in state.orphans:
@@ -102,10 +101,10 @@ def _restore_size(unit: UnitOfWork, name: str, rules: ResourceRules) -> None:
 
 
 def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
-    """Takes over limits and resources that were configured anew.
+    """Applies reloaded limits and resources.
 
-    A resource that is gone serves the tasks that have it, and no new ones. One that is there under
-    another kind than before stays as it was until the next leadership.
+    A removed resource keeps serving existing tasks, but no new ones. A resource whose kind changed
+    stays as it was until the next leadership.
     """
     state, settings = unit.state, unit.state.settings
     state.settings = msgspec.structs.replace(
@@ -137,7 +136,7 @@ def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
 
 
 def _end_resize(unit: UnitOfWork, resized: ResourceResized) -> None:
-    """The configured size has changed: the resize does not come back with the old one."""
+    """Ends a resize permanently, so that reverting the configuration does not revive it."""
     unit.others.append(msgspec.structs.replace(resized, configured=ENDED))
 
 
@@ -153,10 +152,9 @@ def _resize(unit: UnitOfWork, name: str, size: tuple[int, int, int], *, is_bucke
 
 
 def prune(unit: UnitOfWork, event: Prune) -> None:
-    """Has the store let go of old ends; the engine has forgotten them long before.
+    """Asks the store to delete old finished tasks, which the engine evicted long before.
 
-    All but those that it could not forget since a live task depends on them: a later leader has
-    to find them as well.
+    Parents of live tasks are kept, because a later leader needs them.
     """
     state = unit.state
     # `spared` lacks an old parent whose retention began anew when an earlier child ended.
@@ -168,7 +166,7 @@ def prune(unit: UnitOfWork, event: Prune) -> None:
 
 
 def _wrong_figure(rules: ResourceRules, event: ResizeResource) -> str | None:
-    """What of a resize does not go with the kind of resource."""
+    """Finds a field of a resize that does not apply to the resource's kind."""
     if rules.permits is None and event.permits is not None:
         return f"permits: {event.name!r} is a token bucket, it has rate and burst"
     if rules.permits is not None and (event.rate is not None or event.burst is not None):
@@ -186,7 +184,7 @@ def _configured(state: State, name: str) -> tuple[int, int, int]:
 
 
 def sample_pools(unit: UnitOfWork) -> None:
-    """Looks at the load of every pool whose sample is due; tells what it wants, if that changed."""
+    """Samples each pool that is due, and emits its desired slots if they changed."""
     now = unit.now
     for name, pool in unit.state.pools.items():
         autoscaler = pool.autoscaler
@@ -261,7 +259,7 @@ def _tokens(state: State, account: Resource) -> int:
 
 
 def restore_capacity(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:
-    """Takes over what was paused and resized, as far as the configuration still fits."""
+    """Restores the pauses and resizes that still match the configuration."""
     state = unit.state
     for chunk in chunks:
         for name in chunk.paused_pools:

@@ -1,10 +1,10 @@
-"""When a recurring schedule is due: from a cron expression and a zone to instants.
+"""Computes a schedule's due instants from its cron expression and time zone.
 
 Rules a change must keep:
 
 1. Pure: a `Calendar` is a value, the time is always an argument. Zone data is read in `parse`.
 2. The instants of a calendar rise strictly, whatever its zone's clocks do.
-3. Asking costs no more after a long absence than after a short one: the work may grow with the
+3. Long downtime stays cheap: the work may grow with the
    months gone by, never with the occurrences in them.
 4. Every range of instants includes both ends.
 
@@ -35,7 +35,7 @@ _NEAREST_LOOK = 3600
 
 
 class Gap(IntEnum):
-    """What becomes of wall times that a clock change skips."""
+    """What happens to wall times that a clock change skips."""
 
     RUN_AFTER = 1
     """They are due once, at the first instant after the change."""
@@ -44,7 +44,7 @@ class Gap(IntEnum):
 
 
 class Fold(IntEnum):
-    """Which readings of a wall time count that occurs twice."""
+    """Which pass of a repeated wall time counts."""
 
     FIRST = 1
     LAST = 2
@@ -52,7 +52,7 @@ class Fold(IntEnum):
 
 
 class CatchUp(IntEnum):
-    """What becomes of occurrences that could not be created in time."""
+    """What happens to occurrences that could not be created in time."""
 
     LATEST = 1
     """The latest is created."""
@@ -69,9 +69,9 @@ class Calendar:
     Attributes:
         expression: As it was given.
         pattern: The wall times it matches.
-        zone: Where the wall is.
-        gap: What becomes of wall times that do not exist.
-        fold: What becomes of wall times that exist twice.
+        zone: The time zone.
+        gap: What happens to wall times that do not exist.
+        fold: What happens to wall times that exist twice.
     """
 
     expression: str
@@ -106,8 +106,8 @@ class Calendar:
     def latest(self, start: Instant, end: Instant, limit: int) -> list[Instant]:
         """Return the due instants from `start` to `end`, the last `limit` of them, in order.
 
-        Looks back from `end`, twice as far each time, until enough are in sight; then narrows the
-        view by halves until it holds no more than twice as many.
+        Doubles the look-back from `end` until it holds enough, then bisects until it holds at most
+        twice as many.
         """
         if limit < 1 or start > end:
             return []
@@ -126,7 +126,7 @@ class Calendar:
     def count(self, start: Instant, end: Instant) -> int:
         """Return how many due instants there are from `start` to `end`, exactly.
 
-        Counted by arithmetic, one stretch between two clock changes at a time.
+        Counted by arithmetic, one interval between two clock changes at a time.
         """
         first, stop = -(-start // SECOND), end // SECOND + 1
         if first >= stop:
@@ -146,9 +146,9 @@ class Calendar:
     def _first_from(self, second: int) -> int | None:
         """The first due Unix second that is not before `second`.
 
-        Each round looks at the stretch of constant offset around `second`: it finds the answer in
-        it, or goes on at the clock change that ends it, or, when there is neither, right before
-        the next matching wall time. In what is jumped over, no wall time matches.
+        Each round looks at the interval of constant offset around `second`: it finds the answer in
+        it, or goes on at the clock change that ends it, or, when there is neither, right before the
+        next matching wall time. In what is jumped over, no wall time matches.
         """
         while second * SECOND <= LAST_INSTANT:
             change, following = self._changes_around(second)
@@ -207,7 +207,7 @@ class Calendar:
         return wall is not None and wall < change.at + change.after
 
     def _adds_instant(self, change: Change) -> bool:
-        """Whether they are, and the wall time at that instant does not match in its own right."""
+        """Whether a gap adds an occurrence at an instant that does not already match."""
         wall = change.at + change.after
         return self._runs_after(change) and self.pattern.count(wall, wall + 1) == 0
 
@@ -220,8 +220,8 @@ def parse(
     Args:
         expression: Five fields, six with leading seconds, or a form like `@hourly`.
         zone: An IANA name; empty = UTC.
-        gap: What becomes of wall times that do not exist.
-        fold: What becomes of wall times that exist twice.
+        gap: What happens to wall times that do not exist.
+        fold: What happens to wall times that exist twice.
 
     Returns:
         The calendar; or a refusal: `cron_invalid`, `cron_never_fires` or `zone_unknown`. An
@@ -246,7 +246,7 @@ class Due:
         late: Instants to create that are too late to be in time, in order.
         on_time: Instants to create in time, in order; all after the late ones.
         skipped: How many occurrences are passed over, exactly.
-        processed: The instant up to which all is done with this; the next decision's base.
+        processed: The new watermark, from which the next decision starts.
         next_at: The next due instant, None = never. Not after now if `on_time` was cut.
     """
 
@@ -273,7 +273,7 @@ def decide_due(
         processed: Wall instant up to which occurrences are dealt with.
         now: Wall instant; before `processed`, nothing is due.
         tolerance: How long after its instant an occurrence is still in time, nanoseconds.
-        catch_up: What becomes of those that are not.
+        catch_up: What happens to those that are not.
         most: Most late ones under `ALL`, and most in-time ones of one decision; at least 1.
         window: How old late ones may be under `ALL`, nanoseconds.
     """
@@ -297,7 +297,7 @@ def occurrence_key(base: str, instant: Instant) -> str:
 
 
 def trigger_key(base: str, now: Instant) -> str:
-    """Return the key of a start by hand: `base@2026-03-29T01:00:00.000000001Z`.
+    """Return the key of a manual trigger: `base@2026-03-29T01:00:00.000000001Z`.
 
     It always has nine digits of a second, so it is never the key of an occurrence.
     """

@@ -1,4 +1,4 @@
-"""What a cron expression says: which wall-clock times it matches, in no zone at all.
+"""Parses cron expressions and matches wall-clock times, independent of time zones.
 
 Rules a change must keep:
 
@@ -8,7 +8,7 @@ Rules a change must keep:
    nowhere else and is never given a zone or a date. Lists, steps and the search are ours:
    croniter's search forgets a day of month beside an `n`th weekday, reads `5-5` as "every", and
    its steps go wrong in ranges that wrap.
-3. No search is without end: what can never match is refused, and what can match does so within
+3. Every search terminates: what can never match is refused, and what can match does so within
    40 years (29 February on a given weekday, across 2100).
 
 The dialect is written down in docs/schedules.md, rules SC-01 to SC-13.
@@ -130,7 +130,7 @@ class Pattern:
         return None if next_day is None else next_day * DAY + self._first_time()
 
     def count(self, start: int, stop: int) -> int:
-        """Return how many wall seconds match from `start` up to, without, `stop`.
+        """Return how many wall seconds match from `start` up to but excluding `stop`.
 
         The cost grows with the months between them, not with the number of matches.
         """
@@ -147,7 +147,7 @@ class Pattern:
         return total
 
     def can_match(self) -> bool:
-        """Tell whether any date matches at all."""
+        """Return whether any date matches."""
         # Every month has each weekday four times, and in some year five times; so only a plain day
         # of month can be out of reach.
         if self.last_day or self.by_weekday:
@@ -194,7 +194,7 @@ class Pattern:
         return days & _days_upto(length)
 
     def _count_days(self, start: int, stop: int) -> int:
-        """How many days match from `start` up to, without, `stop`."""
+        """How many days match from `start` up to but excluding `stop`."""
         first, last = date.fromordinal(_EPOCH + start), date.fromordinal(_EPOCH + stop)
         total = 0
         for year in range(first.year, last.year + 1):

@@ -1,9 +1,8 @@
-"""How a task ends, and what its end means to others.
+"""Moves a task to a terminal status and propagates the result.
 
-`finish` is the way out for a live task: it leaves every index, tells those who wait, decides
-its children's fate, and stays behind as a slim entry. The cascade of skipped children runs over a
-list, not by recursion: chains may be as long as memory allows.
-Successes that concern no other task take a shorter way to the same end (`runs`).
+`finish` removes the task from every index, notifies waiters, resolves its children's edges, and
+keeps a compact record. Skips cascade iteratively, so chains can be arbitrarily long. Successes that
+affect no other task take an equivalent fast path (`runs`).
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _COMPLETED = Cause.COMPLETED
 
 
 def edge_holds(condition: int, parent_status: int) -> bool:
-    """Whether an edge is satisfied by a parent that ended so."""
+    """Whether a parent's terminal status satisfies an edge."""
     if condition == EdgeCondition.ON_COMPLETE:
         return True
     if condition == EdgeCondition.ON_FAILURE:
@@ -51,7 +50,7 @@ def finish(
         unit: The step.
         task: A task that holds no lease any more.
         cause: Why it ends; must lead to a terminal status.
-        message: For people.
+        message: Human-readable reason.
         output: What it returned, if it succeeded.
     """
     first = _end_one(unit, task, cause, message, output)
@@ -138,7 +137,7 @@ def _tell_waiters(unit: UnitOfWork, task: Task, output: OutputStored | None) -> 
 
 
 def _leave_parents(unit: UnitOfWork, task: Task) -> None:
-    """Takes an ended child off its parents' lists and lets them be forgotten."""
+    """Removes a finished child from its parents' lists, and unpins them."""
     state = unit.state
     if task.unmet:
         for edge in task.spec.dependencies:
@@ -178,7 +177,7 @@ def _judge_children(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
 def ahead_of(state: State, task: Task) -> int:
     """An earlier occurrence of the same schedule that still lives; 0 = none, or no chain.
 
-    One that was cancelled or missed in its place frees nobody behind it while others are ahead.
+    A queued occurrence that is cancelled or missed releases nothing while earlier ones are live.
     """
     if not task.schedule or len(task.spec.dependencies) != 1:
         return 0
@@ -187,7 +186,7 @@ def ahead_of(state: State, task: Task) -> int:
 
 
 def queue_behind(state: State, task: Task, ahead: int) -> None:
-    """Lets a chained occurrence wait for the end of another one than it was created behind."""
+    """Makes a chained occurrence wait for a different predecessor."""
     state.children.setdefault(ahead, []).append((task, EdgeCondition.ON_COMPLETE))
     parents = state.parents.get(task.id, ())
     if ahead not in parents:
@@ -195,7 +194,7 @@ def queue_behind(state: State, task: Task, ahead: int) -> None:
 
 
 def impossible(parent: int, condition: int, status: int) -> str:
-    """Why a child is skipped, for people."""
+    """The message that explains why a child is skipped."""
     return (
         f"dependency on task {parent} ({EdgeCondition(condition).name.lower()}) can no longer "
         f"hold: it ended {Status(status).name.lower()}"
@@ -203,5 +202,5 @@ def impossible(parent: int, condition: int, status: int) -> str:
 
 
 def refuse_unknown(unit: UnitOfWork, call: int, target: int | str) -> None:
-    """Refuses a call about a task that there is not, or that the caller may not know of."""
+    """Refuses a call about a task that does not exist or is not visible to the caller."""
     unit.refuse(call, ErrorReason.TASK_UNKNOWN, no_task_with(target))

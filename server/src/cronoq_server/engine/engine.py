@@ -1,8 +1,8 @@
 """The step: events and an instant in, mutations and effects out.
 
-A step handles what is due by the clock, then its events in the order given, then expired leases
-and timeouts (so that whoever was heard in this step is not expired by it), then parked callers,
-and last it puts ready tasks in line and dispatches.
+A step handles what is due by the clock, then its events in the order given, then expired leases and
+timeouts (so that a heartbeat in this step prevents an expiry), then parked callers, and last it
+enqueues ready tasks and dispatches.
 
 The engine raises only on a broken invariant, and then its leader must stop. Everything a caller
 can do wrong is a refusal, as a value.
@@ -42,18 +42,18 @@ from cronoq_server.engine.timers import NEVER
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 LISTENING_GAP: int = SECOND
-"""A longer time between two steps is time in which the leader could not listen: no lease ages."""
+"""A longer gap between steps counts as a stall of the leader, during which leases do not age."""
 
 CLOCK_DRIFT_MAX: int = SECOND
-"""The wall clock drifting this far from the monotonic one makes deadlines be looked at anew.
+"""Drift between wall and monotonic clock at which deadlines are recomputed.
 
-In one leap or bit by bit; a deadline begins to press at least five seconds before, so that this is
-soon enough, and rare enough for what takes a look at every task.
+Urgency starts rising at least five seconds ahead, so this is early enough, and rare enough for an
+operation that visits every task.
 """
 
 
 class Step(msgspec.Struct, frozen=True):
-    """What one step wants done.
+    """The output of one step.
 
     Attributes:
         number: The step's number, rising by one.
@@ -76,7 +76,7 @@ class Engine:
 
         Args:
             settings: Its rules.
-            chance: Its only source of chance.
+            chance: Its only source of randomness.
         """
         self._state = State(settings, chance)
         self._number = 0
@@ -128,12 +128,12 @@ class Engine:
         self._restoration: recovery.Restoration | None = recovery.Restoration(self._state)
 
     def load(self, chunk: RecoveredChunk) -> None:
-        """Takes over one piece of what a store gave back; `restore` comes when all are there."""
+        """Loads one recovered chunk; call `restore` after the last."""
         assert self._restoration is not None, "it was restored"
         self._restoration.take(chunk)
 
     def restore(self, recovered: Iterable[RecoveredChunk], now: Now) -> Step:
-        """Takes over the pieces that are left, and decides where everything stands.
+        """Loads the remaining chunks and derives every task's status.
 
         Its step is committed before anything is served.
         """
@@ -156,7 +156,7 @@ class Engine:
             now: Not before the last step's `mono`.
 
         Raises:
-            InvariantError: The engine contradicts itself; its leader must stop.
+            InvariantError: An invariant is broken; its leader must stop.
         """
         state = self._state
         self._keep_time(now)

@@ -1,4 +1,4 @@
-"""What can happen to the engine: everything it learns arrives as one of these values.
+"""The engine's inputs.
 
 An event is either a caller's intent (`Submit`, `Cancel`, `Wait` …), which carries a `call`
 number that the answer will name, or a fact (`WorkerJoined`, `AttemptsReported`, `Released` …).
@@ -39,15 +39,15 @@ class SubmitMode(IntEnum):
     """How the tasks of one submit belong together."""
 
     ONE = 1
-    """A single task; parks when its pool is full and says `wait`."""
+    """A single task; parks if its pool is full and the overflow policy is `wait`."""
     BATCH = 2
     """All or none; parks likewise."""
     MANY = 3
-    """Each on its own; never parks."""
+    """Independent tasks; never parks."""
 
 
 class Submit(msgspec.Struct, frozen=True, gc=False):
-    """Tasks are handed in.
+    """Submits tasks.
 
     Attributes:
         call: Number of the call that waits for the answer.
@@ -56,8 +56,8 @@ class Submit(msgspec.Struct, frozen=True, gc=False):
         until: Mono instant up to which the call may be parked.
         scope: Pools the caller may use.
         found: Finished tasks that the store holds under these keys or dependency ids.
-        tenant: The tenant that the caller is bound to; a task of another one is in its way, as key
-            or as parent, but is never its own. None = bound to none.
+        tenant: The tenant that the caller is bound to; another tenant's task cannot serve as
+            duplicate or parent. None = bound to none.
     """
 
     call: int
@@ -70,7 +70,7 @@ class Submit(msgspec.Struct, frozen=True, gc=False):
 
 
 class Cancel(msgspec.Struct, frozen=True, gc=False):
-    """A task shall end now."""
+    """Cancels a task."""
 
     call: int
     target: TaskRef
@@ -105,7 +105,7 @@ class ListTasks(msgspec.Struct, frozen=True, gc=False):
 
 
 class Redrive(msgspec.Struct, frozen=True, gc=False):
-    """A task that ended without success shall run again, with a fresh budget.
+    """Requeues a task that ended without success, with a fresh attempt budget.
 
     `found` holds the whole stored task, payload included, and those of its parents that have ended.
     """
@@ -117,7 +117,7 @@ class Redrive(msgspec.Struct, frozen=True, gc=False):
 
 
 class Delete(msgspec.Struct, frozen=True, gc=False):
-    """A finished task shall be removed for good."""
+    """Deletes a finished task."""
 
     call: int
     target: TaskRef
@@ -126,7 +126,7 @@ class Delete(msgspec.Struct, frozen=True, gc=False):
 
 
 class Bulk(msgspec.Struct, frozen=True, gc=False):
-    """Something shall be done to every task that a filter lets through, one page at a time.
+    """Applies an action to one page of the tasks that match a filter.
 
     Attributes:
         call: Number of the call that waits for the answer.
@@ -137,8 +137,8 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         dry_run: Whether only to count.
         scope: Pools the caller may use.
         found: For `RETRY`: the page of finished tasks, whole, in id order.
-        found_next: The store's cursor behind them; 0 = there is nothing behind.
-        parents: Those of their parents that have ended, by the names that they are called by.
+        found_next: The store's cursor after them; 0 = no more.
+        parents: Those of their parents that have ended, by the id or key that refers to them.
     """
 
     call: int
@@ -154,9 +154,9 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
 
 
 class PutSchedule(msgspec.Struct, frozen=True):
-    """A schedule is put, new or in place of the one with its name.
+    """Creates or replaces a schedule.
 
-    `calendar` was parsed at the edge, where zone data may be read.
+    The API layer parses `calendar`, because that reads zone data.
     """
 
     call: int
@@ -175,7 +175,7 @@ class RemoveSchedule(msgspec.Struct, frozen=True, gc=False):
 
 
 class GetSchedule(msgspec.Struct, frozen=True, gc=False):
-    """How one schedule stands."""
+    """Reads the state of one schedule."""
 
     call: int
     name: str
@@ -190,7 +190,7 @@ class ListSchedules(msgspec.Struct, frozen=True, gc=False):
 
 
 class PauseSchedule(msgspec.Struct, frozen=True, gc=False):
-    """A schedule shall create nothing, or go on."""
+    """Pauses or resumes a schedule."""
 
     call: int
     name: str
@@ -207,7 +207,7 @@ class TriggerSchedule(msgspec.Struct, frozen=True, gc=False):
 
 
 class BackfillSchedule(msgspec.Struct, frozen=True, gc=False):
-    """The occurrences from `start` to `end` (wall, both included) shall be created."""
+    """Creates the occurrences from `start` to `end` (wall time, inclusive)."""
 
     call: int
     name: str
@@ -219,7 +219,7 @@ class BackfillSchedule(msgspec.Struct, frozen=True, gc=False):
 
 
 class SetPoolPaused(msgspec.Struct, frozen=True, gc=False):
-    """A pool shall dispatch nothing, or go on."""
+    """Pauses or resumes a pool."""
 
     call: int
     pool: str
@@ -227,7 +227,7 @@ class SetPoolPaused(msgspec.Struct, frozen=True, gc=False):
 
 
 class ResizeResource(msgspec.Struct, frozen=True, gc=False):
-    """A resource shall have another size; None leaves a figure as it is.
+    """Resizes a resource; None leaves a field unchanged.
 
     `rate` is in nano-tokens per second.
     """
@@ -250,13 +250,13 @@ class GetLoad(msgspec.Struct, frozen=True, gc=False):
 
 
 class ListResources(msgspec.Struct, frozen=True, gc=False):
-    """All resources and how much of them is out."""
+    """Lists all resources with their usage."""
 
     call: int
 
 
 class Wait(msgspec.Struct, frozen=True, gc=False):
-    """Tell the end of each of these tasks, once; then the call is over.
+    """Reports each task's result once; the call ends after the last.
 
     `until` is a mono instant, or None for no limit of the engine's own.
     """
@@ -269,7 +269,7 @@ class Wait(msgspec.Struct, frozen=True, gc=False):
 
 
 class Watch(msgspec.Struct, frozen=True, gc=False):
-    """Publish status events from now on; named tasks that have ended are told at once."""
+    """Publish status events from now on; named tasks that have ended are reported at once."""
 
     call: int
     ids: tuple[int, ...] = ()
@@ -278,7 +278,7 @@ class Watch(msgspec.Struct, frozen=True, gc=False):
 
 
 class Unwatch(msgspec.Struct, frozen=True, gc=False):
-    """One watch less; without any, nothing is published."""
+    """Ends one watch; no events are published while there is none."""
 
 
 class Forget(msgspec.Struct, frozen=True, gc=False):
@@ -338,7 +338,7 @@ class JournalUnreadable(msgspec.Struct, frozen=True, gc=False):
 
 
 class Resume(msgspec.Struct, frozen=True, gc=False):
-    """What a worker says of the session it had: its token and the leases without receipt."""
+    """A worker's previous session: its token, and the leases that have no receipt."""
 
     token: bytes
     leases: tuple[int, ...]
@@ -379,8 +379,8 @@ class WorkerJoined(msgspec.Struct, frozen=True):
 class WorkerLost(msgspec.Struct, frozen=True, gc=False):
     """A session's stream has ended.
 
-    `clean` is true when the worker closed it in order, or when it can't be resumed: its leases
-    fail at once. Otherwise they stay out for a full TTL.
+    `clean` is true when the worker closed it gracefully, or when it can't be resumed: its leases
+    fail at once. Otherwise they stay valid for a full TTL.
     """
 
     session: int
@@ -409,14 +409,14 @@ class Failed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Nacked(msgspec.Struct, frozen=True, gc=False):
-    """An attempt given back unrun."""
+    """An attempt that was returned without being run."""
 
     lease: int
     reason: str
 
 
 class CancelledByWorker(msgspec.Struct, frozen=True, gc=False):
-    """A handler ended as cancelled: by itself, or since it was told to."""
+    """A handler ended as cancelled, on its own or after an abort."""
 
     lease: int
 
@@ -478,10 +478,10 @@ class AttemptsReported(msgspec.Struct, frozen=True, gc=False):
 
 
 class HeartbeatsRead(msgspec.Struct, frozen=True, gc=False):
-    """A sign of life.
+    """Heartbeats from a worker.
 
     Attributes:
-        session: Whose.
+        session: The sender.
         leases: Every lease that runs there (v4), or those that beat (v3).
         progress: (lease, progress) pairs.
         number: The beat's number (v4), 0 for v3.
@@ -503,7 +503,7 @@ class SlotsSet(msgspec.Struct, frozen=True, gc=False):
 
 
 class Released(msgspec.Struct, frozen=True, gc=False):
-    """Effects of all steps up to this number are out: their leases' clocks start now."""
+    """The effects of all steps up to this number were delivered: their leases' TTLs start now."""
 
     step: int
 
@@ -516,7 +516,7 @@ class Unsent(msgspec.Struct, frozen=True, gc=False):
 
 
 class Prune(msgspec.Struct, frozen=True, gc=False):
-    """The store may let go of some tasks that ended before this wall instant."""
+    """The store may delete some tasks that ended before this wall instant."""
 
     call: int
     before: Instant
@@ -528,11 +528,11 @@ class ClockSet(msgspec.Struct, frozen=True, gc=False):
 
 
 class DispatchStopped(msgspec.Struct, frozen=True, gc=False):
-    """The server shuts down: no attempt starts any more, and schedules stand still."""
+    """The server is shutting down: no attempts start and no schedules fire."""
 
 
 class DispatchRested(msgspec.Struct, frozen=True, gc=False):
-    """Whether dispatch rests because the store is late."""
+    """Suspends or resumes dispatch because the store is slow."""
 
     resting: bool
 

@@ -86,13 +86,13 @@ class IdSource:
         return task_id
 
     def take_many(self, count: int) -> list[int]:
-        """The next ids; the caller has seen that so many are `left`."""
+        """The next ids; the caller has checked that so many are `left`."""
         assert count <= self.left(), count
         self._next += count
         return list(range(self._next - count, self._next))
 
     def pass_over(self, task_id: int) -> None:
-        """Takes no id up to this one, which was drawn before."""
+        """Skips all ids up to this one, which is already in use."""
         self._next = max(self._next, task_id + 1)
 
     def left(self) -> int:

@@ -1,9 +1,8 @@
-"""The order of live tasks by id, for listings: appended to, never inserted into.
+"""Indexes of live tasks in id order, for listings.
 
-Ids rise, so lists in order of admission are in order of id. They are blocks of a bounded length:
-what has ended stays in its block as a dead entry until half of the block is dead, and then that
-block alone is rebuilt, so that no single end costs more than a block. Only a redrive or a recovery
-brings an id back that is lower than the last: it is put in its place within its block.
+Ids increase, so admission only appends. Ids are kept in blocks of bounded length. A finished task
+stays as a tombstone until half its block is dead; then only that block is rebuilt, which bounds the
+cost of a removal. Only redrive and recovery insert an id below the last one.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ _BLOCK_MAX = 4096
 
 
 class IdIndex:
-    """Ids in rising order, with dead ones among them."""
+    """Ids in ascending order, with dead ones among them."""
 
     __slots__ = ("_block_max", "_blocks", "_dead", "_firsts", "_live", "_living")
 
     def __init__(self, living: Container[int], block_max: int = _BLOCK_MAX) -> None:
-        """`living` tells which ids still count; a block has about `block_max` of them."""
+        """`living` holds the ids that are live; a block has about `block_max` of them."""
         self._block_max = block_max
         self._blocks: list[list[int]] = []
         self._firsts: list[int] = []  # a block has ids from its own first up to the next one's
@@ -47,7 +46,7 @@ class IdIndex:
             self._begin(len(blocks), [task_id])
 
     def add_all(self, ids: list[int]) -> None:
-        """`add` for ids in rising order."""
+        """`add` for ids in ascending order."""
         done = 0
         while done < len(ids):
             self.add(ids[done])
@@ -90,7 +89,7 @@ class IdIndex:
         return self._live
 
     def all_left(self, ids: list[int]) -> int:
-        """`left` for ids in rising order."""
+        """`left` for ids in ascending order."""
         end = len(ids)
         self._live -= end
         while end:
@@ -111,7 +110,7 @@ class IdIndex:
             del self._blocks[at], self._firsts[at], self._dead[at]
 
     def walk(self, after: int, newest_first: bool) -> Iterator[int]:
-        """Ids behind a cursor, dead ones among them; 0 = from the beginning."""
+        """Ids after a cursor, including tombstones; 0 = from the beginning."""
         blocks = self._blocks
         if newest_first:
             at = bisect_left(self._firsts, after) - 1 if after else len(blocks) - 1
@@ -132,21 +131,21 @@ class IdIndex:
 
 
 Fact: TypeAlias = str | tuple[str, str, str]
-"""One thing that a listing may ask for: a kind; or a field, a name within it and the value."""
+"""An indexed term: a kind, or a tuple of field, name and value."""
 
 _COMMON_KIND = "default"
 
 
 class Postings:
-    """Which live tasks have a kind, a tenant or a tag, each in order of id.
+    """An inverted index of live tasks by kind, tenant and tag, in id order.
 
-    The common values, that of no kind and no tenant, have no list: one would hold nearly all.
+    The default kind and the empty tenant are not indexed: their lists would hold nearly all tasks.
     """
 
     __slots__ = ("_lists", "_living")
 
     def __init__(self, living: Container[int]) -> None:
-        """`living` tells which ids still count."""
+        """`living` holds the ids that are live."""
         self._lists: dict[Fact, IdIndex] = {}
         self._living = living
 
@@ -160,29 +159,29 @@ class Postings:
             found.add(task_id)
 
     def left(self, task_id: int, spec: TaskSpec) -> None:
-        """Notes that one of them has ended; what nobody has any more is dropped."""
+        """Records that a task has ended, and drops lists that become empty."""
         lists = self._lists
         for fact in _facts(spec):
             if not lists[fact].left(task_id):
                 del lists[fact]
 
     def add_all(self, ids: list[int], spec: TaskSpec) -> None:
-        """`add` for like tasks, in rising order."""
+        """`add` for similar tasks, in ascending order."""
         for fact in _facts(spec):
             if fact not in self._lists:
                 self._lists[fact] = IdIndex(self._living)
             self._lists[fact].add_all(ids)
 
     def all_left(self, ids: list[int], spec: TaskSpec) -> None:
-        """`left` for like tasks, in rising order."""
+        """`left` for similar tasks, in ascending order."""
         for fact in _facts(spec):
             if not self._lists[fact].all_left(ids):
                 del self._lists[fact]
 
     def narrowest(self, wanted: TaskFilter) -> IdIndex | None:
-        """The shortest list that holds all that a filter lets through; None = there is no list.
+        """The shortest list that covers all matches of a filter; None = no index applies.
 
-        What nobody has gives an empty one.
+        A term that no task has gives an empty list.
         """
         asked: list[Fact] = [("tag", name, value) for name, value in wanted.tags]
         if len(wanted.kinds) == 1 and wanted.kinds[0] != _COMMON_KIND:

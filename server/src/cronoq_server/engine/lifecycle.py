@@ -1,4 +1,4 @@
-"""Which status follows which, and why: the one table that code, tests and docs read.
+"""The task state machine: one transition table for code, tests and docs.
 
 `TRANSITIONS` is data: (status, cause) → status. A change that is not in it is a bug and raises.
 Every change of a task's status passes `next_status`; `docs/internals/engine.md` is generated
@@ -16,9 +16,9 @@ class Cause(IntEnum):
     """Why a task changes its status."""
 
     WAITS_FOR_PARENTS = 0
-    """It was admitted, or put back, with parents that have not ended."""
+    """It was admitted, or redriven, with parents that have not ended."""
     WAITS_FOR_TIME = 1
-    """Its parents allow it, its time has not come; or its handler sleeps."""
+    """Its dependencies are met but its start time has not come, or its handler sleeps."""
     BECAME_READY = 2
     """Nothing but a free slot is missing."""
     STARTED = 3
@@ -32,7 +32,7 @@ class Cause(IntEnum):
     ATTEMPTS_USED_UP = 7
     """The attempt failed and was the last one."""
     FAILED_PERMANENTLY = 8
-    """The handler, or the miss policy, said that trying again is of no use."""
+    """The handler or the miss policy failed it without a retry."""
     CANCELLED = 9
     """A client or the worker cancelled it."""
     PARENT_IMPOSSIBLE = 10
@@ -46,7 +46,7 @@ class Cause(IntEnum):
 
 
 class InvariantError(AssertionError):
-    """The engine contradicts itself: the leader must stop."""
+    """An engine invariant is broken: the leader must stop."""
 
 
 def _table() -> dict[tuple[Status | None, Cause], Status]:

@@ -1,10 +1,10 @@
-"""The values the engine thinks in: task specs, statuses, sessions' words, refusals.
+"""The engine's value types: task specs, statuses, settings and refusals.
 
 Rules a change must keep:
 
 1. Values made per task are `msgspec.Struct(frozen, gc=False)`: a tenth of the price of a frozen
    dataclass, and invisible to the garbage collector. They hold no cycles.
-2. Enum numbers are the wire's numbers, so that crossing the edge costs nothing.
+2. Enum numbers are the wire's numbers, so that they need no conversion.
 3. Instants and durations are whole nanoseconds, never floats.
 
 This module knows nothing of protobuf, SQL or of how the engine works.
@@ -82,7 +82,7 @@ class Priority(IntEnum):
 
 
 class EdgeCondition(IntEnum):
-    """What a parent's end must be for the child to go on."""
+    """Which outcome of a parent satisfies a dependency."""
 
     ON_SUCCESS = 1
     ON_COMPLETE = 2
@@ -90,7 +90,7 @@ class EdgeCondition(IntEnum):
 
 
 class MissPolicy(IntEnum):
-    """What becomes of a task whose fixed start passed unserved."""
+    """What happens to a task whose fixed start passed unserved."""
 
     RUN_LATE = 1
     SKIP = 2
@@ -130,7 +130,7 @@ class EntryState(IntEnum):
 
 
 class BulkAction(IntEnum):
-    """What is done to every task that a filter lets through."""
+    """What is done to every task that matches a filter."""
 
     CANCEL = 1
     RETRY = 2
@@ -203,7 +203,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
     Attributes:
         reason: The machine-readable reason.
-        message: For people; names the field and the limit.
+        message: Human-readable; names the field and the limit.
         details: Further machine-readable facts, for example the index within a batch.
     """
 
@@ -251,7 +251,7 @@ class Dependency(msgspec.Struct, frozen=True, gc=False):
 
 
 class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """What a caller asks for, as it was said: relative times stay relative to the arrival.
+    """A task as submitted; relative times stay relative to its arrival.
 
     Durations are nanoseconds, `*_at` are wall instants; None means not given. Maps are sorted
     pairs. `starter` is set by the engine alone: the task that submitted this one as its subtask.
@@ -285,7 +285,7 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Progress(msgspec.Struct, frozen=True, gc=False):
-    """How far a handler says it is: up to 1 KiB of its own bytes, and a fraction from 0 to 1."""
+    """Progress reported by a handler: up to 1 KiB of data, and a fraction from 0 to 1."""
 
     content: bytes = b""
     fraction: float | None = None
@@ -299,8 +299,8 @@ class PastAttempt(msgspec.Struct, frozen=True, gc=False):
         worker: The name the worker gave itself.
         started_at: Wall instant of dispatch.
         ended_at: Wall instant of its end.
-        outcome: A word of `Outcome`.
-        message: What was said about it.
+        outcome: A value of `Outcome`.
+        message: The failure message.
     """
 
     number: int
@@ -352,13 +352,13 @@ class TaskFilter(msgspec.Struct, frozen=True):
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A recurring schedule, as it was put.
+    """The definition of a schedule.
 
     Attributes:
         name: Its name, unique within a shard.
         cron: The expression.
         zone: IANA zone in which the expression is read.
-        template: What each occurrence asks for; no dependencies, no absolute times.
+        template: The spec of each occurrence; no dependencies, no absolute times.
         overlap: A number of `Overlap`.
         gap: A number of `cron.Gap`.
         fold: A number of `cron.Fold`.
@@ -436,7 +436,7 @@ class ResourceSettings(msgspec.Struct, frozen=True):
 
 
 class EngineSettings(msgspec.Struct, frozen=True):
-    """What the engine is told once, at its start.
+    """The engine's settings.
 
     Attributes:
         pools: The pools it runs.
@@ -446,7 +446,7 @@ class EngineSettings(msgspec.Struct, frozen=True):
         high_water: The highest id in any committed batch, or 0.
         max_pending_total: Bound on pending tasks over all pools.
         max_slots_per_worker: Bound on one session's slots.
-        key_retention: How long a finished task answers for its key, nanoseconds.
+        key_retention: How long a finished task keeps its key, nanoseconds.
         finished_max: How many finished tasks are remembered at most.
         max_list: Longest page of a listing.
         store_remembers: Whether the store knows finished tasks that the engine forgot.

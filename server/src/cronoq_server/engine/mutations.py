@@ -1,4 +1,4 @@
-"""What must be written, and what comes back at recovery: the words engine and stores share.
+"""The types that engine and stores share: mutations to write, and recovered state.
 
 A step's mutations are written all or none, before any of its effects is seen. A task's row is
 written once, at submission; later changes are whole states, so that of several changes of one
@@ -21,7 +21,7 @@ class TaskInserted(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         task_id: Its id; ids rise in submission order.
         created_at: Wall instant of its arrival, the base of its relative times.
-        spec: Everything the caller said.
+        spec: The submitted spec.
     """
 
     task_id: int
@@ -103,24 +103,24 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class StatusChanged(msgspec.Struct, frozen=True, gc=False):
-    """The state of a task after a change that must survive.
+    """The state of a task after a durable change.
 
     Attributes:
-        task_id: Whose.
+        task_id: The task.
         status: `RUNNING`, `RETRYING`, a terminal status, or `READY` after a redrive, a suspension
-            or a signal (it lives; where it stands is derived).
+            or a signal (it is live, and its exact status is derived).
         attempt: Number of the last attempt started.
         attempts_max: Highest attempt number its budget allows.
         at: Wall instant of the change.
         started_at: Wall instant at which its last attempt started, or None.
         retry_at: Wall instant of the next attempt (`RETRYING`), else None. `RETRYING` without it:
-            the attempt was given back unrun and is offered again under the same number.
-        message: Why, for people.
+            the attempt was nacked and is offered again under the same number.
+        message: Human-readable reason.
         progress: The last progress known.
         history: The last 20 attempts that did not succeed.
         has_output: Whether an output was stored with its success.
-        put_back: The task id that was drawn when it was last put back, and that no task has;
-            0 = never. Whoever came before, by id or by a number of this kind, has seen its end.
+        put_back: An otherwise unused task id, allocated at its last redrive; 0 = never. A task with
+            a lower id, or redriven earlier, has already seen this one end.
         lease: The lease of a `RUNNING` task, else 0.
         holder: Digest that identifies the session holding the lease; empty if it can't resume. A
             store that drops this and `lease` works, but a failover then ends running attempts.
@@ -155,11 +155,11 @@ class OutputStored(msgspec.Struct, frozen=True, gc=False):
 
 
 class TasksPruned(msgspec.Struct, frozen=True, gc=False):
-    """Finished tasks that ended before this wall instant may go, at most `limit` of them.
+    """Finished tasks that ended before this wall instant may be deleted, at most `limit` of them.
 
     Attributes:
-        before: Ends at or after this instant stay.
-        limit: Most that go at once.
+        before: Tasks that ended at or after this instant stay.
+        limit: Maximum to delete at once.
         keep: These stay however old they are: live tasks depend on them.
     """
 
@@ -175,10 +175,10 @@ class TaskDeleted(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
-    """A schedule with everything that must survive.
+    """A schedule with its durable state.
 
     Attributes:
-        spec: As it was put.
+        spec: Its definition.
         put_at: Wall instant at which it was put (last).
         paused: Whether it creates nothing.
         processed_at: Wall instant up to which occurrences are dealt with.
@@ -192,7 +192,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
         latest_at: The latest instant it created. A clock that passes it again creates nothing,
             even if the key is forgotten.
         skipped_at: Wall instant at which it last skipped an occurrence; 0 = never.
-        skip_reason: Why, for people.
+        skip_reason: Human-readable reason.
     """
 
     spec: ScheduleSpec
@@ -217,7 +217,7 @@ class ScheduleSaved(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScheduleRemoved(msgspec.Struct, frozen=True, gc=False):
-    """A schedule is no more."""
+    """A schedule was removed."""
 
     name: str
 

@@ -1,7 +1,7 @@
-"""What a full queue does with new tasks: makes room by its policy, or says that there is none.
+"""Overflow policies: sheds pending tasks for new ones, or reports that the queue is full.
 
-Bounds count pending tasks, per pool and over all pools. Whether enough can go is known for a whole
-batch before the first one is pushed out, so that a batch that can't get in costs nobody his place.
+Limits count pending tasks, per pool and in total. A whole batch is checked before the first task is
+shed, so a refused batch evicts nothing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cronoq_server.engine.validation import PlannedTask
 
 
 def queue_full(pool: Pool) -> Refusal:
-    """Why a new task can't get in."""
+    """The refusal for a full queue."""
     settings = pool.settings
     shed = settings.overflow in (Overflow.SHED_LOWEST, Overflow.SHED_OLDEST)
     reason = ErrorReason.SHED_NONE if shed else ErrorReason.QUEUE_FULL
@@ -42,7 +42,7 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False
     Args:
         unit: The step.
         plan: The tasks to be admitted.
-        was_parked: Whether they have stood in line for room already.
+        was_parked: Whether the call was parked already.
 
     Returns:
         The first pool that stays full. While calls wait for a pool it is full for new tasks.
@@ -84,7 +84,7 @@ def _has_parked(state: State, pool: Pool) -> bool:
 
 
 def _sheddable(pool: Pool, lowest: int) -> int:
-    """How many tasks the pool's policy would push out for new tasks down to class `lowest`."""
+    """How many tasks the pool's policy would shed for new tasks down to class `lowest`."""
     if pool.settings.overflow == Overflow.SHED_LOWEST:
         return sum(pool.pending_by_class[lowest + 1 :]) - sum(pool.protected_by_class[lowest + 1 :])
     if pool.settings.overflow == Overflow.SHED_OLDEST:
@@ -93,7 +93,7 @@ def _sheddable(pool: Pool, lowest: int) -> int:
 
 
 def _victim(unit: UnitOfWork, pool: Pool, lowest: int) -> Task:
-    """The task that the pool's policy pushes out next; there must be one."""
+    """The task that the pool's policy sheds next; there must be one."""
     state = unit.state
     if pool.settings.overflow == Overflow.SHED_LOWEST:
         classes = range(Priority.LOW, lowest, -1)

@@ -1,7 +1,7 @@
 """Pure arithmetic of decisions: backoff, budgets, expected durations.
 
 Everything saturates: any attempt number and any multiplier gives a duration within its bound.
-Chance comes in through `Chance`, in whole numbers, so that the same seed gives the same run.
+Randomness comes in through `Chance`, as integers, so that the same seed gives the same run.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _MEAN_WEIGHT = 8
 
 
 class Chance(Protocol):
-    """The only source of chance."""
+    """The engine's only source of randomness."""
 
     def below(self, bound: int) -> int:
         """A whole number from 0 to `bound` - 1, uniformly."""

@@ -1,4 +1,4 @@
-"""How well a pool has been doing lately: figures over a sliding window, for operators.
+"""Scheduling quality metrics of a pool, over a sliding window.
 
 | figure | formula |
 | --- | --- |
@@ -8,9 +8,9 @@
 | waits | quantiles of the time from becoming ready to being dispatched |
 | cost | slot-seconds that attempts have used under this leadership |
 
-The window holds about the last `WINDOW` dispatches. Shares are 1 where nothing has been counted.
-A task is passed over when one that was dispatched later in the same step, in the same pool, had a
-higher score: fair shares, held slots and resources make that happen, a broken line would too.
+The window holds about the last `WINDOW` dispatches. Shares are 1 where nothing has been counted. A
+task is passed over when one that was dispatched later in the same step, in the same pool, had a
+higher score: fair shares, held slots and resources make that happen, a bug in the queue would too.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ LATENCIES: tuple[Duration, ...] = tuple(
     [step * MILLISECOND for step in (1, 2, 5, 10, 20, 50, 100, 200, 500)]
     + [step * SECOND for step in (1, 2, 5, 10, 30, 60, 120, 300, 900, 3600, 21_600, 86_400)]
 )
-"""Upper bounds of the classes that waits and run times are counted in: a millisecond to a day."""
+"""Upper bounds of the histogram buckets for waits and run times: a millisecond to a day."""
 
 
 class Spread(msgspec.Struct, frozen=True, gc=False):
     """What a histogram holds at one moment.
 
     Attributes:
-        bounds: Upper bound of each class, ascending; the last class has none.
-        counts: How many values fell into each class, one more than there are bounds.
+        bounds: Upper bound of each bucket, ascending; the last bucket has none.
+        counts: How many values fell into each bucket, one more than there are bounds.
         total: The sum of all values.
     """
 
@@ -74,7 +74,7 @@ class Histogram:
 
 
 class Share:
-    """A share of hits that forgets: when the window is full, both counts are halved."""
+    """A decaying hit ratio: when the window is full, both counts are halved."""
 
     __slots__ = ("_counted", "_hits")
 
@@ -121,7 +121,7 @@ class Quality:
         self.woke = Histogram()
 
     def count_waits(self, waits: list[Duration]) -> None:
-        """Adds dispatches that came so long after their tasks were ready."""
+        """Records the queue waits of dispatches."""
         self.waits.extend(waits)
         self.waited.count_all(waits)
 
@@ -136,6 +136,6 @@ class Quality:
 
 
 def efficiency(capacity: int, busy: int, ready: int) -> float:
-    """How much of the slots that could be busy are."""
+    """Busy slots divided by the slots that could be busy."""
     usable = min(capacity, busy + ready)
     return min(1.0, busy / usable) if usable > 0 else 1.0

@@ -3,8 +3,8 @@
 Wall instants (delay, start, expiry) sit in one timer heap, mono instants (backoff, awaiting,
 parking, waiting) in another, so that a clock that jumps makes instants due and nothing else.
 
-Tasks that become ready in a step are put in line at its end, in order of the instant at which
-they became ready: what joins a line must never be older than what joined before.
+Tasks that become ready in a step are enqueued at its end, in order of the instant at which they
+became ready: queues require non-decreasing instants.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _BECAME_READY = Cause.BECAME_READY
 
 
 def settle(unit: UnitOfWork, task: Task) -> None:
-    """Decides where a task without open edges stands: waiting for its time, or ready."""
+    """Makes a task without open edges scheduled or ready."""
     due = task.due_at
     if due is not None and due > unit.now.wall:
         unit.transition(task, Cause.WAITS_FOR_TIME)
@@ -41,7 +41,7 @@ def settle(unit: UnitOfWork, task: Task) -> None:
 
 
 def became_ready(unit: UnitOfWork, task: Task, since: int) -> None:
-    """Nothing but a slot is missing from now on; `since` is the mono instant it counts from."""
+    """Marks a task as ready; its wait counts from the monotonic instant `since`."""
     task.since = since
     unit.state.pools[task.spec.pool].arrived += 1
     unit.transition(task, _BECAME_READY)
@@ -64,7 +64,7 @@ def settle_unblocked(unit: UnitOfWork) -> None:
 
 
 def line_up(unit: UnitOfWork) -> None:
-    """Puts the step's newly ready tasks in line, oldest first."""
+    """Enqueues the step's newly ready tasks, oldest first."""
     ready = unit.newly_ready
     if not ready:
         return
@@ -107,7 +107,7 @@ def line_up(unit: UnitOfWork) -> None:
 
 
 def clock_moved(state: State, now: Now) -> None:
-    """The wall clock jumped: waiting tasks with deadlines get their urgency anew."""
+    """Recomputes the urgency of tasks with deadlines after a wall clock jump."""
     to_mono = now.mono - now.wall
     for task in list(state.tasks.values()):
         deadline = task.deadline_at
@@ -121,7 +121,7 @@ def _line_order(task: Task) -> tuple[int, int]:
 
 
 def wake(unit: UnitOfWork) -> bool:
-    """Handles what is due by now, but for leases and timeouts.
+    """Handles what is due by now, except for leases and timeouts.
 
     Returns:
         False if wall timers are left over. Nothing may start then: it might have expired.
@@ -163,7 +163,7 @@ def wake(unit: UnitOfWork) -> bool:
 
 
 def _wait_over(unit: UnitOfWork, call: int) -> None:
-    """A wait has lasted as long as it may."""
+    """Times out a waiting call."""
     forget_wait(unit, call)
     told = unit.results.pop(call, [])
     unit.effects.append(Results(call, told, last=True, timed_out=True))

@@ -1,9 +1,9 @@
-"""How stored rows become live state: used-up attempts, missed starts, satisfied parents.
+"""Rebuilds the engine's state from stored rows.
 
-Tasks keep their ids, their order and their attempt counts. One that was running when the leader
-before was lost stays running until its worker returns or its lease expires (`takeover`). A parent
-that nobody knows any more ended before the retention window: its edges hold. What recovery
-changes is part of its step's mutations, and committed before anything is served.
+Tasks keep their ids, their order and their attempt counts. One that was running when the previous
+leader was lost stays running until its worker returns or its lease expires (`takeover`). An unknown
+parent ended before the retention window: its edges count as satisfied. What recovery changes is
+part of its step's mutations, and committed before anything is served.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from cronoq_server.engine.unit_of_work import UnitOfWork
 
 
 class Restoration:
-    """What a store gives back, taken over piece by piece; then it is decided where each stands.
+    """Loads recovered chunks one by one, then derives every task's status.
 
-    Rows are not kept: while a million of them pass by, what is built from them is there once.
+    Rows are not kept, so recovery does not hold each task in memory twice.
     """
 
     __slots__ = ("_changes", "_ended", "_live", "_put_back", "_settings", "_state", "_subtasks")
@@ -84,7 +84,7 @@ class Restoration:
         self._state.ids.pass_over(number)
 
     def settle(self, unit: UnitOfWork) -> None:
-        """Decides where everything stands that was taken over."""
+        """Derives the status of everything that was loaded."""
         # Only a starter that the store could not read leaves subtasks behind.
         unit.abandoned += [each for each in self._subtasks if each not in unit.state.subtasks]
         restore_capacity(unit, self._settings)
@@ -127,9 +127,9 @@ class Restoration:
 
 
 def remember_more(unit: UnitOfWork, tasks: Iterable[StoredTask]) -> None:
-    """Keeps ended tasks that were read, newest first, after what is newer had been taken over.
+    """Adds older finished tasks that are loaded after recovery, newest first.
 
-    What has happened since counts more than what was read.
+    The engine's current state takes precedence over these rows.
     """
     state = unit.state
     for stored in tasks:
@@ -156,14 +156,14 @@ def _note_as_child(state: State, stored: StoredTask) -> None:
 
 
 def _has_started(change: StatusChanged | None) -> bool:
-    """Whether a live task has an attempt behind it, since it was put back if it was."""
+    """Whether a live task has had an attempt since its submit or last redrive."""
     if change is None:
         return False
     return change.status != Status.READY or (change.journal is not None and change.journal.started)
 
 
 def _was_only_signalled(change: StatusChanged) -> bool:
-    """Whether a task stands as it was submitted, but for its journal."""
+    """Whether a task is unchanged since its submit, except for its journal."""
     return change.journal is not None and not change.attempt and not change.put_back
 
 
@@ -205,7 +205,7 @@ def _live_task(state: State, stored: StoredTask) -> Task:
 
 
 def _remember(unit: UnitOfWork, stored: StoredTask) -> None:
-    """Keeps an ended task as a slim entry for as long as it still answers."""
+    """Keeps a compact record of a finished task for its retention period."""
     state = unit.state
     ended = None if stored.task_id in state.finished else _slim(unit, stored)
     if ended is None:
@@ -238,17 +238,17 @@ def _slim(unit: UnitOfWork, stored: StoredTask) -> Finished | None:
 def _tie(
     unit: UnitOfWork, task: Task, change: StatusChanged | None, put_back: dict[int, int]
 ) -> str | None:
-    """Finds the parents again; returns why the task can never run, if so.
+    """Reconnects a task to its parents; returns why it can never run, if so.
 
-    Edges of a task that has started hold for good. Those of one that was put back were judged
-    then: it waits for parents that live, and for nothing else. Whoever waited when a parent was
-    put back had seen that one's end: the edge holds, whatever becomes of the parent now.
+    The edges of a task that has started stay satisfied. Those of a redriven task were checked at
+    the redrive, so it waits only for live parents. A task that was waiting when its parent was
+    redriven has already seen that parent end: its edge stays satisfied.
 
     Args:
         unit: The step.
-        task: Whose edges.
+        task: The child.
         change: Its last change.
-        put_back: What was drawn when tasks were put back, by task.
+        put_back: The id allocated at each task's last redrive.
     """
     state = unit.state
     came = task.put_back or task.id
@@ -285,10 +285,10 @@ def _tie(
 
 
 def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
-    """Whether a task with a parent's key came when that parent was forgotten, and the key free.
+    """Whether a task reused a parent's key after that parent was evicted.
 
-    What was put back awaits no key. Otherwise, where keys are awaited, it may be the one that was
-    waited for.
+    A redriven child awaits no key. Otherwise, in a pool that awaits unknown keys, the task may be
+    the awaited parent.
     """
     if task.put_back:
         return True
@@ -298,7 +298,7 @@ def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
 
 
 def _ahead(state: State, task: Task, put_back: dict[int, int]) -> int:
-    """The first occurrence that a chained one waits for; those put back since it came don't count.
+    """The first occurrence that a chained one waits for; those redriven since it came don't count.
 
     Returns:
         Its id; 0 = none.
@@ -330,7 +330,7 @@ def _place(
     skipped: bool,
     put_back: dict[int, int],
 ) -> None:
-    """Decides where a recovered task waits that has not started, or was put back."""
+    """Sets the status of a recovered task that has not started, or was redriven."""
     state = unit.state
     if change is not None:
         drop_past(task, change.at)
@@ -348,7 +348,7 @@ def _place(
 
 
 def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
-    """Decides what becomes of a task that was running or between attempts."""
+    """Recovers a task that was running or between attempts."""
     now = unit.now
     task.due_at = task.miss_at = None
     unit.transition(task, Cause.BECAME_READY)
@@ -377,7 +377,7 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
 
 
 def _settle_since(unit: UnitOfWork, task: Task, ready_at: Instant, parents: list[int]) -> None:
-    """Ready or scheduled; a task that waited before goes on with the wait it had."""
+    """Makes a task ready or scheduled, keeping the time it has already waited."""
     now = unit.now
     if task.due_at is not None:
         ready_at = max(ready_at, task.due_at)

@@ -1,8 +1,8 @@
-"""Putting ended tasks back, deleting them, and doing either to all that a filter lets through.
+"""Redrive and deletion of finished tasks, singly or in bulk.
 
-A redrive gives a fresh budget; attempt numbers go on rising. Its edges are judged again, parents
-that nobody knows any more count as satisfied, a past start is dropped, skipped children stay
-skipped. The task's spec comes from the store: the engine keeps none of ended tasks.
+A redrive gives a fresh budget; attempt numbers keep increasing. Its edges are checked again,
+unknown parents count as satisfied, a past start is dropped, skipped children stay skipped. The
+task's spec comes from the store: the engine keeps none of ended tasks.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from cronoq_server.engine.validation import resources_refusal
 from cronoq_server.engine.views import scan
 
 REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)
-"""Statuses that a redrive leaves."""
+"""Statuses from which a task can be redriven."""
 
 
 def redrive(unit: UnitOfWork, event: Redrive) -> None:
-    """Puts one ended task back."""
+    """Redrives one finished task."""
     state = unit.state
     known = state.resolve(event.target, event.scope)
     if isinstance(known, Task):
@@ -193,10 +193,10 @@ def _judge_edges(
 
 
 def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:
-    """How a parent that does not live ended; 0 = nobody knows any more.
+    """The terminal status of a finished parent; 0 = no longer known.
 
     Args:
-        state: What the engine remembers, which counts more.
+        state: What the engine remembers, which takes precedence.
         parent: Its id.
         known: What the store holds under the parent's name.
     """
@@ -209,7 +209,7 @@ def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:
 
 
 def delete(unit: UnitOfWork, event: Delete) -> None:
-    """Removes one finished task for good."""
+    """Removes one finished task permanently."""
     state = unit.state
     known = state.resolve(event.target, event.scope)
     if isinstance(known, Task):
@@ -239,7 +239,7 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
 
 
 def bulk(unit: UnitOfWork, event: Bulk) -> None:
-    """Cancels, deletes or puts back one page of what a filter lets through."""
+    """Cancels, deletes or redrives one page of the tasks that match a filter."""
     if event.action == BulkAction.CANCEL:
         unit.reply(event.call, _cancel_page(unit, event))
     elif event.action == BulkAction.DELETE:

@@ -1,4 +1,4 @@
-"""What workers report on their attempts. Only the session that holds a lease is heard."""
+"""Handles workers' reports. Only the session that holds a lease may report on it."""
 
 from __future__ import annotations
 

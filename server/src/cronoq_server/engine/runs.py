@@ -1,4 +1,4 @@
-"""Runs: like tasks that are admitted, recovered or completed one right after the other.
+"""Runs: similar tasks that are admitted, recovered or completed one right after the other.
 
 A run updates counts and indexes once instead of once per task. It has no rules of its own: its
 outcome is exactly that of handling its tasks one by one, and a task that needs more (timers,
@@ -27,7 +27,7 @@ RUN_MIN: Final = 3
 """Fewer tasks are cheaper one by one."""
 
 _RETRY_AFTER: Final = 16
-"""Items handled singly after a search in vain, so that mixed work does not pay for searches."""
+"""Items handled singly after a failed search, so that mixed work does not pay for searches."""
 
 
 def outside_runs(count: int, take_run: Callable[[int], int], first: int = 0) -> Iterator[int]:
@@ -118,7 +118,7 @@ def recover_like(state: State, model: Task, live: Sequence[StoredTask], start: i
 
 
 def complete(unit: UnitOfWork, session: Session, reports: Sequence[Report], start: int) -> int:
-    """Takes the successes of like tasks from `start` on; returns how many."""
+    """Takes the successes of similar tasks from `start` on; returns how many."""
     state, leases = unit.state, session.leases
     first = leases.get(reports[start].lease)
     if first is None or state.pools[first.task.spec.pool].settings.fair_share:

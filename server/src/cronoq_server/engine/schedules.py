@@ -1,19 +1,20 @@
-"""Recurring schedules at work: what is due, what it creates, what may overlap.
+"""Fires recurring schedules and applies their overlap policies.
 
 An occurrence is created when it is due, never ahead, in the same step as the schedule's advance.
 It is a fixed-start task that books nothing, tagged with its schedule, under a key made of the
 schedule's name (or its template's key) and its instant: an instant whose key is live or retained
 is not created again.
 
-Overlap is judged against every live task of the schedule, also across a failover:
+Overlap is checked against every live task of the schedule, also across a failover:
 
-- `skip`: nothing is created while one lives. - `allow`: side by side. - `queue`: behind the one
-  before, whatever its outcome. - `queue_on_success`: behind the one before; an end without success
-  breaks the chain, and all later ones are skipped until the schedule is put again.
+- `skip`: nothing is created while one is live.
+- `allow`: they run concurrently.
+- `queue`: waits for the previous one, whatever its outcome.
+- `queue_on_success`: waits for the previous one to succeed; any other outcome breaks the chain, and
+  later occurrences are skipped until the schedule is put again.
 
-A trigger by hand runs whatever lives, for that is what the hand wants; under a chain it queues
-like any other. A backfill and `catch_up = all` create their occurrences one behind the other,
-unless overlap is allowed.
+A manual trigger is not skipped for overlap; under a chain it queues like any other. A backfill and
+`catch_up = all` create their occurrences as a chain, unless overlap is allowed.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ _CHAINS = {
 
 
 def put(unit: UnitOfWork, event: PutSchedule) -> None:
-    """Puts a schedule, new or in place of the one with its name."""
+    """Creates or replaces a schedule."""
     state, spec, wall = unit.state, event.spec, unit.now.wall
     template = spec.template
     if not state.has_pool(template.pool):
@@ -136,7 +137,7 @@ def _timing(stored: StoredSchedule) -> tuple[str, str, int, int]:
 
 
 def _save(unit: UnitOfWork, schedule: Schedule) -> None:
-    """Takes over a schedule's new state: writes it and arms its next instant."""
+    """Applies a schedule's new state: writes it and arms its next instant."""
     name = schedule.stored.spec.name
     unit.state.schedules[name] = schedule
     unit.saved[name] = schedule
@@ -155,7 +156,7 @@ def _may_see(schedule: Schedule, scope: Scope) -> bool:
 
 
 def _find(unit: UnitOfWork, call: int, name: str, scope: Scope) -> Schedule | None:
-    """The schedule of that name; refuses the call if there is none, or none to be seen."""
+    """The schedule of that name; refuses the call if it is missing or not visible."""
     schedule = unit.state.schedules.get(name)
     if schedule is None or not _may_see(schedule, scope):
         unit.refuse(call, ErrorReason.SCHEDULE_UNKNOWN, f"name: there is no schedule {name!r}")
@@ -176,7 +177,7 @@ def remove(unit: UnitOfWork, event: RemoveSchedule) -> None:
 
 
 def get(unit: UnitOfWork, event: GetSchedule) -> None:
-    """How one schedule stands."""
+    """Reads the state of one schedule."""
     schedule = _find(unit, event.call, event.name, event.scope)
     if schedule is not None:
         unit.reply(event.call, ScheduleView(schedule.stored))
@@ -217,7 +218,7 @@ def trigger(unit: UnitOfWork, event: TriggerSchedule) -> None:
 
 
 def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
-    """Creates the occurrences of a range, but for those whose keys are live or retained."""
+    """Creates the occurrences of a range, except for those whose keys are live or retained."""
     schedule = _find(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
@@ -390,9 +391,9 @@ def _create(
 def _chained_to(state: State, schedule: Schedule, behind: EdgeCondition) -> int:
     """The occurrence that the next one waits for; 0 = none.
 
-    If the last one has ended in its place, an earlier one may still live.
-    Since a put, one that has ended counts only if it was created under it: putting the schedule
-    again is what mends a broken chain.
+    If the last one ended while queued, an earlier one may still live. Since a put, one that has
+    ended counts only if it was created under it: putting the schedule again is what repairs a
+    broken chain.
     """
     stored = schedule.stored
     last = stored.last_task
@@ -432,7 +433,7 @@ def _occurrence_spec(
 
 
 def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | None) -> None:
-    """Decides where a new occurrence stands: behind the one before, or on its own."""
+    """Sets a new occurrence's status, chaining it to its predecessor if needed."""
     state = unit.state
     chain_broken = state.schedules[task.schedule].stored.chain_broken
     if chain_broken and behind == EdgeCondition.ON_SUCCESS:
@@ -472,7 +473,7 @@ def clock_set(unit: UnitOfWork, skew: int = 0) -> None:
 
 
 def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:
-    """Takes over stored schedules; one that can't be read is kept, shown, and never due."""
+    """Loads stored schedules; one that can't be read is kept, shown, and never due."""
     for chunk in chunks:
         for stored in chunk.schedules:
             spec = stored.spec

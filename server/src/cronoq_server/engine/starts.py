@@ -1,8 +1,8 @@
 """Fixed starts: what is booked at admission, when a slot is held, what a missed start means.
 
-A booking is judged against the pool's `max`, not against who is connected; a pool without `max`
-has no limit. It covers the stretch from start - tolerance to start + expected duration +
-tolerance, and goes back when the task's first attempt ends, when the start is missed, or when the
+A booking is checked against the pool's `max`, not against connected workers; a pool without `max`
+has no limit. It covers the interval from start - tolerance to start + expected duration +
+tolerance, and is released when the task's first attempt ends, when the start is missed, or when the
 task ends in any other way. From `max_hold` before the start one suitable slot is kept free.
 """
 
@@ -32,7 +32,7 @@ DEFAULT_TOLERANCE = SECOND
 
 
 Stretch: TypeAlias = tuple[Instant, Instant]
-"""A stretch of wall time: start included, end not."""
+"""An interval of wall time: start included, end not."""
 
 
 def tolerance_of(spec: TaskSpec) -> int:
@@ -66,7 +66,7 @@ def book_all(unit: UnitOfWork, plan: list[PlannedTask]) -> dict[int, Stretch] | 
     """Books the fixed starts of a batch, all or none.
 
     Returns:
-        The stretch booked for each new task that has a start, by its index; or the refusal.
+        The interval booked for each new task that has a start, by its index; or the refusal.
     """
     booked: dict[int, Stretch] = {}
     for planned in plan:
@@ -91,7 +91,7 @@ def book_all(unit: UnitOfWork, plan: list[PlannedTask]) -> dict[int, Stretch] | 
 
 
 def give_back_all(state: State, plan: list[PlannedTask], booked: dict[int, Stretch]) -> None:
-    """Takes back what was booked for a batch that does not get in."""
+    """Releases the bookings of a refused batch."""
     for planned in plan:
         stretch = booked.get(planned.index)
         if stretch is not None:
@@ -99,7 +99,7 @@ def give_back_all(state: State, plan: list[PlannedTask], booked: dict[int, Stret
 
 
 def book_again(state: State, task: Task) -> None:
-    """Books a recovered task's start anew; what was admitted is not refused."""
+    """Restores a recovered task's booking, without checking capacity."""
     pool = state.pools[task.spec.pool]
     if task.miss_at is None or bookable(pool.settings) is None:
         return
@@ -109,7 +109,7 @@ def book_again(state: State, task: Task) -> None:
 
 
 def watch_start(unit: UnitOfWork, task: Task) -> None:
-    """Sees to it that a slot is held for a task that waits for its fixed start."""
+    """Arranges for a slot to be held before a task's fixed start."""
     assert task.due_at is not None
     hold_at = task.due_at - unit.state.pools[task.spec.pool].settings.max_hold
     if hold_at <= unit.now.wall:

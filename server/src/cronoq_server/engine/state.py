@@ -1,13 +1,13 @@
-"""The tables of everything that lives: tasks, keys, sessions, attempts, waiters.
+"""The engine's tables: tasks, keys, sessions, attempts, waiters.
 
 This module owns all mutable state of the engine; the others change it only through a `UnitOfWork`
-(one step in the making), so that what a step changed and what it must write stay together.
+(the current step), so that what a step changed and what it must write stay together.
 
 Rules a change must keep:
 
-1. Dictionaries keep insertion order, and ids rise: `tasks` is in submission order but for what a
-   redrive puts back. Nothing iterates a set.
-2. An index holds a task only while it lives; whoever ends a task goes through `ending.finish`.
+1. Dictionaries keep insertion order, and ids rise: `tasks` is in submission order except for
+   redriven tasks. Nothing iterates a set.
+2. An index holds a task only while it lives; ending a task always goes through `ending.finish`.
 """
 
 from __future__ import annotations
@@ -63,14 +63,14 @@ from cronoq_server.engine.timers import ExpiryList, TimerHeap
 _UNSTARTED = (Status.BLOCKED, Status.SCHEDULED, Status.READY)
 
 CHILDREN_GONE_MIN = 64
-"""So many children may end before their parent without its list of them being swept."""
+"""Finished children tolerated in a live parent's list before it is compacted."""
 
 DELETED_MAX = 50_000
 """Deleted tasks remembered: more than can be deleted while a look-up is under way."""
 
 
 class _Sheddable:
-    """The live tasks that a full queue may push out: all but those with a used journal."""
+    """The live tasks that a full queue may shed: all but those with a used journal."""
 
     def __init__(self, tasks: dict[int, Task], journals: dict[int, Journal]) -> None:
         self._tasks = tasks
@@ -200,7 +200,7 @@ class State:
         self.postings.add_all(task_ids, spec)
 
     def unbook(self, task: Task) -> None:
-        """Gives back the stretch booked for a task's fixed start."""
+        """Releases the interval booked for a task's fixed start."""
         assert task.booked is not None
         self.pools[task.spec.pool].bookings.remove(*task.booked)
         task.booked = None
@@ -309,7 +309,7 @@ class State:
         task.awaiting += 1
 
     def disarm(self, task: Task) -> None:
-        """Tells the timer heaps how many entries lose their meaning with a task's end or start."""
+        """Counts the timer entries that become stale when a task starts or ends."""
         if not task.attempt:
             armed = (task.expires_at is not None) + (task.miss_at is not None)
             armed += task.status == Status.SCHEDULED
@@ -358,7 +358,7 @@ class State:
             self.holders.pop(session.holder, None)
 
     def forget_finished(self, now_mono: Instant) -> None:
-        """Lets go of ended tasks beyond retention, oldest first, but for pinned ones."""
+        """Evicts finished tasks beyond retention, oldest first, except pinned ones."""
         horizon = now_mono - self.settings.key_retention
         retention, finished, most = self.retention, self.finished, self.settings.finished_max
         while retention and (retention[0][0] < horizon or len(retention) > most):
@@ -389,16 +389,16 @@ class State:
             self.deleted.popitem(last=False)
 
     def park(self, event: Submit) -> None:
-        """Keeps a call that waits for room; what it names is remembered until it gets in.
+        """Parks a call, and pins the keys and parents that it names until it is admitted.
 
-        What was looked up in the store for it gets old while it waits.
+        Its store lookups go stale while it waits.
         """
         self.parked[event.call] = event
         for name in _names_in(event):
             self.named[name] = self.named.get(name, 0) + 1
 
     def unpark(self, call: int) -> Submit | None:
-        """Lets go of a call that waits for room; None if it does not (any more)."""
+        """Removes a parked call; None if it is not parked."""
         event = self.parked.pop(call, None)
         if event is None:
             return None
@@ -414,14 +414,14 @@ class State:
         return event
 
     def pin(self, parents: Iterable[int]) -> None:
-        """Keeps parents remembered while a child lives."""
+        """Keeps parents in memory while a child is live."""
         for parent in parents:
             self.pinned[parent] = self.pinned.get(parent, 0) + 1
             if parent not in self.tasks and parent not in self.finished:
                 self.spared[parent] = None  # only the store knows it
 
     def unpin(self, parents: Iterable[int], now_mono: Instant) -> None:
-        """Lets go of parents; one that ended long ago is queued to be forgotten."""
+        """Unpins parents; one past its retention is queued for eviction."""
         for parent in parents:
             left = self.pinned.get(parent, 0) - 1
             if left > 0:
@@ -519,7 +519,7 @@ def _pool_rules(settings: PoolSettings) -> PoolRules:
 
 
 def resource_rules(settings: ResourceSettings) -> ResourceRules:
-    """What placement is told of a configured resource."""
+    """Converts a configured resource to placement's rules."""
     if settings.kind == "token_bucket":
         rate = round(settings.rate * NANO)
         return ResourceRules(settings.name, None, rate, settings.burst, settings.per_value)

@@ -1,4 +1,4 @@
-"""What a new leader does with attempts that were running under the leader before.
+"""What a new leader does with attempts that were running under the previous leader.
 
 A running task's row names its lease and its holder. The new leader rebuilds each holder as a
 session whose stream broke: the attempts stay running, with their permits, for one lease TTL, and

@@ -1,4 +1,4 @@
-"""When something is due: heaps for single instants, linked lists for renewable ones.
+"""Timers: heaps for one-shot instants, linked lists for renewable deadlines.
 
 `TimerHeap` keeps instants that come once (starts, backoffs, expiries). Entries are not removed
 when their task leaves; their owner counts them as dead, and the heap is rebuilt when half of it
@@ -29,7 +29,7 @@ class TimerHeap(Generic[T]):
     __slots__ = ("_alive", "_dead", "_heap", "_sequence")
 
     def __init__(self, alive: Callable[[int, int, T], bool]) -> None:
-        """`alive(at, kind, owner)` tells whether an entry still means something."""
+        """`alive(at, kind, owner)` returns whether an entry is still valid."""
         self._heap: list[tuple[int, int, int, T]] = []
         self._sequence = 0
         self._dead = 0
@@ -44,7 +44,7 @@ class TimerHeap(Generic[T]):
         heapq.heappush(self._heap, (at, self._sequence, kind, owner))
 
     def disarmed(self, count: int = 1) -> None:
-        """Says that `count` entries have lost their meaning; rebuilds when most have."""
+        """Counts `count` entries as stale; rebuilds the heap when most are."""
         self._dead += count
         if self._dead > _REBUILD_MIN and self._dead * 2 > len(self._heap):
             alive = self._alive
@@ -64,7 +64,7 @@ class TimerHeap(Generic[T]):
             heap = self._heap
 
     def next(self) -> int:
-        """The earliest instant that means something, or NEVER."""
+        """The earliest valid instant, or NEVER."""
         heap = self._heap
         while heap:
             at, _, kind, owner = heap[0]

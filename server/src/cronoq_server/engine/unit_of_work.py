@@ -1,8 +1,8 @@
-"""One step in the making: what it has changed, what it must write, what it will say.
+"""Collects the changes, mutations and effects of the current step.
 
-Handlers change the state only together with the unit of work: a task whose change must survive is
-put into `changed`, and written once at the end, however often it changed within the step. Effects
-are gathered per receiver, so that one session or call gets one effect per step.
+Handlers change the state only together with the unit of work: a task whose change must be durable
+is put into `changed`, and written once at the end, however often it changed within the step.
+Effects are gathered per receiver, so that one session or call gets one effect per step.
 """
 
 from __future__ import annotations
@@ -54,13 +54,12 @@ class UnitOfWork:
     Attributes:
         state: The tables.
         now: The step's two readings.
-        lease_now: The instant on the leases' own clock, which stands still while the leader
-            could not listen.
+        lease_now: The instant on the leases' own clock, which pauses while the leader is stalled.
         inserted: Tasks admitted, in order.
         changed: Tasks whose change must be written, by id.
         saved: Schedules whose state must be written, by name.
         others: Mutations that are not about a task's status.
-        newly_ready: Tasks that became ready in this step, to be put in line at its end.
+        newly_ready: Tasks that became ready in this step, to be enqueued at its end.
         unblocked: Tasks whose last edge was satisfied in this step.
         regrant: Pools in which slots were given back.
         touched: Sessions whose free slots may have changed.
@@ -175,7 +174,7 @@ class UnitOfWork:
             self.room_made = True
 
     def publish(self, task: Task) -> None:
-        """Tells watchers how the task stands now."""
+        """Emits the task's current status to watchers."""
         spec = task.spec
         self.events.append(
             StatusEvent(

@@ -1,4 +1,4 @@
-"""Whether tasks may be admitted at all: keys, parents, resources, sizes, cycles.
+"""Validates submits: keys, parents, resources, sizes and cycles.
 
 A batch is validated whole before anything is changed: `validate_batch` looks at every spec and
 returns either the plan for all of them or the first refusal, with its index. Nothing here changes
@@ -55,12 +55,12 @@ def wants(state: State, event: Submit) -> tuple[list[int], list[str]]:
 def validate_batch(
     state: State, specs: list[TaskSpec], event: Submit
 ) -> tuple[list[int], list[PlannedTask]] | Refusal:
-    """Looks at a batch without changing anything.
+    """Validates a batch without changing anything.
 
     Args:
-        state: What there is.
-        specs: The batch: all that is handed in, or one task of many that stand each on its own.
-        event: How it is handed in, and by whom.
+        state: The engine's state.
+        specs: A whole atomic batch, or one independent task.
+        event: The submit, with its mode and the caller's scope.
 
     Returns:
         Per spec the id it already has (0 = new), and the new tasks; or the first refusal.
@@ -119,7 +119,7 @@ def _at(
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False):
-    """Whose a task is."""
+    """The owner of a task, for access checks."""
 
     pool: str
     tenant: str
@@ -178,10 +178,9 @@ def _planned(
 ) -> PlannedTask | Refusal:
     """Resolves a spec's dependencies as far as the engine's tables go.
 
-    A parent in a pool that the caller may not use, or of a tenant that is not theirs, is refused
-    like one that does not exist: its child would tell how it ended, and its child's worker would be
-    given its output. So that nobody can tell the two apart, a caller who is limited so waits for no
-    key that is to come, and no id counts as satisfied that nobody knows any more.
+    A parent outside the caller's pools or tenant is refused as if it did not exist, since its child
+    would reveal its status and output. To keep the two cases indistinguishable, a restricted caller
+    cannot await an unknown key, and an evicted id does not count as satisfied.
     """
     found = event.found
     is_limited = event.scope is not None or event.tenant is not None
@@ -225,7 +224,7 @@ def _is_open_to(event: Submit, owner: Owner) -> bool:
 
 
 def _owner_of(state: State, target: TaskRef, task_id: int | None, found: Found) -> Owner | None:
-    """Whose a task is that the engine or the store holds; None = nobody knows it."""
+    """The owner of a task in the engine or the store; None = unknown."""
     if task_id is not None:
         live, ended = state.tasks.get(task_id), state.finished.get(task_id)
         if live is not None:
@@ -237,7 +236,7 @@ def _owner_of(state: State, target: TaskRef, task_id: int | None, found: Found) 
 
 
 def _ended_status(state: State, target: TaskRef, task_id: int | None, found: Found) -> int | None:
-    """How an ended parent ended; 0 = long ago, nobody knows any more; None = unknown."""
+    """A parent's terminal status; 0 = evicted long ago; None = unknown."""
     ended: Finished | None = state.finished.get(task_id) if task_id is not None else None
     if ended is not None:
         return ended.status

@@ -1,9 +1,9 @@
-"""Sessions of workers: who may join, what a broken one leaves, what a resume takes over.
+"""Worker sessions: registration, disconnects and resumption.
 
 A worker's name identifies nothing; sessions do. A session whose stream broke has no capacity, but
-its leases stay out for a full TTL, and a worker that comes back with the session's token goes on
-with those that it names, also under a new leader (`takeover`). A session that closed in order, or
-that can't be resumed, fails its leases at once, except those that never reached its worker.
+its leases stay valid for a full TTL, and a worker that comes back with the session's token keeps
+those that it names, also under a new leader (`takeover`). A session that closed gracefully, or that
+can't be resumed, fails its leases at once, except those that never reached its worker.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ REPORT_GRACE = 2 * SECOND
 
 
 def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
-    """A worker registers; with a token that fits it goes on with the session it had."""
+    """Registers a worker; a matching token resumes its previous session."""
     state = unit.state
     pool = state.pools.get(event.pool)
     if pool is None or not pool.configured:
@@ -226,7 +226,7 @@ def slots_set(unit: UnitOfWork, event: SlotsSet) -> None:
 def top_up(unit: UnitOfWork) -> None:
     """Hands slots that were given back to sessions of a bounded pool that asked for more.
 
-    Those who joined first get theirs first. A worker is not told: it asked for as many.
+    Older sessions go first. The worker is not notified, since it already asked for that many.
     """
     for name, pool in unit.regrant.items():
         if pool.settings.max is None or pool.granted >= pool.settings.max:

@@ -1,4 +1,4 @@
-"""What a zone's clocks read at an instant, and when they change.
+"""Time zones: UTC offsets and their transitions.
 
 Rules a change must keep:
 
@@ -59,7 +59,7 @@ class Change(NamedTuple):
 
 
 class Zone:
-    """One time zone. Equal questions get equal answers; what was found out is kept."""
+    """One time zone, with a cache of its transitions."""
 
     __slots__ = ("_changes", "_info", "_origin", "name")
 

@@ -1,4 +1,4 @@
-"""One process among several on a store: waits, takes over, leads, steps down.
+"""High availability: leader election and failover among the replicas of a store.
 
 Nothing here knows which store it is, nor how calls arrive.
 """

@@ -1,12 +1,12 @@
-"""How a process comes to lead, and how long it may believe that it still does.
+"""Acquires leadership and keeps confirming it.
 
 Rules a change must keep:
 
-1. A belief counts from the moment at which the check that confirmed it *began*, by the monotonic
-   clock, and ends before another process could have taken over.
-2. A belief that lapsed takes back the claim to be ready and nothing else: the driver shows and
-   starts nothing without a commit or a check of its own. Only the store's word ends a term.
-3. A term is kept from the moment it is taken, through recovery, whatever else goes on.
+1. A confirmation is trusted from the moment its check *began*, by the monotonic clock, and expires
+   before another process could have taken over.
+2. An expired confirmation only withdraws readiness: the driver reveals and starts nothing without a
+   commit or a check of its own. Only the store ends a term.
+3. A term is kept alive from the moment it is acquired, including during recovery.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ WARNING_INTERVAL: Duration = 60 * SECOND
 
 
 class TermSettings(msgspec.Struct, frozen=True):
-    """How leadership is sought and kept; durations in nanoseconds.
+    """Leader election timing; durations in nanoseconds.
 
     Attributes:
-        poll: How often a standby asks for it.
+        poll: How often a standby tries to acquire leadership.
         keepalive: How often a leader confirms it; None = never, for a store of one process.
         trust: For how long a confirmation counts.
     """
@@ -44,7 +44,7 @@ class TermSettings(msgspec.Struct, frozen=True):
 
 
 class Candidate:
-    """A process that would lead if it could.
+    """A standby that tries to acquire leadership.
 
     Attributes:
         blocker: Why the last poll of the store failed; None if it succeeded.
@@ -60,7 +60,7 @@ class Candidate:
         """Asks the store once for the leadership; None while it can't be had.
 
         Raises:
-            Unusable: The store must not be used as it is set up.
+            Unusable: The store cannot be used as configured.
         """
         holder = uuid.uuid4().hex  # new for every acquisition
         wall = self._clock.now().wall

@@ -1,16 +1,16 @@
-"""One replica's life: standing by, recovering, leading, stepping down, and over again.
+"""The replica's loop: stand by, recover, lead, step down.
 
 Rules a change must keep:
 
-1. Every leadership has an engine and a driver of its own, recovered anew from the store.
-2. What runs beside the driver is watched: a keeper that finds the term gone ends it at once; any
-   other end of a companion is a defect that gives the term back and ends the process.
-3. While it leads, whatever `Stage.leading` opened is open; it is closed before anybody else is
-   asked to lead here again.
-4. The store's refusal of a batch is recovered from once a minute; then the process ends, since
+1. Every leadership has an engine and a driver of its own, recovered from the store.
+2. Background tasks are supervised: a keeper that finds the term lost ends it at once; any other
+   exit is a bug, which releases the term and ends the process.
+3. While it leads, whatever `Stage.leading` opened is open; it is closed before this process leads
+   again.
+4. A rejected batch triggers a recovery; a second one within a minute ends the process, since
    recovery does not help.
 
-How calls arrive is the stage's business.
+The `Stage` owns the transports.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from cronoq_server.stores.base import (
 log = logging.getLogger(__name__)
 
 REJECTIONS_APART: Final[Duration] = 60 * SECOND
-"""Two batches refused for good within this time end the process."""
+"""Two batches refused permanently within this time end the process."""
 
 
 class Stage(Protocol):
@@ -54,7 +54,7 @@ class Stage(Protocol):
         """Serves calls with this driver while the context is open."""
 
     async def stand_by(self) -> None:
-        """Serves none from now on; called again and again while that is so."""
+        """Stops serving calls; called repeatedly while this process is a standby."""
 
 
 class Outcome(StrEnum):
@@ -63,16 +63,16 @@ class Outcome(StrEnum):
     STOPPED = "stopped"
     """It was asked to."""
     REJECTED = "rejected"
-    """The store keeps refusing what it is given."""
+    """The store keeps rejecting batches."""
 
 
 class ReplicaSettings(msgspec.Struct, frozen=True):
-    """What a replica is told once.
+    """A replica's settings.
 
     Attributes:
         driver: For each leadership's driver.
-        term: How leadership is sought and kept.
-        prune: When old tasks are let go.
+        term: Leader election timing.
+        prune: When old tasks are pruned.
         grace: How long running attempts may report at a shutdown, nanoseconds.
     """
 
@@ -119,7 +119,7 @@ class Replica:
 
     @property
     def ready(self) -> bool:
-        """Whether calls are answered here: it leads, may believe so, and the store keeps up."""
+        """Whether it serves calls: it leads, its term is confirmed, and the store keeps up."""
         driver, keeper = self._driver, self._keeper
         return driver is not None and keeper is not None and driver.ready and keeper.is_trusted()
 
@@ -144,14 +144,14 @@ class Replica:
         return self._driver
 
     def stop(self) -> None:
-        """Asks for a shutdown in order; `run` returns when it is done."""
+        """Asks for a graceful shutdown; `run` returns when it is done."""
         self._stopping.set()
 
     async def run(self) -> Outcome:
         """Leads whenever it can, until it is stopped.
 
         Raises:
-            Unusable: The store must not be used as it is set up.
+            Unusable: The store cannot be used as configured.
         """
         rejected_at: int | None = None
         while not self.stopping:
@@ -168,7 +168,7 @@ class Replica:
         return Outcome.STOPPED
 
     async def _lead(self, leadership: Leadership) -> Ending:
-        """One leadership; nothing here holds on to what it had when the stage stands by again."""
+        """Runs one leadership, and drops all references to its state before standing by."""
         try:
             return await self._have_term(leadership)
         finally:
@@ -247,7 +247,7 @@ class Replica:
         )
 
     async def _give_up(self, leadership: Leadership, ending: Ending) -> None:
-        """Lets others try, and waits a little: they may be luckier."""
+        """Gives up the term and pauses, so that another replica can take over."""
         await self._release(leadership)
         if ending is not Ending.STOPPED:
             await self._stage.stand_by()
@@ -277,7 +277,7 @@ class Replica:
     async def _watch(
         self, driver: Driver, running: asyncio.Task[Ending], *companions: asyncio.Task[NoReturn]
     ) -> None:
-        """Returns when the driver has ended, or will: fenced by what a companion found."""
+        """Returns when the driver has ended, or a background task has found it fenced."""
         await asyncio.wait((running, *companions), return_when=asyncio.FIRST_COMPLETED)
         for companion in companions:
             if companion.done() and not running.done():
@@ -293,7 +293,7 @@ class Replica:
 
 
 async def _end(*tasks: asyncio.Task[object]) -> None:
-    """Cancels tasks and waits for them; what they failed with was asked for elsewhere."""
+    """Cancels tasks and waits for them; their errors are handled elsewhere."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

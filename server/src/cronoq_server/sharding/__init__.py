@@ -1,6 +1,6 @@
-"""Several shards, one service: who owns what, where a call goes, and what peers are asked.
+"""Sharding: ownership, routing decisions, and connections to other shards.
 
-Nothing here decides what becomes of a task, and nothing here speaks a transport of clients.
+This package makes no scheduling decisions and serves no client transport.
 """
 
 from cronoq_server.sharding.router import (

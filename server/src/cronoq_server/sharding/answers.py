@@ -1,4 +1,4 @@
-"""What a peer's error means: the same refusal as if it had been given here."""
+"""Converts a peer's gRPC error into the equivalent local refusal."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def read_status(status: status_pb2.Status) -> Refusal | None:
 
 
 def refusal_of(error: grpc.aio.AioRpcError, shard: Shard) -> Refusal:
-    """What a caller is told when a call that was passed on failed.
+    """The refusal for a forwarded call that failed.
 
     Args:
         error: How it failed.

@@ -1,15 +1,15 @@
-"""How other shards' servers are reached: a channel for each, probed every second.
+"""Connections to other shards: a channel for each, probed every second.
 
 Rules a change must keep:
 
-1. Whoever did not answer its last probe is not asked: nobody waits for the dead.
+1. A peer that failed its last probe is not called, so calls fail fast.
 2. A peer's endpoint may be a balancer in front of leader and standbys. An answer that says "not
    the leader" executed nothing, so that the call is made again on a fresh connection, within
-   `peer_timeout_s`. Any other loss is the caller's to judge.
+   `peer_timeout_s`. Any other failure is left to the caller.
 3. Nothing here waits for a peer unless a call for it does; probes run by themselves.
-4. A call whose channel is closed under it ends as one whose peer was lost. Left as it comes, it
-   would look to its caller as if that one had been cancelled, and who reads would hear no end.
-5. A probe that times out ends the calls under way, so a peer that hangs holds nobody for longer.
+4. A call whose channel is closed under it ends as one whose peer was lost. Otherwise its caller
+   would appear cancelled, and a stream's reader would never see an end.
+5. A probe that times out ends the calls in flight, so a hung peer blocks no call for longer.
 6. A server that says it belongs to another shard counts as no answer.
 """
 
@@ -162,7 +162,7 @@ class Peer:
             request: What is asked.
             answer: The message that comes back.
             metadata: What travels with it.
-            timeout_s: How long the answer may take, seconds; None = for ever.
+            timeout_s: How long the answer may take, seconds; None = forever.
 
         Raises:
             grpc.aio.AioRpcError: The peer refused, or was lost.
@@ -245,7 +245,7 @@ class Peer:
             self._renew()
 
     async def _ask_who_leads(self) -> Leader | None:
-        """Asks whoever is reached now; None = nobody, or one that stands by, which is noted."""
+        """Probes the connected server; None = unreachable or a standby, which is recorded."""
         known, self.other_shard = self.other_shard, ""
         call = health_pb2_grpc.HealthStub(self._channel).Check(
             health_pb2.HealthCheckRequest(service="cronoq.v1.Tasks"),
@@ -293,15 +293,15 @@ class Peer:
         return reason_of(error) in again and spent_s + AGAIN_AFTER_S < self._settings.timeout_s
 
     def _replace(self, channel: grpc.aio.Channel) -> None:
-        """Makes the next call connect anew, unless another call has seen to it already."""
+        """Makes the next call reconnect, unless another call already did."""
         if channel is self._channel:
             self._renew()
 
     def _renew(self) -> None:
-        """Makes the next call connect anew; calls under way keep their connection.
+        """Makes the next call reconnect; calls in flight keep their connection.
 
-        While a certificate's file can't be read, as in the middle of being exchanged, the channel
-        that there is goes on.
+        If a certificate file is unreadable, for example during rotation, the current channel is
+        kept.
         """
         try:
             new = self._connect(self.shard, self._settings)
@@ -375,7 +375,7 @@ async def _probe(peer: Peer, pause: Callable[[float], Awaitable[None]]) -> None:
 
 
 def _end_of(error: asyncio.CancelledError) -> BaseException:
-    """What a call that ended so ended with: its caller was cancelled, or its channel closed."""
+    """Interprets a cancellation: either the caller was cancelled, or the channel was closed."""
     task = asyncio.current_task()
     if task is None or task.cancelling():
         return error
@@ -385,5 +385,5 @@ def _end_of(error: asyncio.CancelledError) -> BaseException:
 
 
 def _content(path: str | None) -> bytes | None:
-    """What a file holds now: certificates are read anew with each connection."""
+    """What a file holds now: certificates are reread with each connection."""
     return None if path is None else read_pem(path)

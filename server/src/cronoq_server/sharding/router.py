@@ -1,13 +1,13 @@
-"""Where a call goes: answered here, passed on, spread over shards, or refused with directions.
+"""Routing decisions: answer locally, forward, fan out, or refuse with a redirect.
 
 Pure: the decision follows from what the call is about, who calls and which peers answer, and from
 nothing else. Rules a change must keep:
 
-1. A call that another server passed on is answered here or refused, never passed on again.
-2. Passing on never needs more than the caller's own token: one that came with a certificate has
-   none to lend, and a token never leaves unencrypted for another host unless that is allowed.
+1. A call that another server forwarded is answered here or refused, never forwarded again.
+2. Forwarding never needs more than the caller's own token: a caller with only a certificate has
+   none to forward, and a token never leaves unencrypted for another host unless that is allowed.
 3. A shard is named only to callers who may use one of its pools.
-4. What cannot be asked is said: reads name what they lack, and a change that rests on asking every
+4. Missing shards are reported: reads name them, and a change that rests on asking every
    shard is refused while one is missing.
 """
 
@@ -24,10 +24,10 @@ from cronoq_server.sharding.topology import Shard, Topology
 
 
 class Credential(StrEnum):
-    """How a caller showed who it is."""
+    """How a caller authenticated."""
 
     NONE = "none"
-    """Nobody is asked on this server."""
+    """Authentication is off."""
     TOKEN = "token"
     CERTIFICATE = "certificate"
 
@@ -36,9 +36,9 @@ class Caller(msgspec.Struct, frozen=True):
     """What routing needs to know of who calls.
 
     Attributes:
-        credential: How it showed who it is.
+        credential: How it authenticated.
         pools: Pools it may use; None = all.
-        forwarded: Whether another server passed its call on.
+        forwarded: Whether another server forwarded the call.
     """
 
     credential: Credential = Credential.NONE
@@ -88,7 +88,7 @@ class OnAll(msgspec.Struct, frozen=True):
 
 
 class OnWork(msgspec.Struct, frozen=True):
-    """A worker's stream, which is never passed on."""
+    """A worker's stream, which is never forwarded."""
 
     pool: str
 
@@ -108,7 +108,7 @@ class Local(msgspec.Struct, frozen=True):
 
 
 class Forward(msgspec.Struct, frozen=True):
-    """Passed on to another shard, whose answer is the answer."""
+    """Forwarded to another shard."""
 
     shard: Shard
 
@@ -119,7 +119,7 @@ class FanOut(msgspec.Struct, frozen=True):
     Attributes:
         ask: Whom to ask, in the order of their numbers; may hold the own shard.
         silent: Shards that do not answer.
-        barred: Shards that this caller's credential cannot be passed on to.
+        barred: Shards that this caller's credential cannot be forwarded to.
     """
 
     ask: tuple[Shard, ...]
@@ -134,7 +134,7 @@ class FanOut(msgspec.Struct, frozen=True):
 
 
 class Refuse(msgspec.Struct, frozen=True):
-    """Not done.
+    """The call is refused.
 
     Attributes:
         reason: Why.
@@ -205,14 +205,14 @@ class Router:
         return self._answers(shard)
 
     def can_lend_to(self, shard: Shard, caller: Caller) -> bool:
-        """Whether the caller's credential may be passed on to a shard."""
+        """Whether the caller's credential may be forwarded to a shard."""
         if caller.credential is Credential.CERTIFICATE:
             return False
         safe = shard.is_encrypted or shard.is_local or self._insecure
         return safe or caller.credential is Credential.NONE
 
     def _single(self, owner: Shard | None, caller: Caller) -> Route:
-        """One shard is concerned; nobody's things are unknown here as anywhere."""
+        """Routes a call about one shard; something without an owner is reported unknown locally."""
         if owner is None or owner is self.topology.own:
             return LOCAL
         if caller.forwarded or not self.can_lend_to(owner, caller):

@@ -1,4 +1,4 @@
-"""Which shard owns what: pools, resources and ids to shards, from one table that all servers share.
+"""Maps pools, resources and task ids to shards, from a table that all servers share.
 
 A topology is a value, checked when the configuration is read. Without shards there is one with no
 name that owns everything, so that callers need not ask whether the deployment is sharded.
@@ -27,7 +27,7 @@ class Shard(msgspec.Struct, frozen=True):
         pools: The pools it runs.
         resources: The resources it owns.
         endpoint: Where its servers take gRPC calls: an http or https URL.
-        http_endpoint: Where they answer HTTP; empty = not told.
+        http_endpoint: Where they answer HTTP; empty = not configured.
     """
 
     name: str
@@ -52,7 +52,7 @@ class Shard(msgspec.Struct, frozen=True):
         return (self.number + 1 << 56) - 1
 
     def is_open_to(self, pools: frozenset[str] | None) -> bool:
-        """Whether somebody who may use these pools (None = all) may use one of its."""
+        """Whether a caller limited to these pools (None = all) may use any pool of this shard."""
         return pools is None or not self.pools.isdisjoint(pools)
 
 
@@ -107,14 +107,14 @@ class Topology:
         return self._by_name[name]
 
     def of_pool(self, pool: str) -> Shard | None:
-        """Who runs a pool; None = nobody."""
+        """The shard that runs a pool, or None."""
         return self._by_pool.get(pool)
 
     def of_id(self, task_id: int) -> Shard | None:
-        """Whose task an id can name; None = nobody's."""
+        """The shard that a task id belongs to, or None."""
         return self._by_number.get(shard_of(task_id)) if self.is_sharded else self.own
 
     def of_resource(self, resource: str) -> Shard | None:
-        """Who counts a resource, or a value of one (`name:value`); None = nobody."""
+        """The shard that owns a resource or a `name:value`, or None."""
         found = self._by_resource.get(resource)
         return found or self._by_resource.get(resource.partition(":")[0])

@@ -1,4 +1,4 @@
-"""Which store a setting names."""
+"""Creates the configured store."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class StoreSettings(msgspec.Struct, frozen=True):
         finished_max: Finished tasks that the memory store keeps.
         cache_bytes: Outputs that are kept in memory, in bytes: by the memory store all there are,
             by others the newest.
-        sqlite: Where a SQLite store lies and how it behaves.
-        postgres: Where a PostgreSQL store lies and how it behaves.
+        sqlite: Where a SQLite store is and how it behaves.
+        postgres: Where a PostgreSQL store is and how it behaves.
     """
 
     kind: str = "memory"
@@ -62,8 +62,8 @@ def open_store(settings: StoreSettings) -> Store:
 
 
 def _epoch_of_this_process() -> int:
-    """Where the terms of a store that forgets begin: elsewhere after each restart.
+    """The memory store's first epoch, which differs after each restart.
 
-    Otherwise a client that waits across a restart could be told of another task with its id.
+    Otherwise a client that waits across a restart could get another task with the same id.
     """
     return int(time.time()) % (EPOCH_MAX - 1)

@@ -1,10 +1,10 @@
-"""What a store must do: the contract every store keeps and the exported suite checks.
+"""The store contract, which the exported test suite checks.
 
-A store is the engine's write-ahead log. The engine is the system of record while it runs; a
-store only has to write whole batches in order, refuse writers whose leadership has passed, and
-give back what it was told.
+A store is the engine's write-ahead log. The engine is the system of record while it runs; a store
+only has to write whole batches in order, refuse writers whose leadership has passed, and return
+what was written.
 
-1. `commit` is all or none. Its first statement checks epoch, holder and the position before, and
+1. `commit` is all or none. Its first statement checks epoch, holder and the previous position, and
    locks the leader row, so that a commit in flight and a new leader never both succeed.
 2. A batch carries its position, one sequence for the life of the store. A commit whose position
    is already there has happened: it returns without writing again.
@@ -46,14 +46,14 @@ HISTORY_BITS = 40
 def history_of(position: int) -> int:
     """Which history a position belongs to: a store that was restored begins another one.
 
-    Two positions of one history can be compared. One of an earlier history tells of batches that
-    the restored store may never have seen.
+    Two positions of one history can be compared. One of an earlier history may refer to batches
+    that the restored store never saw.
     """
     return position >> HISTORY_BITS
 
 
 class StoreError(Exception):
-    """A store could not do what it was asked."""
+    """A store operation failed."""
 
 
 class Unavailable(StoreError):
@@ -81,7 +81,7 @@ class Rejected(StoreError):
 
 
 class Forgotten(StoreError):
-    """Ends after the position asked for have been pruned: a reader would miss them."""
+    """Tasks that ended after the requested position were pruned, so a reader would miss them."""
 
 
 class Unreadable(StoreError):
@@ -89,7 +89,7 @@ class Unreadable(StoreError):
 
 
 class Unusable(StoreError):
-    """This store must not be used as it is set up; the text says what to change.
+    """This store cannot be used as configured; the text says what to change.
 
     A newer schema, another shard's data, a network file system, a connection pooler in between:
     trying again does not help.
@@ -133,7 +133,7 @@ class Leadership(Protocol):
 
     @property
     def epoch(self) -> int:
-        """The term's number; rises with every acquisition, never comes back."""
+        """The term's number; increases with every acquisition and is never reused."""
 
     @property
     def position(self) -> int:
@@ -227,7 +227,8 @@ class FinishedQuery(msgspec.Struct, frozen=True):
         after: Page cursor: ids above it (below it when `newest_first`); 0 = from the start.
         limit: Most tasks returned by a page.
         newest_first: Direction of a page in id order.
-        ended_after: Position from which on a page in order of ends begins, after the id `after`.
+        ended_after: Position from which on a page in order of completion begins, after the id
+            `after`.
         ended_until: The same for a page with the latest ends first; `LATEST` for the first page.
         stop_at: A hint for a page in id order: it may end once it has looked at this id; 0 = none.
     """
@@ -244,7 +245,7 @@ class FinishedQuery(msgspec.Struct, frozen=True):
 
     @property
     def is_by_end(self) -> bool:
-        """Whether a page is in order of ends."""
+        """Whether a page is in order of completion."""
         return self.ended_after is not None or self.ended_until is not None
 
     def behind(self, page: FinishedPage) -> FinishedQuery:
@@ -280,7 +281,7 @@ LOOKED_AT_MAX = 10_000
 
 
 class Store(Protocol):
-    """A place to persist to."""
+    """The interface of a store."""
 
     @property
     def capabilities(self) -> Capabilities:
@@ -292,7 +293,7 @@ class Store(Protocol):
         """Tries to begin a new term; waits for nothing.
 
         Args:
-            holder: New for every acquisition.
+            holder: New forevery acquisition.
             now: Wall instant, in engine time.
             time_base: What engine time 0 is.
 
@@ -301,7 +302,7 @@ class Store(Protocol):
 
         Raises:
             Unavailable: The store can't be reached.
-            Unusable: The store must not be used as it is set up.
+            Unusable: The store cannot be used as configured.
         """
 
     async def commit(self, leadership: Leadership, batch: Batch) -> None:
@@ -325,7 +326,7 @@ class Store(Protocol):
         """
 
     async def release_leadership(self, leadership: Leadership) -> None:
-        """Ends the term in order, so that another one may begin at once; one that is over stays so.
+        """Releases the term, so that another may begin at once; a no-op if it is over.
 
         Raises:
             Unavailable: The store can't be reached; the term ends by itself later.
@@ -354,7 +355,7 @@ class Store(Protocol):
         """
 
     async def close(self) -> None:
-        """Lets go of files and connections; the store is not used again."""
+        """Closes files and connections; the store is not used again."""
 
 
 class JournalStore(Store, Protocol):

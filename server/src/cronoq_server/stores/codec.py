@@ -1,17 +1,17 @@
-"""How tasks, changes and schedules become columns, and columns values again; for SQL stores.
+"""Encodes tasks, changes and schedules as columns of the SQL stores, and decodes them.
 
 Rules a change must keep:
 
 1. A spec is one msgpack blob of its named fields, without payload and key, which have columns: a
-   field that is added later has a default, one that is unknown is passed over. What a look-up
+   field that is added later has a default, one that is unknown is ignored. What a look-up
    filters by has a column too.
 2. A change is a msgpack array; new fields go to its end.
 3. Ids are signed in SQL, two's complement, and unsigned in values. Their order is that of the
    unsigned numbers: `id_spans` says which signed spans to read, and in which order.
 4. What cannot be decoded is never fatal: the caller is told, and gets what the columns say.
 
-Without its key and payload the spec of one task is that of thousands: blobs that were read lately
-are kept with their meaning, and tasks that were asked for alike share their texts.
+Apart from key and payload, thousands of tasks have the same spec. Recently decoded blobs are
+therefore cached, and such tasks share their strings.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def unsigned(number: int) -> int:
 
 
 def id_spans(after: int, *, newest_first: bool) -> list[tuple[int, int]]:
-    """Spans of signed ids (both ends included) behind a cursor, in the order of unsigned ids.
+    """Spans of signed ids (both ends included) after a cursor, in the order of unsigned ids.
 
     Args:
         after: Unsigned id behind which to begin; 0 = at the start.
@@ -218,7 +218,7 @@ def encode_schedule(schedule: StoredSchedule) -> bytes:
 
 
 def decode_schedule(blob: bytes) -> StoredSchedule | None:
-    """A schedule; None when it cannot be read, or makes no sense."""
+    """A schedule; None when it cannot be read, or is invalid."""
     try:
         schedule = _decode_schedule(blob)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -316,8 +316,8 @@ def read_live(
 class EndedColumns(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """What a look-up reads of a task that has ended; numbers as SQL holds them.
 
-    `key`, `pool`, `kind` and `tenant` speak for the spec where that cannot be read. Only a member
-    of a group has a `priority`; its payload is read apart.
+    `key`, `pool`, `kind` and `tenant` stand in for the spec where that cannot be read. Only a
+    member of a group has a `priority`; its payload is read separately.
     """
 
     id: int
@@ -364,7 +364,7 @@ def read_ended(columns: EndedColumns) -> StoredTask:
 
 
 def quarantined(task_id: int, at: Instant) -> StatusChanged:
-    """The end of a live task that cannot be read."""
+    """The terminal change for a live task that cannot be decoded."""
     return StatusChanged(task_id, Status.FAILED, 0, 0, at, message=UNREADABLE)
 
 

@@ -1,7 +1,7 @@
-"""The store of a server that need not survive its process, behind the same contract as others.
+"""The in-memory store, which keeps nothing across a restart.
 
-A `MemoryDisk` is the place, a `MemoryStore` one handle on it; several handles on one disk behave
-like replicas that share a database. Nothing here waits: a commit is done when it returns.
+A `MemoryDisk` holds the data, and a `MemoryStore` is one handle on it; several handles on one disk
+behave like replicas that share a database. Nothing here waits: a commit is done when it returns.
 """
 
 from __future__ import annotations

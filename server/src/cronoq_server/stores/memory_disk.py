@@ -3,8 +3,8 @@
 Rules a change must keep:
 
 1. A batch is checked first and then written without a pause, so that it is all or none.
-2. What is kept is bounded: so many finished tasks, so many bytes of outputs and of payloads of
-   finished tasks; the oldest go first, never one that a live task depends on.
+2. What is kept is bounded: the number of finished tasks, and the bytes of outputs and of payloads
+   of finished tasks; the oldest go first, never one that a live task depends on.
 3. Writing is cheap: about a microsecond per task, however many there are.
 """
 
@@ -113,7 +113,7 @@ class MemoryDisk:
         """Writes a whole batch.
 
         Raises:
-            Rejected: A task of it is there already, or one that it changes is not.
+            Rejected: A task of it already exists, or one that it changes is not.
         """
         inserted: Sequence[TaskInserted] = batch.inserted
         changed = batch.changed
@@ -199,7 +199,7 @@ class MemoryDisk:
         self._payloads_bytes += payloads
 
     def _revive(self, task_id: int) -> None:
-        """A finished task was put back."""
+        """A finished task was redriven."""
         del self._ends[task_id]
         spec = self._rows[task_id].spec
         self._payloads_bytes -= len(spec.payload) + self._journal_bytes.pop(task_id, 0)
@@ -266,7 +266,7 @@ class MemoryDisk:
             yield position, task_id
 
     def _let_go(self, victims: list[tuple[int, int]]) -> None:
-        """Forgets the oldest ends; who reads ends from before will be told."""
+        """Evicts the oldest finished tasks; readers from before that position get `Forgotten`."""
         if victims:
             self.forgotten = max(self.forgotten, victims[-1][0])
             self._forget([task_id for _, task_id in victims])
@@ -384,7 +384,7 @@ class MemoryDisk:
         return FinishedPage(page.tasks, page.next_after)
 
     def page_by_end(self, query: FinishedQuery, base: int) -> FinishedPage:
-        """A page in order of ends.
+        """A page in order of completion.
 
         Raises:
             Forgotten: An end that would be in it was pruned.

@@ -1,4 +1,4 @@
-"""Which outputs are kept in memory beside a durable store, so that fresh results cost no look-up.
+"""An in-memory cache of recent outputs, so that fresh results need no store lookup.
 
 Only what was committed is put here. An output that its store forgets must be forgotten here, too.
 """
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from cronoq_server.engine.mutations import Output, OutputStored
 
 CACHE_BYTES = 64 * 1024 * 1024
-"""Bytes of outputs that are kept unless somebody says otherwise."""
+"""Default size of the cache, in bytes."""
 
 _OVERHEAD = 200
 """Rough number of bytes that an entry takes beside its content."""

@@ -1,16 +1,15 @@
-"""How a store that was restored from a back-up is made fit to be served.
+"""Prepares a store that was restored from a backup for serving.
 
-The back-up's leader row is older than what the world has seen: ids, leases and cursors were given
-out after it. Served as it is, the store would give the same ids to other tasks, and a watcher's
-cursor would seem to lie in the future, until the log has come that far and swallows ends.
+Ids, leases and cursors were issued after the backup was taken. Served as it is, the store would
+reuse those ids, and a watcher's cursor would point into the future and later skip events.
 
-So three marks of the row jump, as far as the past can have come and no farther than the numbers
-allow many times over:
+So three counters of the leader row jump past anything that can have been issued, while leaving room
+for many more restores:
 
 - the epoch by `TERMS`, or above what the operator has seen: ids and lease ids carry it;
 - the highest id to the end of that epoch's room, and by `IDS` at least, since ids stop carrying the
   epoch at 65 535;
-- the position to the next history: cursors of another one are refused for good.
+- the position to the next history: cursors of another one are refused permanently.
 
 A leader row that was deleted is rebuilt from the other tables, then raised the same way.
 
@@ -46,10 +45,10 @@ from cronoq_server.stores.sqlite.store import read_lease
 from cronoq_server.stores.sqlite.thread import transaction
 
 TERMS: Final = 4096
-"""Terms that may have begun since the back-up: one every two minutes for five days."""
+"""Terms that may have begun since the backup: one every two minutes for five days."""
 
 IDS: Final = 1 << 36
-"""Ids that may have been given out since: at 10 000 tasks a second, those of 79 days."""
+"""Ids that may have been issued since: at 10 000 tasks a second, those of 79 days."""
 
 _LED: Final = "a leader holds this store, or did moments ago: stop all its servers, then try again"
 _ABSENT: Final = "there is no store of cronoq that was ever led: restore the back-up first"
@@ -61,7 +60,7 @@ _INSERT_ROW: Final = "INSERT INTO cronoq_leader (one) VALUES (1)"
 
 
 class Marks(msgspec.Struct, frozen=True):
-    """How far a store has come: what a leader begins from."""
+    """The counters of the leader row, from which a new leader starts."""
 
     epoch: int
     position: int
@@ -69,10 +68,10 @@ class Marks(msgspec.Struct, frozen=True):
 
 
 def raised(marks: Marks, shard: int | None, above: int = 0) -> Marks:
-    """Marks above all that can have been given out since these were written.
+    """Marks above all that can have been issued since these were written.
 
     Args:
-        marks: Those of the back-up.
+        marks: Those of the backup.
         shard: Whose ids they are, or None.
         above: An epoch that was certainly reached, or 0.
 
@@ -92,7 +91,7 @@ async def raise_store(settings: StoreSettings, above: int = 0) -> tuple[Marks, M
 
     Args:
         settings: Where it lies.
-        above: An epoch that was certainly reached since the back-up, or 0.
+        above: An epoch that was certainly reached since the backup, or 0.
 
     Raises:
         Unavailable: Somebody leads, or the store can't be reached.

@@ -1,4 +1,4 @@
-"""Which finished tasks a new leader is given beside those that live, and how pieces are read."""
+"""Recovery helpers of the SQL stores: parents of live tasks, retention, and read-ahead."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Parents:
         self._keys: set[str] = set()
 
     def note(self, live: Iterable[StoredTask]) -> None:
-        """Notes whom these depend on."""
+        """Records the parents of these tasks."""
         for task in live:
             for edge in task.spec.dependencies:
                 if isinstance(edge.target, int):
@@ -60,7 +60,7 @@ def ended_within(
 async def read_ahead(
     read: Callable[[P], Awaitable[tuple[T, P | None]]], place: P | None
 ) -> AsyncIterator[T]:
-    """Pieces one after the other; each is on its way while the one before is worked on.
+    """Yields chunks in order, prefetching the next while the current one is processed.
 
     Args:
         read: Reads the piece at a place; returns it, and the place of the next, None = the end.

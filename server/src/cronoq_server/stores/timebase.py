@@ -1,4 +1,4 @@
-"""How instants move between engine time and what a store holds.
+"""Converts instants between engine time and stored time.
 
 Every instant that a store writes has the base added, every one it reads has it taken off. This is
 the one place that knows which fields of rows are instants.

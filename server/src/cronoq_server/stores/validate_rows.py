@@ -1,9 +1,8 @@
-"""Whether stored values that could be decoded are ones that an engine may be led from.
+"""Checks that decoded rows are safe for the engine to use.
 
-A damaged row may still be well-formed: a status that there is not, a wait of minus a year, a policy
-with the number 77. The engine relies on what admission has checked, so such rows are told apart
-here, and are quarantined like those that can't be decoded. Bounds are those of admission or wider:
-what was ever admitted is valid, in whatever timebase the store keeps its instants.
+A damaged row may still decode: an unknown status, a negative wait, policy number 77. The engine
+relies on admission's checks, so such rows are quarantined like undecodable ones. The bounds are
+those of admission or wider, so anything ever admitted is valid in any time base.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ INSTANT_MAX = (1 << 63) - 1 - 2 * YEAR
 ID_BOUND = 1 << 64
 COUNT_BOUND = 1 << 53
 POLICIES = {"gap": 2, "fold": 3, "catch_up": 3}
-"""How many values the policies of schedules have, of which stores know no more."""
+"""The number of values of each schedule policy; stores do not import the enums."""
 
 
 def is_instant(instant: int | None) -> bool:
@@ -47,7 +46,7 @@ def is_instant(instant: int | None) -> bool:
 
 
 def is_valid_spec(spec: TaskSpec) -> bool:
-    """Whether a task may be led by this."""
+    """Whether a stored spec is valid."""
     return (
         1 <= spec.priority <= len(Priority)
         and 1 <= spec.on_miss <= len(MissPolicy)
@@ -91,7 +90,7 @@ def _is_policy(retry: RetryPolicy) -> bool:
 
 
 def is_valid_history(history: tuple[PastAttempt, ...], progress: Progress | None) -> bool:
-    """Whether this may be what a task has behind it."""
+    """Whether a stored attempt history is valid."""
     if progress is not None and progress.fraction is not None and not isfinite(progress.fraction):
         return False
     return all(
@@ -123,7 +122,7 @@ def is_valid_entry(entry: JournalEntry) -> bool:
 
 
 def is_valid_schedule(stored: StoredSchedule) -> bool:
-    """Whether a schedule may be led by this."""
+    """Whether a stored schedule is valid."""
     spec: ScheduleSpec = stored.spec
     return (
         bool(spec.name)

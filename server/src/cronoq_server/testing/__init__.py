@@ -1,4 +1,4 @@
-"""For tests: a clock moved by hand, a store that fails on purpose, values with valid defaults.
+"""Test helpers: a manual clock, a fault-injecting store, and builders of valid values.
 
 Shipped, so that users can move the time of a `Scheduler` in tests of their own, and authors of
 other stores can run `store_suite` against theirs. No module of the server imports it.

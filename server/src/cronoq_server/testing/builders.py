@@ -1,4 +1,4 @@
-"""Valid values for tests: say what the test is about, the rest is given."""
+"""Builders of valid test values; a test sets only the fields it cares about."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A store that fails when it is told to.
+"""A store wrapper that injects faults.
 
-With it and a clock moved by hand a test decides what happens when: nothing here waits for real
-time, and a seed makes every fault repeatable.
+With it and a manual clock a test decides what happens when: nothing here waits for real time, and a
+seed makes every fault repeatable.
 """
 
 from __future__ import annotations

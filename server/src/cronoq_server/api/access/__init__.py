@@ -1,1 +1,1 @@
-"""Who may call, on whose tasks, how often and how many at once; and the audit log."""
+"""Authentication, authorization, tenancy, rate and concurrency limits, and the audit log."""

@@ -1,7 +1,7 @@
-"""What is kept of every change that a person or a tool made to the queue's order of things.
+"""The audit log of administrative changes.
 
-One log line for each: who, what, to what, from where. Submits and cancels of single tasks are the
-queue's daily work and leave none. A line holds names and numbers, never a payload or a credential.
+Each change logs one line: who, what, on which object, from where. Submits and cancels of single
+tasks are not audited. A line holds names and numbers, never a payload or a credential.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 from cronoq_server.api.access.auth import Operation, Principal
 
 origin: ContextVar[str] = ContextVar("origin", default="")
-"""Where the call that is being served came from: the transport says so."""
+"""The origin of the current call, set by the transport."""
 
 log = logging.getLogger("cronoq_server.api.audit")  # operators filter by this name
 

@@ -1,14 +1,14 @@
-"""Who calls, and what they may do: the one set of rules for every transport.
+"""Authentication and authorization, shared by all transports.
 
-A transport hands `Authenticator.identify` what the connection says of its caller, and gets a
-`Principal` or a refusal. The transport checks the role with `require`; each call checks the pools
-that it names with `require_pools`. Rules a change must keep:
+A transport hands `Authenticator.identify` the caller's credentials, and gets a `Principal` or a
+refusal. The transport checks the role with `require`; each call checks the pools that it names with
+`require_pools`. Rules a change must keep:
 
 1. Credentials are checked before anything that depends on pools, shards, tasks or leadership.
-2. Whoever has no valid credential hears the same, whatever was wrong with it.
-3. A named pool that the caller may not use is refused before anybody looks whether it exists.
-   Tasks, keys and schedules in such pools are looked up within `Principal.pools`, so that they are
-   not there.
+2. Every invalid credential gets the same error.
+3. A named pool that the caller may not use is refused before its existence is checked.
+   Tasks, keys and schedules in such pools are looked up within `Principal.pools`, so they appear
+   not to exist.
 4. Tokens are kept as SHA-256 and compared in constant time; no text here ever holds one.
 """
 
@@ -31,7 +31,7 @@ SCHEME: Final = "bearer"
 
 
 class Role(StrEnum):
-    """What a credential is good for."""
+    """The role of a credential."""
 
     CLIENT = "client"
     WORKER = "worker"
@@ -40,7 +40,7 @@ class Role(StrEnum):
 
 
 class Operation(StrEnum):
-    """What can be asked of the server; the value is what people read."""
+    """An operation that needs permission; the value is its display name."""
 
     SUBMIT = "submit tasks"
     SIGNAL = "send a signal to a task"
@@ -105,23 +105,23 @@ PERMISSIONS: Final[Mapping[Role, frozenset[Operation]]] = {
     ),
     Role.ADMIN: frozenset(Operation),
 }
-"""THE permission matrix: the documentation's table and the test's cells are drawn from it."""
+"""The permission matrix, from which the documentation's table and the tests are generated."""
 
 SHARED: Final = frozenset({Operation.SET_RESOURCE, Operation.OUTBOXES})
-"""What concerns all pools at once, so that a credential for some pools is not enough."""
+"""Operations that affect all pools, and so need a credential without a pool restriction."""
 
 
 class Principal(msgspec.Struct, frozen=True):
-    """Who calls, and what they may see.
+    """An authenticated caller and its permissions.
 
     Attributes:
         name: What the credential is called; worker sessions are bound to it, and the audit log
             names it.
-        role: What it is good for.
+        role: Its role.
         pools: Pools it may use; None = all.
         labels: Labels that its workers may claim, each with its values; None = any.
         tenant: The tenant whose tasks it is limited to; None = none.
-        by_certificate: Whether a certificate said so: such a caller has no token to pass on.
+        by_certificate: Whether it used a certificate: such a caller has no token to pass on.
         subtask_pools: Pools besides a task's own in which its workers may start subtasks.
     """
 
@@ -152,11 +152,11 @@ UNAUTHENTICATED: Final = Refusal(
 
 
 class Hold:
-    """A stream that stands as long as its caller's credential is good.
+    """A stream that stays open while its caller's credential is valid.
 
     Attributes:
         who: Whose it is.
-        is_revoked: Whether the credential is no longer good for it.
+        is_revoked: Whether the credential was revoked.
     """
 
     def __init__(self, who: Principal, end: Callable[[], object]) -> None:
@@ -172,7 +172,7 @@ class Hold:
 
 
 class Authenticator:
-    """Knows the credentials of this moment; `replace` exchanges them all at once."""
+    """Holds the current credentials; `replace` swaps them atomically."""
 
     def __init__(self, config: AuthConfig) -> None:
         self._tokens: tuple[tuple[bytes, Principal], ...] = ()
@@ -183,14 +183,13 @@ class Authenticator:
 
     @property
     def is_on(self) -> bool:
-        """Whether callers are asked who they are."""
+        """Whether authentication is enabled."""
         return self._is_on
 
     def replace(self, config: AuthConfig) -> None:
-        """Takes other credentials from now on.
+        """Applies new credentials.
 
-        Short calls under way go on; what is held by a credential that is gone, or is good for
-        something else now, is revoked.
+        Short calls in flight continue. Streams whose credential was removed or changed are revoked.
         """
         tokens = []
         for token in config.tokens:
@@ -210,7 +209,7 @@ class Authenticator:
 
     @contextmanager
     def holding(self, who: Principal, end: Callable[[], object]) -> Iterator[Hold]:
-        """For as long as a stream stands: it ends when its credential is revoked.
+        """Registers a stream, so that it ends when its credential is revoked.
 
         Args:
             who: Whose stream.
@@ -226,15 +225,15 @@ class Authenticator:
     def identify(
         self, authorization: str | None, certificate_names: Iterable[str] = ()
     ) -> Principal:
-        """Tells who calls.
+        """Authenticates a caller.
 
         Args:
             authorization: The header or metadata of that name; None = there is none.
             certificate_names: The DNS names in a client certificate that has been verified.
 
         Raises:
-            Refused: Whoever it is has no valid credential. A token that is wrong is not made up
-                for by a certificate.
+            Refused: There is no valid credential. A wrong token is refused even with a valid
+                certificate.
         """
         if not self._is_on:
             return ANONYMOUS
@@ -266,7 +265,7 @@ class Authenticator:
 
 
 def _token_name(digest: bytes) -> str:
-    """What a token is called that was given no name: always the same, and no way back to it."""
+    """A stable name for an unnamed token, from which the token cannot be recovered."""
     return f"token-{hashlib.sha256(digest).hexdigest()[:12]}"
 
 
@@ -284,12 +283,12 @@ def _principal(credential: TokenConfig | CertConfig, name: str) -> Principal:
 
 
 def may(who: Principal, operation: Operation, pool: str | None = None) -> bool:
-    """Whether somebody may do something, at all or in one pool."""
+    """Whether a caller may perform an operation, in general or in one pool."""
     return denial(who, operation, pool) is None
 
 
 def require(who: Principal, operation: Operation, *pools: str) -> None:
-    """Makes sure that somebody may do something, in every pool that is named.
+    """Checks that a caller may do something, in every pool that is named.
 
     Raises:
         Refused: The role is not enough, or one of the pools is not theirs.
@@ -301,7 +300,7 @@ def require(who: Principal, operation: Operation, *pools: str) -> None:
 
 
 def denial(who: Principal, operation: Operation, pool: str | None = None) -> Refusal | None:
-    """Why somebody may not do something; None = they may.
+    """Why a caller may not do something; None = they may.
 
     Whether the pool exists does not matter here, and must not.
     """
@@ -319,7 +318,7 @@ def denial(who: Principal, operation: Operation, pool: str | None = None) -> Ref
 
 
 def require_pools(who: Principal, *pools: str) -> None:
-    """Makes sure that somebody may use every pool that is named.
+    """Checks that a caller may use every pool that is named.
 
     Raises:
         Refused: One of them is not theirs.
@@ -336,7 +335,7 @@ def pool_not_allowed(pool: str) -> Refusal:
 
 
 def require_labels(who: Principal, labels: Sequence[tuple[str, str]]) -> None:
-    """Makes sure that a worker may claim what it claims.
+    """Checks that a worker may claim what it claims.
 
     Raises:
         Refused: One of the labels, or its value, is not among those of its credential.

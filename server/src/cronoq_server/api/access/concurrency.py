@@ -1,8 +1,7 @@
-"""How many callers may be inside at a time: bounds on requests, waiters and streams.
+"""Concurrency limits on requests, waiters and streams.
 
-A request is short: it is answered with the next commit. A waiter sits until something happens
-(a wait, or a submit parked on a full queue) and costs little, so that many more are let in. A
-stream is a worker's or a watcher's.
+A request is short: it is answered with the next commit. A waiter (a wait, or a submit parked on a
+full queue) is long but cheap, so its limit is much higher. A stream belongs to a worker or watcher.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ PARKED_AFTER_S = 1.0
 
 
 class ConcurrencyLimiter:
-    """Counts who is inside and refuses whoever would be too many."""
+    """Counts active calls and refuses those beyond the limit."""
 
     def __init__(self, limits: LimitsConfig) -> None:
         self._inside: Counter[Kind] = Counter()
@@ -31,7 +30,7 @@ class ConcurrencyLimiter:
         self.replace(limits)
 
     def replace(self, limits: LimitsConfig) -> None:
-        """Takes other bounds from now on; nobody who is inside is sent away."""
+        """Applies new limits; active calls are not affected."""
         self._most = {
             "requests": limits.max_concurrent_requests,
             "waiters": limits.max_waiters,
@@ -39,23 +38,23 @@ class ConcurrencyLimiter:
         }
 
     def request(self, *, may_park: bool = False) -> _Entry:
-        """A place for a call that is answered soon, or may turn out to be parked."""
+        """Counts a short call, which may turn out to be parked."""
         return _Entry(self, "requests", may_park)
 
     def waiter(self) -> _Entry:
-        """A place for a call that waits for something to happen."""
+        """Counts a call that waits."""
         return _Entry(self, "waiters")
 
     def stream(self) -> _Entry:
-        """A place for a worker or a watcher."""
+        """Counts a worker's or watcher's stream."""
         return _Entry(self, "streams")
 
     def inside(self, kind: Kind) -> int:
-        """How many of a kind are inside."""
+        """The number of active calls of a kind."""
         return self._inside[kind]
 
     def enter(self, kind: Kind) -> None:
-        """Lets one in.
+        """Counts one more active call.
 
         Raises:
             Refused: There are too many already.
@@ -69,12 +68,12 @@ class ConcurrencyLimiter:
         self._inside[kind] += 1
 
     def leave(self, kind: Kind) -> None:
-        """Lets one out."""
+        """Counts one active call less."""
         self._inside[kind] -= 1
 
 
 class _Entry:
-    """One caller's place inside, from entering to leaving the context."""
+    """Counts one call for the duration of the context."""
 
     __slots__ = ("_kind", "_limiter", "_may_park", "_parking")
 
@@ -101,7 +100,7 @@ class _Entry:
         self._limiter.leave(self._kind)
 
     def _park(self) -> None:
-        """Moves among the waiters; stays a request while there are too many of those."""
+        """Reclassifies the request as a waiter, unless the waiters are at their limit."""
         try:
             self._limiter.enter("waiters")
         except Refused:

@@ -1,4 +1,4 @@
-"""How many tasks a credential may submit per second: a bucket for each, filled by the clock.
+"""Submit rate limits: one token bucket per credential.
 
 A submit is let through while its caller's bucket holds anything, and may leave it in debt, so that
 a batch larger than a second's worth passes and is paid for afterwards.
@@ -20,7 +20,7 @@ class SubmitRates:
     """The buckets of all callers.
 
     Attributes:
-        per_second: Tasks per second and caller; 0 = as many as they like.
+        per_second: Tasks per second and caller; 0 = no limit.
     """
 
     def __init__(self, per_second: float) -> None:
@@ -59,7 +59,7 @@ class SubmitRates:
             self._buckets.popitem(last=False)
 
     def refund(self, caller: str, tasks: int) -> None:
-        """Gives back what was taken for tasks that found no room."""
+        """Refunds the tokens of tasks that a full queue refused."""
         if caller in self._buckets:
             left, since = self._buckets[caller]
             self._buckets[caller] = (left + tasks, since)

@@ -1,8 +1,8 @@
-"""What a client whose credential is bound to a tenant may see: that tenant's tasks alone.
+"""Tenant isolation: a credential bound to a tenant sees only that tenant's tasks.
 
-The engine knows of pools only. Here names are turned into ids of tasks that are the caller's own
-before anything is done to them, and a task of somebody else is answered word for word like one
-that is not there. For callers without a tenant nothing is asked and nothing changes.
+The engine scopes calls by pool. This module resolves references to ids of the caller's own tasks
+before any action; another tenant's task gets exactly the same error as a missing one. Callers
+without a tenant skip these checks.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _own_spec(who: Principal, spec: TaskSpec) -> TaskSpec | Refusal:
 
 
 def own_filter(who: Principal, wanted: TaskFilter) -> TaskFilter:
-    """A filter that lets through the caller's own tasks alone.
+    """Restricts a filter to the caller's tenant.
 
     Raises:
         Refused: It names another tenant.
@@ -122,10 +122,10 @@ async def own_watch(engine: EngineClient, who: Principal, wanted: WatchFilter) -
 async def _foreign_names(
     engine: EngineClient, who: Principal, specs: dict[int, TaskSpec]
 ) -> dict[int, Refusal]:
-    """Which specs name what is not their caller's, as key or as parent, by index.
+    """Finds specs whose key or parent belongs to another tenant, by index.
 
-    A parent that nobody knows is refused as well, even where keys are awaited or ids of long ago
-    count as satisfied: it could be told from a foreign one otherwise, or become one.
+    An unknown parent is refused too, even where keys are awaited or evicted ids count as satisfied.
+    Otherwise it could be distinguished from a foreign one, or become one.
     """
     keys = {spec.key for spec in specs.values() if spec.key}
     parents = {edge.target for spec in specs.values() for edge in spec.dependencies} - keys

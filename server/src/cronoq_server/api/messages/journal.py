@@ -1,6 +1,6 @@
 """Journals on the wire: what workers record and wait for, and the entries that are read back.
 
-An invalid record or suspension fails its own task for good, never the stream that carried it.
+An invalid record or suspension fails its own task permanently, never the stream that carried it.
 """
 
 from __future__ import annotations

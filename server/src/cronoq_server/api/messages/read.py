@@ -1,11 +1,11 @@
 """Validates requests about tasks and reads them into the engine's values.
 
-A submit of many tasks is the hottest input of the server, so there are two ways in. The plain
-way reads the six common fields of each task and adds up what they would take on the wire; if the
-sum is the size of the whole request, no task has set anything else and nothing else need be
-looked at. Otherwise each task is read field by field, only those that are set.
+A submit of many tasks is the hottest input of the server, so there are two paths. The fast path
+reads the six common fields of each task and adds up what they would take on the wire; if the sum is
+the size of the whole request, no task has set anything else and nothing else need be looked at.
+Otherwise each task is read field by field, only those that are set.
 
-Nothing here depends on what exists: pools, keys and resources are the engine's to know.
+The engine, not this module, checks that pools, keys and resources exist.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchFilter
 
 RESERVED_BYTES = 64 * 1024
-"""What a message leaves free for all but one task's or output's own bytes."""
+"""Bytes of a message reserved foreverything besides one task or output."""
 
 DEFAULT_KIND = "default"
 DEFAULT_POOL = "default"
@@ -55,9 +55,9 @@ _BY_DESCRIPTOR = {
 
 
 class _Words(dict[str, tuple[str, int]]):
-    """Checked words: the one string that stands for them, and their bytes on the wire.
+    """A cache of validated, interned strings and their sizes on the wire.
 
-    Looking up a word that is not there checks and keeps it.
+    A miss validates and adds the string.
     """
 
     def __init__(self, check: Callable[[str], str], default: str) -> None:
@@ -93,14 +93,14 @@ class SpecReader:
         self._types = _Words(lambda text: validators.word(text, "content_type"), "")
 
     def replace_limits(self, limits: LimitsConfig) -> None:
-        """Takes other bounds from now on; that on bytes stays."""
+        """Applies new limits, except the message size."""
         self.limits = limits
 
     def pool(self, text: str, field: str = "pool") -> str:
         """The pool that a caller means; empty is the default one.
 
         Raises:
-            Refused: It is no name.
+            Refused: The name is invalid.
         """
         return validators.name(text, field) if text else self.default_pool
 
@@ -108,7 +108,7 @@ class SpecReader:
         """The task that a caller means.
 
         Raises:
-            Refused: Neither id nor key is given, or the key breaks its rule.
+            Refused: Neither id nor key is given, or the key is invalid.
         """
         return read_reference(message, field, self.limits)
 
@@ -116,7 +116,7 @@ class SpecReader:
         """Checks a key that a caller looks for.
 
         Raises:
-            Refused: It breaks a rule.
+            Refused: It is invalid.
         """
         return validators.key(text, field, self.limits.max_key_len)
 
@@ -124,7 +124,7 @@ class SpecReader:
         """Which tasks a listing is about.
 
         Raises:
-            Refused: A name, status or tag breaks its rule.
+            Refused: A name, status or tag is invalid.
         """
         for field in ("pools", "statuses", "kinds", "keys", "tags", "tenants"):
             count = len(getattr(request, field))
@@ -197,7 +197,7 @@ class SpecReader:
         """Reads one spec.
 
         Raises:
-            Refused: Something in it breaks a rule; the message names the field and the limit.
+            Refused: Something in it is invalid; the message names the field and the limit.
         """
         size = message.ByteSize()
         if size > self.task_bytes_max:
@@ -223,7 +223,7 @@ class SpecReader:
             size: Bytes of the request that holds nothing but them.
 
         Raises:
-            Refused: One of them breaks a rule, or all together do; the index is in the details.
+            Refused: One of them is invalid, or all together do; the index is in the details.
         """
         specs = []
         for index, spec in enumerate(self.read_many(messages, size)):
@@ -239,7 +239,7 @@ class SpecReader:
         return specs
 
     def check_count(self, count: int) -> None:
-        """Makes sure that a request may have so many tasks.
+        """Checks that a request may have so many tasks.
 
         Raises:
             Refused: It may not.
@@ -259,7 +259,7 @@ class SpecReader:
     def read_many(
         self, messages: Sequence[task_pb2.TaskSpec], size: int
     ) -> list[TaskSpec | Refusal]:
-        """Reads specs that stand each on its own; a refused one leaves its refusal in its place.
+        """Reads independent specs; an invalid one is replaced by its refusal.
 
         Args:
             messages: The specs.
@@ -284,7 +284,7 @@ class SpecReader:
             return validators.at_index(refused.refusal, index)
 
     def _refusal(self, message: task_pb2.TaskSpec, name: str) -> Refusal:
-        """Why a spec that was refused is, in words that tell which of a batch it is."""
+        """The refusal of an invalid spec, naming its index in the batch."""
         try:
             self.read(message, name)
         except Refused as refused:
@@ -340,10 +340,10 @@ def _instant(request: Message, field: str) -> int | None:
 
 
 def read_wait(seconds: float | None, field: str, most_s: float) -> int:
-    """How long a caller wants to wait, in nanoseconds, cut to the server's limit.
+    """How long a caller wants to wait, in nanoseconds, capped at the server's limit.
 
     Raises:
-        Refused: It is no duration.
+        Refused: The duration is invalid.
     """
     most = round(most_s * SECOND)
     return most if seconds is None else min(most, validators.duration(seconds, field))

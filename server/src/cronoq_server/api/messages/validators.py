@@ -1,8 +1,8 @@
-"""Which texts and numbers may enter: the one place that knows every store's limits.
+"""Validates strings and numbers against the limits of every store.
 
-Two doors. What a caller names (keys, kinds, tags, names) is refused when it breaks a rule, with
-the field and the limit in the message. What a worker says about an attempt is cleaned instead,
-so that one bad report never fails a step that carries a hundred good ones.
+Client input (keys, kinds, tags, names) is refused when it is invalid, with the field and the limit
+in the message. Workers' reports are sanitized instead, so that one bad report never fails a step
+that carries a hundred good ones.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def conflict(first: str, second: str) -> Refused:
 
 
 def within(outer: str, refusal: Refusal) -> Refused:
-    """The same refusal, with its field named from further outside."""
+    """The same refusal, with a prefix on its field path."""
     details = tuple(
         (name, f"{outer}.{value}" if name in ("field", "other") else value)
         for name, value in refusal.details
@@ -165,7 +165,7 @@ def pairs(entries: Mapping[str, str], field: str, limit: int) -> Pairs:
     """Checks tags or labels and returns them sorted.
 
     Raises:
-        Refused: There are too many, or a name or value breaks its rule.
+        Refused: There are too many, or a name or value is invalid.
     """
     if len(entries) > limit:
         raise invalid(field, f"has {len(entries)} entries, the limit is {limit}", limit)
@@ -239,14 +239,14 @@ def clean(text: str, limit: int = MESSAGE_MAX) -> str:
 
 
 def clean_delay(seconds: float | None) -> int | None:
-    """A worker's wish for its next attempt in nanoseconds: at most 24 h, nonsense is no wish."""
+    """A worker's requested retry delay in nanoseconds, capped at 24 h; None if invalid."""
     if seconds is None or math.isnan(seconds) or seconds < 0:
         return None
     return RETRY_AFTER_MAX if seconds * SECOND >= RETRY_AFTER_MAX else round(seconds * SECOND)
 
 
 def clean_fraction(fraction: float | None) -> float | None:
-    """A worker's word on how far it is, from 0 to 1; nonsense is none."""
+    """A worker's progress fraction, from 0 to 1; None if invalid."""
     if fraction is None or math.isnan(fraction):
         return None
     return min(1.0, max(0.0, fraction))

@@ -1,4 +1,4 @@
-"""What is said on a worker's stream: batches from version 4 on, single messages in version 3.
+"""Worker stream messages: batched from protocol version 4 on, single in version 3.
 
 Rules a change must keep:
 
@@ -52,7 +52,7 @@ _WORST_CHARACTER = 4
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """What a worker said of itself, checked.
+    """A worker's validated registration.
 
     Attributes:
         pool: The pool it serves.
@@ -62,7 +62,7 @@ class Registration(msgspec.Struct, frozen=True):
         kinds: Kinds it serves; empty = any.
         version: The version of the session: the lower of both sides'.
         sdk: What its SDK calls itself.
-        resume: The session it wants to go on with.
+        resume: The session it wants to resume.
         columns: Whether it reads leases in columns.
     """
 
@@ -88,7 +88,7 @@ def read_register(
     """Reads how a worker opens its session.
 
     Raises:
-        Refused: A name, label or kind breaks its rule.
+        Refused: A name, label or kind is invalid.
     """
     if len(message.kinds) > KINDS_MAX:
         text = f"has {len(message.kinds)} entries, the limit is {KINDS_MAX}"
@@ -155,7 +155,7 @@ class ReportReader:
         return map(Completed, leases, outputs, repeat(content_type))
 
     def complete(self, message: workers_pb2.Complete) -> Report:
-        """A result; one that is too large is a failure that no retry would mend."""
+        """A result; an oversized one becomes a permanent failure."""
         output, said = message.output, message.content_type
         if len(output) > self._output_max:
             text = f"output too large ({len(output)} > {self._output_max} bytes)"
@@ -329,7 +329,7 @@ def single_aborts(effect: CancelAttempt) -> Iterator[workers_pb2.ServerMessage]:
 
 
 def receipt(effect: Receipt) -> workers_pb2.ServerMessage:
-    """What is durable and what was read."""
+    """The message that acknowledges reports and heartbeats."""
     message = workers_pb2.ServerMessage()
     message.receipt.reports = effect.reports
     message.receipt.heartbeats = effect.heartbeats

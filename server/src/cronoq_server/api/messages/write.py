@@ -1,4 +1,4 @@
-"""How engine values look on the wire.
+"""Converts engine values to protobuf messages.
 
 Rules a change must keep:
 
@@ -58,7 +58,7 @@ def fill_progress(target: task_pb2.Progress, progress: Progress) -> None:
 
 
 def fill_info(target: task_pb2.TaskInfo, view: TaskView) -> None:
-    """Copies what a task looks like."""
+    """Copies a task's current state."""
     spec = view.spec
     target.id = view.task_id
     target.status = view.status  # type: ignore[assignment]
@@ -152,7 +152,7 @@ def fill_spec(target: task_pb2.TaskSpec, spec: TaskSpec) -> None:
 def submit_many_response(
     admitted: Admitted, refused: Mapping[int, Refusal]
 ) -> tasks_pb2.SubmitManyResponse:
-    """What became of each task: `refused` by its index, the others as admitted, in order."""
+    """The outcome of each task: `refused` by its index, the others as admitted, in order."""
     response = tasks_pb2.SubmitManyResponse()
     add = response.outcomes.add
     errors = dict(admitted.refusals)
@@ -207,7 +207,7 @@ def list_response(page: Page, bytes_max: int) -> tasks_pb2.ListTasksResponse:
 
 
 def detail_response(detail: TaskDetail, bytes_max: int) -> task_pb2.TaskDetail:
-    """Everything known of a task; long messages give way where all would not fit."""
+    """A task's details; long messages are dropped or shortened to fit the size limit."""
     response = task_pb2.TaskDetail()
     fill_info(response.info, detail.view)
     fill_spec(response.spec, detail.view.spec)

@@ -1,7 +1,7 @@
-"""Finds keys that are no tasks yet in the outboxes, and waits for their admission.
+"""Finds keys that are not tasks yet in the outboxes, and waits for their admission.
 
-The relay deletes a row after its task is durable. So whoever looks in the outbox first and asks the
-engine afterwards cannot miss a key.
+The relay deletes a row after its task is durable. So a call that looks in the outbox first and asks
+the engine afterwards cannot miss a key.
 """
 
 from __future__ import annotations

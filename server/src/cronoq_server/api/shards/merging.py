@@ -1,7 +1,7 @@
-"""Several shards' streams as one: results as they come, events with a cursor over all shards.
+"""Merges several shards' result and event streams, with one cursor over all shards.
 
-A merged watch ends when any of its streams ends, or when a shard is back that it had to begin
-without, so that nobody takes a part for the whole; it is resumed from its cursor, which holds one
+A merged watch ends when any of its streams ends, or when a shard that was missing at its start
+returns, so that it is not mistaken for complete; it is resumed from its cursor, which holds one
 cursor for each shard.
 """
 

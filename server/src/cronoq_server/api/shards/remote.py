@@ -1,4 +1,4 @@
-"""Another shard: the same requests and responses, over the wire with the caller's own credential.
+"""Forwards calls to another shard, with the caller's own credential.
 
 Rules a change must keep:
 

@@ -20,7 +20,7 @@ from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.sharding import FanOut, OnAll, OnTask, Shard
 
 LOOKUPS_AT_ONCE: Final = 200
-"""Requests under way for one call that looks for many keys in all shards."""
+"""Requests in flight for one call that looks for many keys in all shards."""
 
 Names: TypeAlias = dict[int, list[TaskRef]]
 """For each id, the names under which it was asked for and has not been reported yet."""

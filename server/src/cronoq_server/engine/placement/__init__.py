@@ -1,20 +1,21 @@
-"""Which waiting task goes to which free slot: order, eligibility, fair shares, limits, held slots.
+"""Placement: assigns ready tasks to free slots by priority, eligibility, fair share and limits.
 
-`Placement` is the way in; everything else here serves it. One module, one question:
+`Placement` is the entry point. A *class* is a priority level, and an *account* is the counter of
+one resource or of one `name:value`.
 
-| module | decides |
+| module | responsibility |
 | --- | --- |
-| `placement` | nothing itself: takes tasks, sessions and time, and passes them on |
-| `waiting` | nothing: what is kept in each task that waits |
-| `dispatcher` | in which order tasks start within one step, and what they claim |
-| `pool_queues` | what one pool looks like: its sessions, lines, turns and holds |
-| `fair_queue` | whose turn it is among tenants |
-| `task_queue`, `fifo_queue`, `unions` | who is first in a line among those that can run |
-| `gates` | which kinds of task can run now, as bits |
+| `placement` | the facade for tasks, sessions and time |
+| `waiting` | placement's fields in each task |
+| `dispatcher` | the order of starts within a step, and claims on resources |
+| `pool_queues` | one pool's sessions, queues and holds |
+| `fair_queue` | which tenant is next |
+| `task_queue`, `fifo_queue`, `unions` | the first eligible task of a queue |
+| `gates` | eligibility, as a bit mask |
 | `worker_index` | which session gets a task |
-| `holds` | which slot is kept for a fixed start |
-| `resources` | how much of a limited thing is left |
-| `urgency`, `kinetic`, `window_timers` | what a task scores, who scores most as time passes |
+| `holds` | slots held for fixed starts |
+| `resources` | semaphores and token buckets |
+| `urgency`, `kinetic`, `window_timers` | scores, and the highest score as time passes |
 
 Nothing here knows attempts, leases, statuses or messages.
 """

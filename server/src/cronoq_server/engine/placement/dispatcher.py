@@ -1,20 +1,20 @@
-"""Decides what starts in one dispatch step, by greedy rounds over the best tasks in line.
+"""Selects the tasks that start in one step, in greedy rounds.
 
-A round takes the best task in line (score, then ready since, then id, over all classes and pools;
-in a fair class the best of the tenant whose turn it is). If amounts of its resources are there, it
-starts. If not, it stays and *claims* what it is short of: nobody ranked after it takes any of it
-in this round. When a round started something and something is claimed, another round begins.
+A round takes the best queued task (score, then ready since, then id, over all classes and pools; in
+a fair class the best of the tenant whose turn it is). If its resources are available, it starts. If
+not, it stays and *claims* what it is short of: no lower-ranked task takes any of it in this round.
+When a round started something and something is claimed, another round begins.
 
 *Starvation guard*: per class, one task counts as starved: the task that wants resources and waits
 longest, if that is a minute or more and a connected session fits. What it wants counts as taken for
-everybody ranked after it, and a round begins with it if all is there. Without them, several scarce
-things never come together.
+all lower-ranked tasks, and a round begins with it if all of it is available. Otherwise a task that
+needs several scarce resources might never get them at once.
 
 Rules a change must keep:
 
 - Within a round gates only close, so the best task of a queue stays the best while its gate is
-  open. When it closes, the next one of a line ranks lower, that of the next tenant maybe higher.
-- A pool may be forgotten (`is_dirty` False) only after a round in which nobody was short of
+  open. When it closes, the next one of a queue ranks lower, that of the next tenant maybe higher.
+- A pool may be skipped (`is_dirty` False) only after a round in which nobody was short of
   anything: then nothing in it can start before a slot, an account or a task comes.
 - A closed account has less than one permit or token, or is claimed.
 """
@@ -70,7 +70,7 @@ class Dispatcher:
         self._flips = 0  # how often an account was closed or opened
 
     def touch(self, pool: PoolQueues) -> None:
-        """Notes that something in a pool changed that may let a task start."""
+        """Marks a pool as dirty: a task may now be able to start."""
         if not pool.is_dirty:
             pool.is_dirty = True
             self._dirty.append(pool)
@@ -116,7 +116,7 @@ class Dispatcher:
         return first
 
     def next_turn(self, now: int) -> int | None:
-        """Returns the instant at which ranks change so that claims may fall otherwise."""
+        """Returns the next instant at which a change of ranks could change the claims."""
         if not self._is_short:
             return None
         first = self._window_timers.next()
@@ -225,7 +225,7 @@ class Dispatcher:
         )
 
     def _start_run(self, heap: list[_Candidate], now: int, started: Started) -> None:
-        """Starts like tasks from the head of the best queue, as `_start` would one by one.
+        """Starts similar tasks from the head of the best queue, as `_start` would one by one.
 
         The run ends when a rival ranks higher, or slots or resources run out.
         """
@@ -261,9 +261,9 @@ class Dispatcher:
         pool.gates.refresh()
 
     def _candidates(self, now: int) -> tuple[list[_Candidate], dict[int, list[_QueueHead]]]:
-        """Returns the best task of each class of each pool that may give something, as a heap.
+        """Returns a heap of the best task per class of each pool that can dispatch.
 
-        And the heads among them whose tenants take turns, by pool.
+        Also returns the heads of the fair queues among them, by pool.
         """
         heap: list[_Candidate] = []
         fair: dict[int, list[_QueueHead]] = {}
@@ -282,10 +282,10 @@ class Dispatcher:
         return heap, fair
 
     def _check_turn(self, head: _QueueHead, heap: list[_Candidate], now: int) -> None:
-        """Looks whose turn it is when the one whose turn it was can run no more.
+        """Finds the next tenant when the current one's task is no longer eligible.
 
-        In a line the next one ranks lower and may be found late; the next tenant's task may rank
-        higher.
+        Within a queue the next task ranks lower, so it can be found lazily; the next tenant's task
+        may rank higher.
         """
         task = head.task
         if task is None:

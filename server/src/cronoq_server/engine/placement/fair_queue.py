@@ -1,4 +1,4 @@
-"""Decides whose turn it is among the tenants of one class: start-time fair queueing.
+"""Start-time fair queueing among the tenants of one priority class.
 
 Every tenant has a tag in virtual time. The tenant with the least tag among those that have a task
 that may run is next; a start sets the virtual time to its tag (lifted to the virtual time first)
@@ -13,7 +13,7 @@ Rules a change must keep:
 - Tenants with waiting tasks are *active*: sorted by (tag, order of first appearance) in blocks,
   each with the OR of the masks of its queues.
 - A tenant that is not active and not ahead of the virtual time is forgotten; of those that are
-  ahead, the ones that are least so when there are too many. They come back as newcomers.
+  ahead, the least advanced are dropped when there are too many. They come back as new tenants.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class _Block:
         self.unite()
 
     def unite(self) -> None:
-        """Makes the mask exact as far as the queues are."""
+        """Recomputes the mask from the queues' masks."""
         mask = 0
         for entry in self.entries:
             mask |= entry.queue.root
@@ -107,15 +107,15 @@ class FairQueue:
         return tuple(entry.queue for entry in self._entries.values())
 
     def queue_of(self, task: WaitingTask) -> TaskQueue:
-        """Returns the queue a waiting task stands in."""
+        """Returns the queue a waiting task is in."""
         return self._entries[task.demand.tenant].queue
 
     def marked(self, task: WaitingTask) -> None:
-        """Is told that a task was moved within its queue: its block must know the gate."""
+        """Called when a task's gate changed, to update its block's mask."""
         self._mark(self._entries[task.demand.tenant])
 
     def show(self, demand: Demand) -> None:
-        """Is told that the private accounts of a demand were shut or opened."""
+        """Called when the private accounts of a demand were shut or opened."""
         entry = self._entries.get(demand.tenant)
         if entry is not None:
             entry.queue.show(demand)
@@ -155,7 +155,7 @@ class FairQueue:
         return None
 
     def charge(self, task: WaitingTask) -> None:
-        """Moves the tag of a tenant on, whose task is about to start."""
+        """Advances the tag of a tenant whose task is about to start."""
         entry = self._entries[task.demand.tenant]
         now = self._time = max(self._time, entry.key[0])
         estimate = task.p_cost = entry.mean or max(task.p_cost, COST_MIN)
@@ -212,7 +212,7 @@ class FairQueue:
         return min(tasks, key=lambda task: (task.since, task.id)) if tasks else None
 
     def remask(self, masked: bool) -> None:
-        """Builds all masks anew after gates changed."""
+        """Rebuilds all masks after gates changed."""
         self._masked = masked
         for entry in self._entries.values():
             entry.queue.remask(masked)

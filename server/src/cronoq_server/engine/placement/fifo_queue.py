@@ -1,16 +1,17 @@
-"""Decides who is first in a FIFO queue: first come, first served among those whose gate is open.
+"""A FIFO queue that quickly finds its first eligible task.
 
-A FIFO queue holds waiting tasks in the order (ready since, id). Each task stands behind a *gate*, a
-bit that says whether such a task may run now. While all tasks of a pool stand behind one gate, a
-FIFO queue is a list. Else a tree of masks lies over the list: the OR of the gates per 32, 1024 and
-32 768 places, and `first_fifo` walks down to the leftmost open gate.
+A FIFO queue holds waiting tasks in the order (ready since, id). Each task has a *gate*, a bit that
+says whether such a task may run now. While all tasks of a pool share one gate, a FIFO queue is a
+list. Else a tree of masks lies over the list: the OR of the gates per 32, 1024 and 32 768
+positions, and `first_fifo` walks down to the leftmost open gate.
 
 Rules a change must keep:
 
-- Every mask has at least the bits of the living tasks under it. It may have more: a walk in vain
+- Every mask has at least the bits of the living tasks under it. It may have more: a failed search
   makes it exact again.
-- Places never change except when the list is rebuilt, which writes the new places into the tasks.
-- A task that returns with an old place goes into `back`, a short sorted list.
+- Positions never change except when the list is rebuilt, which writes the new positions into the
+  tasks.
+- A task that returns with an old position goes into `back`, a short sorted list.
 
 This module does not know what a gate means, nor what time it is.
 """
@@ -63,7 +64,7 @@ class FifoQueue:
         return self.live + len(self.back)
 
     def push(self, task: WaitingTask) -> None:
-        """Adds a task at its place: the end, or `back` if it comes with an old place."""
+        """Appends a task, or inserts it into `back` if it returns to an earlier position."""
         since = task.since
         if since <= self._last and (since < self._last or task.id < self._last_id):
             self._push_back(task)
@@ -79,7 +80,7 @@ class FifoQueue:
             self._mark(index, (task.p_via or task.demand).gate.bit)
 
     def push_run(self, run: list[WaitingTask]) -> None:
-        """Adds tasks that are in order and stand behind one gate."""
+        """Adds tasks that are in order and share one gate."""
         if place_of(run[0]) < (self._last, self._last_id):
             for task in run:
                 self.push(task)
@@ -115,7 +116,7 @@ class FifoQueue:
         return found
 
     def advance(self, index: int, taken: int) -> None:
-        """Is told that the first `taken` tasks, all before `index`, were taken out."""
+        """Called when the first `taken` tasks, all before `index`, were taken out."""
         self.live -= taken
         if not self.live:
             self._reset()
@@ -145,7 +146,7 @@ class FifoQueue:
         return _earlier(self.back[0][2], found) if self.back else found
 
     def remask(self, masked: bool) -> None:
-        """Builds the masks anew after gates changed, or drops them."""
+        """Rebuilds the masks after gates changed, or drops them."""
         self.masked = masked
         self._mask()
 
@@ -278,7 +279,7 @@ class FifoQueue:
         return None
 
     def _look(self, at1: int, open_bits: int) -> WaitingTask | None:
-        """Looks at the 32 places of one block; in vain, its mask becomes exact."""
+        """Scans one block of 32 positions; if nothing is found, tightens its mask."""
         union = 0
         for task in self.tasks[at1 << 5 : at1 + 1 << 5]:
             if task is not None:
@@ -305,7 +306,8 @@ class FifoQueue:
 class ResourceWaiters(FifoQueue):
     """The tasks of one class that want resources, all of them, by how long they wait.
 
-    It is kept beside the lines to know who waits longest; a task has its place here in `p_wait`.
+    It is kept beside the queues to find which task waits longest; a task has its position here in
+    `p_wait`.
     """
 
     __slots__ = ()
@@ -353,7 +355,7 @@ class ResourceWaiters(FifoQueue):
         return found
 
     def bit_of(self, task: WaitingTask) -> int:
-        """Returns the bit of a task's gate, also of one that stands in another's shadow."""
+        """Returns the bit of a task's gate, even if the task is shadowed."""
         return (task.p_real or task.p_via or task.demand).gate.bit
 
     def _put(self, task: WaitingTask, at: int) -> None:
@@ -372,7 +374,7 @@ class ResourceWaiters(FifoQueue):
 
 
 def place_of(task: WaitingTask) -> tuple[int, int]:
-    """Returns what rows are sorted by."""
+    """Returns the sort key of a queued task."""
     return task.since, task.id
 
 

@@ -1,16 +1,16 @@
-"""Decides which waiting tasks of a pool may run now, as one mask of bits.
+"""Tracks which waiting tasks of a pool are eligible to run, as a bit mask.
 
 A *demand* is one combination of what tasks ask for: labels, kind, resources, tenant. Demands that
-fit the same profiles and want the same accounts are eligible at the same times: they stand behind
-one *gate*, a bit. `open_bits` is the mask of the gates that are open: a fitting profile has a free
+fit the same profiles and want the same accounts are eligible at the same times: they share one
+*gate*, a bit. `open_bits` is the mask of the gates that are open: a fitting profile has a free
 slot, and none of the accounts is closed. Private accounts (`name:value`), of which there may be as
 many as tasks, have no part in gates: each demand counts how many of its own are shut.
 
 Rules a change must keep:
 
-- `open_bits` has exactly the open gates: whoever changes slots or accounts calls `refresh`.
-- A profile that splits a gate (some of its demands fit, others do not) makes all gates anew, and
-  `must_remask` says that the masks of all lines are wrong until they are built anew.
+- `open_bits` has exactly the open gates: after changing slots or accounts, call `refresh`.
+- A profile that splits a gate (some of its demands fit, others do not) rebuilds all gates, and
+  `must_remask` says that the masks of all queues are stale.
 - Demands nobody uses are kept for a while, then dropped with their gates, so that kinds and
   values seen once do not pile up.
 - Nothing here refers to a task, because tasks refer to demands.
@@ -28,10 +28,10 @@ from cronoq_server.engine.placement.worker_index import HELD_BIT, Profile, Worke
 IDLE_DEMANDS_MAX = 256
 
 EXCLUDING_MAX = 64
-"""Gates that pass sessions over, beyond which a task passes over only the last that refused it."""
+"""Limit on gates that exclude sessions; beyond it, a task excludes only its last nacker."""
 
 Excluded: TypeAlias = tuple[int, ...]
-"""Numbers of sessions that are passed over, sorted."""
+"""Numbers of excluded sessions, sorted."""
 
 NOBODY: Excluded = ()
 HOLDER: Excluded = (-1,)
@@ -43,10 +43,10 @@ _Key: TypeAlias = tuple[tuple[str, ...], str, tuple[tuple[str, int], ...], str, 
 class Demand:
     """What a task asks for. The engine holds it from admission until the task's end.
 
-    `fits` has the bits of the profiles that may run it; none if it asks for more of a resource
-    than there can be. `private` are the accounts it wants that were made by first use, of which
-    `shut_accounts` are closed. `excluding` are the sessions that are passed over, or `HOLDER` if
-    only the session that holds a slot for the task may have it.
+    `fits` has the bits of the profiles that may run it; none if it asks for more of a resource than
+    there can be. `private` are the accounts it wants that were made by first use, of which
+    `shut_accounts` are closed. `excluding` are the excluded sessions, or `HOLDER` if only the
+    session that holds a slot for the task may have it.
     """
 
     __slots__ = ("arrived", "excluding", "fits", "gate", "is_possible", "key", "kind", "labels",
@@ -120,7 +120,7 @@ class Gates:
 
     @property
     def is_uniform(self) -> bool:
-        """True while all tasks of the pool stand behind one gate."""
+        """True while all tasks of the pool share one gate."""
         return len(self._gates) <= 1 and not self._private
 
     def __iter__(self) -> Iterator[Demand]:
@@ -141,7 +141,7 @@ class Gates:
         return self._connected_bits
 
     def refresh(self) -> None:
-        """Works out anew which gates are open, after slots or accounts changed."""
+        """Recomputes which gates are open, after slots or accounts changed."""
         bits = self._workers.reach.root
         for gate in self._excluding:
             free = gate.fits & self._workers.free
@@ -150,7 +150,7 @@ class Gates:
         self.open_bits = bits & ~self._shut.root
 
     def find(self, key: _Key) -> Demand:
-        """Returns the demand of that key with one more user."""
+        """Returns the demand for a key, and increments its reference count."""
         demand = self._demands.get(key)
         if demand is None:
             demand = self._make(key)
@@ -160,12 +160,12 @@ class Gates:
         return demand
 
     def variant(self, demand: Demand, excluding: Sequence[int]) -> Demand:
-        """Returns the demand for the same things from other sessions, with one more user.
+        """Returns a new reference to the same demand with other excluded sessions.
 
         Args:
-            demand: Any demand for those things.
-            excluding: `HOLDER`, or the sessions to be passed over, the last one last. Where too
-                many sets are kept apart already, the last one counts alone.
+            demand: Any variant of the demand.
+            excluding: `HOLDER`, or the sessions to exclude, most recent last. If there are too many
+                variants already, only the last session counts.
         """
         avoided = tuple(sorted(excluding))
         key = (*demand.key[:4], avoided)
@@ -174,7 +174,7 @@ class Gates:
         return self.find(key)
 
     def release(self, demand: Demand, uses: int = 1) -> None:
-        """Gives back uses of a demand."""
+        """Decrements a demand's reference count."""
         demand.refs -= uses
         assert demand.refs >= 0, demand.key
         if not demand.refs:
@@ -191,7 +191,7 @@ class Gates:
         self._idle = 0
 
     def admit_profile(self, profile: Profile) -> None:
-        """Puts the demands that fit a new profile behind it."""
+        """Links a new profile to the demands that it can serve."""
         fitting: dict[Gate, list[Demand]] = {}
         for demand in self._demands.values():
             if self._suits(demand, profile):
@@ -213,7 +213,7 @@ class Gates:
         self.refresh()
 
     def refit(self) -> None:
-        """Makes all gates anew: a profile split one, or a resource changed its size."""
+        """Rebuilds all gates: a profile split one, or a resource changed its size."""
         self.purge()
         self._workers.drop_empty()
         for gate in self._gates.values():
@@ -235,7 +235,7 @@ class Gates:
         """Shuts or opens the gates of all demands that want some of an account.
 
         Returns:
-            If the account is private, the demands that lines must show or hide now.
+            If the account is private, the demands that queues must show or hide now.
         """
         if account.template is None:
             place = self._places[account]

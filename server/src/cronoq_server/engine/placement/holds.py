@@ -1,8 +1,8 @@
-"""Decides which free slot is kept for a task with a fixed start.
+"""Holds free slots for tasks with a fixed start.
 
-A hold takes one suitable free slot out of everybody's reach, at once or as soon as there is one.
-If its session goes or loses the slot, the hold waits for the next one. Holds that wait are served
-in the order in which they were asked for, before anything is dispatched.
+A hold reserves one suitable free slot, at once or as soon as there is one. If its session goes or
+loses the slot, the hold waits for the next one. Holds that wait are served in the order in which
+they were asked for, before anything is dispatched.
 
 This module does not know when a hold begins or ends: the engine says so.
 """
@@ -99,7 +99,7 @@ class Holds:
         return served
 
     def lose(self, session: Session, slots: int) -> list[WaitingTask]:
-        """Lets the newest holds of a session go until at most `slots` are left.
+        """Releases a session's newest holds until at most `slots` are left.
 
         Returns:
             The tasks that lost their slot and wait for another one.

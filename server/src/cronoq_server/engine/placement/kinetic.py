@@ -1,11 +1,9 @@
-"""Decides which of many tasks has the highest score while all scores move.
+"""A kinetic tournament tree: finds the highest score while scores change with time.
 
-A tournament tree: every node knows its winner and until when nothing below it can change. Looking
-at a later time plays only those matches again whose time has run out. Scores are straight lines
-with whole slopes, so the instant at which a loser overtakes is exact.
+Each node stores its winner and how long that result is valid. A later query recomputes only the
+expired nodes. Scores are linear with integer slopes, so crossing times are exact.
 
-A change must keep: time goes forward, and a node whose time
-has run out has no ancestor whose time has not.
+Invariants: time only moves forward, and every ancestor of an expired node is expired too.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ _Player: TypeAlias = Union["WaitingTask", "Tournament"]
 
 
 class Tournament:
-    """Tasks whose deadlines press; smaller tournaments may play for the best of theirs."""
+    """A tournament of urgent tasks; a nested tournament competes with its winner."""
 
     __slots__ = (
         "_host",
@@ -54,7 +52,7 @@ class Tournament:
         return self._size - len(self._spare)
 
     def tasks(self) -> list[WaitingTask]:
-        """Returns the tasks that play here themselves, in no meaningful but a fixed order."""
+        """Returns the direct member tasks, in an arbitrary but deterministic order."""
         return [
             player
             for player in self._players
@@ -177,7 +175,7 @@ class Tournament:
 
 
 class Finals(Tournament):
-    """The tournaments of one line, each behind a gate: who is best behind the open ones?
+    """Combines a queue's per-gate tournaments, to find the best task with an open gate.
 
     Every node has the bits of the gates below it. The search goes down only where the winner's
     gate is shut, into what has an open gate and might beat what was found.

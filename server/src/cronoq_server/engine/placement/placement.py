@@ -1,4 +1,4 @@
-"""Decides which waiting task goes to which free slot; the door to everything around that.
+"""The facade of placement: assigns waiting tasks to free slots.
 
 The engine asks for a task's demand once, pushes the task when it becomes ready, says which slots
 are free, and calls `run` in each step. Placement takes resources and slots for what `run` returns;
@@ -7,7 +7,7 @@ the engine says when an attempt has `finished`.
 Rules a change must keep:
 
 - All instants are of the monotonic clock.
-- No linear term in the number of waiting tasks, sets are never iterated, numbers are whole.
+- No linear term in the number of waiting tasks, sets are never iterated, all numbers are integers.
 - Tasks refer to demands, and nothing that demands refer to leads back to a task: tasks are not
   tracked by the garbage collector, and a cycle through one would keep a dead engine alive.
 
@@ -70,7 +70,7 @@ class Placement:
     ) -> bool:
         """Changes the size of a configured resource, see `Resources.resize`.
 
-        Tasks that ask for more than it can hold now wait without holding up anybody.
+        Tasks that ask for more than it can hold now wait without blocking others.
 
         Returns:
             False if there is no such resource.
@@ -114,7 +114,7 @@ class Placement:
         demand.refs += uses
 
     def release(self, demand: Demand, uses: int = 1) -> None:
-        """Gives back what `demand` returned."""
+        """Releases what `demand` returned."""
         self._pools[demand.pool].gates.release(demand, uses)
 
     # Sessions
@@ -170,10 +170,10 @@ class Placement:
         latest_start: int | None = None,
         expected_ns: int = 0,
     ) -> None:
-        """Puts a task in line that became ready at `task.since`.
+        """Enqueues a task that became ready at `task.since`.
 
         Args:
-            task: The task; it stands in no line.
+            task: The task; it must not be queued.
             now: The instant of this step, ns.
             latest_start: Instant, ns, by which it should start; None without a deadline.
             expected_ns: Expected duration, ns; fixed from here on.
@@ -216,10 +216,9 @@ class Placement:
         expected_ns: int = 0,
         excluding: Sequence[int] = (),
     ) -> None:
-        """Puts a task back in line in its old place, `task.since`.
+        """Requeues a task at its old position, `task.since`.
 
-        The sessions `excluding`, the last that refused it last, are passed over until `forgive` is
-        called.
+        The sessions in `excluding`, most recent last, do not get it until `forgive` is called.
         """
         if excluding:
             pool = self._pools[task.demand.pool]
@@ -229,14 +228,14 @@ class Placement:
         self.push(task, now, latest_start, expected_ns)
 
     def forgive(self, task: WaitingTask, excluding: Sequence[int] = ()) -> None:
-        """Lets the sessions that were passed over have the task again, but for some of them."""
+        """Lifts a task's session exclusions, except for the given sessions."""
         if _via(task).excluding not in (NOBODY, HOLDER):
             pool = self._pools[task.demand.pool]
             pool.turn_to(task, excluding)
             self._dispatcher.touch(pool)
 
     def withdraw(self, task: WaitingTask) -> None:
-        """Takes a waiting task out of its line, for whatever reason; ends its hold."""
+        """Takes a waiting task out of its queue, for whatever reason; ends its hold."""
         pool = self._pools[task.demand.pool]
         if is_waiting(task):
             self._dispatcher.leave(task, pool)
@@ -246,9 +245,9 @@ class Placement:
     def set_latest(
         self, task: WaitingTask, now: int, latest_start: int | None, expected_ns: int = 0
     ) -> None:
-        """Gives a waiting task another deadline; place, hold and turn stay as they are.
+        """Changes a waiting task's deadline; its position, hold and turn are kept.
 
-        For clocks that were set: the deadline is then another instant of the clock used here.
+        Used after a wall clock jump, which moves the deadline on the monotonic clock.
         """
         if not is_waiting(task):
             return
@@ -270,7 +269,7 @@ class Placement:
         self.resources.occupy(task.demand.needs)
 
     def finished(self, task: WaitingTask) -> None:
-        """Gives back what a started task holds of its resources; its attempt has ended."""
+        """Releases what a started task holds of its resources; its attempt has ended."""
         assert task.p_at == STARTED, task.id
         task.p_at = OUT
         needs = task.demand.needs
@@ -321,7 +320,7 @@ class Placement:
         self._serve_holds(pool, [])
 
     def unhold(self, task: WaitingTask) -> None:
-        """Ends the hold of a task, if it has one; it stays in line like any other."""
+        """Ends the hold of a task, if it has one; it stays queued like any other."""
         pool = self._pools[task.demand.pool]
         if pool.holds.drop(task):
             pool.gates.refresh()
@@ -369,7 +368,7 @@ class Placement:
         return self._by_name[pool_name].queues[priority].oldest()
 
     def waiting_for(self, task: WaitingTask) -> tuple[str, ...]:
-        """Returns what a waiting task lacks, in words for people; empty if nothing."""
+        """Returns human-readable reasons why a task cannot start; empty if there are none."""
         pool = self._pools[task.demand.pool]
         demand = _via(task)
         lacks = []
@@ -386,7 +385,7 @@ class Placement:
     # The inside
 
     def _serve_holds(self, pool: PoolQueues, changed: list[WaitingTask]) -> None:
-        """Gives free slots to holds that wait, and moves tasks in line whose hold changed."""
+        """Assigns free slots to waiting holds, and updates queued tasks whose hold changed."""
         served = pool.holds.serve()
         if served:
             pool.gates.refresh()
@@ -400,7 +399,7 @@ class Placement:
 
 
 def _via(task: WaitingTask) -> Demand:
-    """Returns the demand a task stands behind, whatever it shows."""
+    """Returns a task's effective demand, even if the task is shadowed."""
     return task.p_real or task.p_via or task.demand
 
 

@@ -1,10 +1,10 @@
-"""Decides where a waiting task stands in its pool: which queue, behind whose demand.
+"""The placement state of one pool.
 
 `PoolQueues` is one pool as placement sees it: its sessions, its gates, a queue per class, the
 waiters per class (waiting tasks that want resources) and the slots held for fixed starts.
 
 A change must keep: `enter` or `enter_run` is the way into the queues and `leave` or `leave_run` the
-way out, so that counts and second thoughts (`p_via`, `p_real`) can't leak.
+way out, so that counts and demand overrides (`p_via`, `p_real`) can't leak.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class PoolRules(msgspec.Struct, frozen=True):
         fair_share: True if tenants share each class of the pool by weight.
         weights: Weight of each tenant, whole and at least 1.
         default_weight: Weight of a tenant that is not named.
-        max: Slots the pool may grant, None for no limit; whoever grants slots keeps it.
+        max: Slots the pool may grant, None for no limit; enforced by the engine.
         paused: True if nothing starts for now.
     """
 
@@ -86,7 +86,7 @@ class PoolQueues:
         self.waiters = [ResourceWaiters(False) for _ in range(5)]
 
     def remask(self) -> None:
-        """Builds the masks of all lines after the gates were made anew."""
+        """Rebuilds the masks of all queues after the gates were rebuilt."""
         self.gates.must_remask = False
         masked = self.gates.is_masked = not self.gates.is_uniform
         for queue in self.queues:
@@ -95,7 +95,7 @@ class PoolQueues:
             waiters.remask(masked)
 
     def enter(self, task: WaitingTask, is_urgent: bool) -> None:
-        """Puts a task in line behind `p_via`, or else behind its demand."""
+        """Enqueues a task under `p_via`, or else under its demand."""
         demand = task.demand
         if demand.private:
             task.p_real = task.p_via or demand
@@ -132,7 +132,7 @@ class PoolQueues:
                 account.waiting += len(run)
 
     def leave(self, task: WaitingTask) -> None:
-        """Takes a waiting task out of line."""
+        """Dequeues a waiting task."""
         self.queues[task.priority].remove(task)
         needs = task.demand.needs
         if needs:
@@ -147,7 +147,7 @@ class PoolQueues:
                 self.gates.release(via)
 
     def leave_run(self, queue: TaskQueue, run: list[WaitingTask]) -> None:
-        """Is told that tasks with equal needs and no `p_via` were taken off a queue's head."""
+        """Called when tasks with equal needs and no `p_via` were taken off a queue's head."""
         queue.advance(queue.head + len(run), len(run))
         needs = run[0].demand.needs
         if needs:
@@ -158,7 +158,7 @@ class PoolQueues:
                 account.waiting -= len(run)
 
     def replan(self, task: WaitingTask, window: DeadlineWindow | None, is_urgent: bool) -> None:
-        """Gives a task in line another deadline; `is_urgent` says whether it presses now."""
+        """Changes a queued task's deadline; `is_urgent` says whether its window is open."""
         if task.p_at != URGENT and not is_urgent:
             task.p_window = window
             return
@@ -173,7 +173,7 @@ class PoolQueues:
         queue.marked(task)
 
     def turn_to(self, task: WaitingTask, excluding: Sequence[int]) -> None:
-        """Puts a task behind the variant of its demand that excludes sessions, in its place.
+        """Switches a task to a variant of its demand that excludes sessions, in place.
 
         `NOBODY` means its own demand again.
         """
@@ -206,5 +206,5 @@ class PoolQueues:
 
 
 def is_waiting(task: WaitingTask) -> bool:
-    """Returns True if a task stands in a line."""
+    """Returns True if a task is queued."""
     return task.p_at not in (OUT, STARTED)

@@ -1,13 +1,13 @@
-"""Decides how much of each limited resource is left: semaphores and token buckets.
+"""Resource accounting: semaphores and token buckets.
 
 Rules a change must keep:
 
-- Whole numbers only. A semaphore counts permits, a bucket nano-tokens and the remainder of its
+- Integers only. A semaphore counts permits, a bucket nano-tokens and the remainder of its
   last refill, so no refill is ever lost to rounding.
-- What a task takes it takes at once or not at all, and a semaphore gets back exactly what was
+- A task acquires all its resources or none, and a semaphore gets back exactly what was
   taken. A bucket gets nothing back: tokens return with time.
 - Buckets know only the monotonic clock. They start full.
-- Nothing here refers to a task, a line or a pool: tasks are untracked by the garbage collector,
+- Nothing here refers to a task, a queue or a pool: tasks are untracked by the garbage collector,
   and a path from here back to them would keep a whole dead engine alive.
 
 This module does not know who waits, nor in which order: that is `placement`.
@@ -47,7 +47,8 @@ class Resource:
 
     `one` is the size of a whole permit or token in these amounts; `held` counts what running
     attempts have of a semaphore; `waiting` how many waiting tasks want some; `pools` numbers the
-    pools whose tasks may want some; `closed` says that placement lets nobody near it for now.
+    pools whose tasks may want some; `closed` says that placement starts no task that needs it for
+    now.
     """
 
     __slots__ = (
@@ -150,7 +151,7 @@ class Resources:
 
     @property
     def mono(self) -> int:
-        """The latest monotonic instant it was told."""
+        """The latest monotonic instant passed to `advance`."""
         return self._mono
 
     def configured(self, name: str) -> ResourceRules | None:
@@ -170,7 +171,7 @@ class Resources:
         return list(self._accounts.values())
 
     def needs(self, amounts: Iterable[tuple[str, int]]) -> Needs:
-        """FairQueue names and whole amounts into accounts to take from, sorted by name.
+        """Resolves names and amounts to accounts to take from, sorted by name.
 
         Each account counts one more user until `unneed` gives it back.
 
@@ -192,14 +193,14 @@ class Resources:
         return tuple(found)
 
     def unneed(self, needs: Needs) -> None:
-        """Gives back what `needs` returned; an idle account made by first use is dropped."""
+        """Releases what `needs` returned; an idle account made by first use is dropped."""
         for account, _ in needs:
             account.refs -= 1
             if not account.refs:
                 self._drop_if_idle(account)
 
     def take(self, needs: Needs) -> None:
-        """Takes all amounts; the caller has seen that they are there."""
+        """Takes all amounts; the caller has checked that they are there."""
         for account, amount in needs:
             account.available -= amount
             assert account.available >= 0, account.name
@@ -244,7 +245,8 @@ class Resources:
     ) -> bool:
         """Changes a configured resource, with its values that have no own size; or one value.
 
-        Permits that are out stay out: a semaphore that shrank gives none until enough came back.
+        Permits already held are not revoked: a semaphore that shrank gives none until enough came
+        back.
 
         Returns:
             False if there is no such resource.

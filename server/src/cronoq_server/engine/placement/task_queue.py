@@ -1,13 +1,13 @@
-"""Decides who is first in the queue of one (pool, class, tenant).
+"""The queue of one (pool, class, tenant).
 
-Most tasks stand in a FIFO queue, first come, first served (`fifo_queue`). Two kinds do not:
+Most tasks are served in FIFO order (`fifo_queue`). There are two special cases:
 
-- A task whose deadline presses is *urgent*: its rank moves, so it stands in a tournament, one per
-  gate, whose winners meet in the finals (`kinetic`).
-- A task that wants a private account (`name:value`) stands in the FIFO queue, but in the *shadow*
-  of the first one that asks for the same: only that one shows its gate, and only while no private
-  account of theirs is closed. So a million values need no gates of their own. Its urgent ones play
-  in a tournament of their own, whose winner plays in the tournament of the gate.
+- A task near its deadline is *urgent*. Its rank changes with time, so it is kept in a tournament
+  per gate; `kinetic.Finals` compares the winners.
+- A task that needs a private account (`name:value`) is in the FIFO queue, but *shadowed* by the
+  first task with the same demand. Only that one exposes its gate, and only while none of their
+  private accounts is closed, so a million values need no gates of their own. Urgent tasks of such a
+  demand have their own tournament, nested in the gate's.
 
 A change must keep: a task is in the FIFO queue or in a tournament, never in both; `p_real` of a
 task that wants a private account is what it asks for, whatever its `p_via` shows.
@@ -91,20 +91,20 @@ class TaskQueue(FifoQueue):
         return self
 
     def marked(self, task: WaitingTask) -> None:
-        """Is told that a task was moved within its queue: nothing else depends on it."""
+        """Called when a task was moved within its queue: nothing else depends on it."""
 
     def task_queues(self) -> tuple[TaskQueue, ...]:
         """Returns all queues: this one."""
         return (self,)
 
     def push(self, task: WaitingTask) -> None:
-        """Adds a task whose deadline does not press, or that has none."""
+        """Adds a task that is not urgent."""
         if task.p_real is not None:
             self._join_group(task, task.p_real)
         FifoQueue.push(self, task)  # super() costs as much as the push
 
     def push_urgent(self, task: WaitingTask) -> None:
-        """Adds a task whose deadline presses."""
+        """Adds an urgent task."""
         task.p_at = URGENT
         self._urgent_live += 1
         real = task.p_real
@@ -143,7 +143,7 @@ class TaskQueue(FifoQueue):
         group.remove(task)
 
     def show(self, demand: Demand) -> None:
-        """Is told that the private accounts of a demand were shut or opened."""
+        """Called when the private accounts of a demand were shut or opened."""
         group = self._groups.get(demand)
         if group is not None and group.first is not None:
             self._light(group.first, demand)
@@ -166,7 +166,7 @@ class TaskQueue(FifoQueue):
         return found
 
     def urgent_tasks(self) -> list[WaitingTask]:
-        """Returns the tasks whose deadlines press."""
+        """Returns the urgent tasks."""
         tasks = [task for each in self.urgent.values() for task in each.tasks()]
         for group in self._urgent_groups.values():
             tasks += group.tasks()
@@ -185,7 +185,7 @@ class TaskQueue(FifoQueue):
         return min([*found, *self.urgent_tasks()], key=place_of, default=None)
 
     def remask(self, masked: bool) -> None:
-        """Builds the masks anew after gates changed, or drops them."""
+        """Rebuilds the masks after gates changed, or drops them."""
         urgent = self.urgent_tasks()
         for task in urgent:
             assert task.p_window is not None

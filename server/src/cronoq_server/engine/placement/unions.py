@@ -1,4 +1,4 @@
-"""Decides which bits any of many masks has, while one mask at a time changes."""
+"""Maintains the bitwise OR of many masks under single updates."""
 
 from __future__ import annotations
 

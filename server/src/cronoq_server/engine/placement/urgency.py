@@ -1,4 +1,4 @@
-"""Decides how urgent a waiting task is: its score, an exact whole number.
+"""The score that ranks waiting tasks, as an exact integer.
 
 A point is 10**15 units. Score = class base + 2 points per second waited (at most 800) + the
 urgency of a deadline: from 0 to 5000 points over a window before the latest start, then 50 points

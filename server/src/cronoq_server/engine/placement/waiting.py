@@ -1,7 +1,6 @@
-"""What placement keeps in each task that waits, and what its codes mean.
+"""Placement's fields in each waiting task.
 
-Everything in this package is about such tasks, and nothing here leads to the rest of it: neither to
-lines nor to sessions, but for what a task asks for.
+Apart from the task's demand, they hold no references to queues or sessions.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class WaitingTask(msgspec.Struct, gc=False, eq=False):
     """What placement keeps in each task. The engine's own task record extends it.
 
     Args:
-        id: Task id, the last word in every tie.
+        id: Task id, the final tie-breaker.
         priority: 1 critical, 2 high, 3 normal, 4 low.
         since: Instant (monotonic, ns) at which the task last became ready.
         demand: What it asks for, from `Placement.demand`.

@@ -1,4 +1,4 @@
-"""Decides when a waiting task's deadline begins to press: a heap of window openings.
+"""A heap of the instants at which waiting tasks become urgent.
 
 Entries of tasks that have left are counted and swept out when they are half of the heap, so that
 a year-long deadline does not keep a finished task in memory.
@@ -14,7 +14,7 @@ _DEAD_MIN = 64
 
 
 class WindowTimers:
-    """Tasks in line whose windows are still shut, by the instant at which they open."""
+    """Queued tasks that are not urgent yet, by the instant at which their window opens."""
 
     __slots__ = ("_count", "_dead", "_heap")
 
@@ -27,12 +27,12 @@ class WindowTimers:
         return len(self._heap) - self._dead
 
     def add(self, task: WaitingTask, window: DeadlineWindow) -> None:
-        """Adds a task in line; its `p_window` is `window`."""
+        """Adds a queued task; its `p_window` is `window`."""
         self._count += 1
         heappush(self._heap, (window.opens, self._count, task, window))
 
     def drop(self) -> None:
-        """Is told that a task that was added has left and has no `p_window` any more."""
+        """Called when a task that was added has left and has no `p_window` any more."""
         self._dead += 1
         if self._dead > _DEAD_MIN and self._dead * 2 > len(self._heap):
             self._heap = [entry for entry in self._heap if entry[2].p_window is entry[3]]

@@ -1,14 +1,15 @@
-"""Decides which worker session of a pool gets a task that may run.
+"""Selects the worker session for an eligible task.
 
 Sessions with the same labels and kinds form a *profile*, a bit. Among the profiles that fit, the
 least versatile goes first (fewest labels, declared kinds before any kind); equals take turns, and
-so do the sessions inside a profile. This keeps versatile workers free; it is no perfect matching.
+so do the sessions inside a profile. This keeps versatile workers free; it is not an optimal
+matching.
 
 Rules a change must keep:
 
 - `free` has the bit of a profile exactly while one of its sessions has a slot that anybody may use.
 - Held slots are no longer free: `Session.free` leaves them out.
-- Bit 0 is `HELD`, a profile without sessions that is always free: behind it stand the tasks whose
+- Bit 0 is `HELD`, a profile without sessions that is always free: it serves the tasks whose
   slot is held for them.
 
 This module does not know tasks beyond the sessions that hold a slot for one.
@@ -134,7 +135,7 @@ class WorkerIndex:
         return profile, True
 
     def drop_empty(self) -> None:
-        """Forgets profiles without sessions; all bits change, so the gates must be made anew."""
+        """Forgets profiles without sessions; all bits change, so the gates must be rebuilt."""
         kept = [profile for profile in self if profile.members]
         self._by_traits = {(profile.labels, profile.kinds): profile for profile in kept}
         self._fitting.clear()
@@ -181,7 +182,7 @@ class WorkerIndex:
         return len(self.profiles) > 32 and self.members * 2 < len(self.profiles)
 
     def set_reach(self, index: int, bits: int) -> None:
-        """Tells which gates stand behind a profile."""
+        """Sets the gates that a profile can serve."""
         self.reaches[index] = bits
         if self.free >> index & 1:
             self.reach.set(index, bits)
@@ -215,7 +216,7 @@ class WorkerIndex:
     def take(self, fits: int, excluding: Sequence[int] = ()) -> Session:
         """Takes a slot of the session that gets a task which fits these profiles.
 
-        The caller knows that there is one with a free slot, other than those to `excluding`.
+        The caller knows that there is one with a free slot, other than those in `excluding`.
         """
         candidates = fits & self.free
         if excluding:
@@ -264,7 +265,7 @@ class WorkerIndex:
         return candidates & -candidates
 
     def without(self, bits: int, excluding: Sequence[int]) -> int:
-        """Drops the profiles in which only sessions to `excluding` have a free slot."""
+        """Drops the profiles in which only sessions in `excluding` have a free slot."""
         avoided: dict[int, int] = {}
         for number in excluding:
             session = self._sessions.get(number)

@@ -1,13 +1,13 @@
-"""Which form of the tables this build knows, and the steps from any older form to it.
+"""Schema versions and the migrations between them.
 
 Rules a change must keep:
 
-1. A published step is never edited; a new form is a new file, numbered one higher.
-2. A step only adds: columns with defaults, tables, indexes. A leader of the version before works
-   on while it is applied.
-3. A form newer than this build's is refused, never guessed at.
+1. A published step is never edited; a new version is a new file, numbered one higher.
+2. A step only adds: columns with defaults, tables, indexes. A leader of the previous version keeps
+   working while it is applied.
+3. A schema newer than this build's is refused, never guessed at.
 
-How a step is run, and under which lock, is the store's business.
+How a step is run, and under which lock, is up to the store.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MIGRATING = {"action": "store_migration"}
 
 
 class Step(NamedTuple):
-    """One step to a newer form."""
+    """One migration."""
 
     version: int
     statements: str

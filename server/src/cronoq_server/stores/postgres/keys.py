@@ -1,15 +1,13 @@
-"""Which segments may hold a key, so that a look-up by key passes over the others.
+"""A Bloom filter per segment, so that a lookup by key can skip most segments.
 
-A filter is a bitmap in which each key of a segment has set two bits: where one of them is missing
-the key is not there, and where both are set it nearly always is. It is made while its segment is
-filled, by the leader that began it, and stored when the next segment begins. Of a segment that was
-begun by one leader and filled by another nobody knows: it is looked into.
+Each key sets two bits. The leader that starts a segment builds its filter, and stores it when the
+next segment starts. A segment that spans a leader change has no filter and is always searched.
 
 Rules a change must keep:
 
-1. A key is noted before it is committed. A key too many costs a look, one too few would let a key
-   be given twice.
-2. The places of a key's bits are the same in every process and build.
+1. A key is added before it is committed. A false positive costs a query; a false negative would
+   allow a duplicate key.
+2. A key's bit positions are the same in every process and build.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ _WRAP = (1 << 64) - 1
 
 
 class KeyFilter:
-    """The keys of one segment, roughly."""
+    """The Bloom filter of one segment's keys."""
 
     __slots__ = ("bits", "shift")
 
@@ -37,7 +35,7 @@ class KeyFilter:
 
     @classmethod
     def for_rows(cls, count: int) -> KeyFilter:
-        """An empty one for a segment of so many rows: a hundredth of strange keys get past it."""
+        """An empty filter for a segment of this many rows, with about 1% false positives."""
         power = (_PER_ROW * count - 1).bit_length()
         return cls(bytes(1 << min(max(power, _BITS_MIN), _BITS_MAX) >> 3))
 
@@ -57,7 +55,7 @@ class KeyFilter:
 def that_may_hold(
     keys: Iterable[str], segments: Sequence[tuple[int, KeyFilter | None]]
 ) -> tuple[list[int], list[str]]:
-    """Pairs of a segment and a key that it may hold, side by side.
+    """Pairs of a segment and a key that it may hold, as parallel lists.
 
     Args:
         keys: What is looked for.

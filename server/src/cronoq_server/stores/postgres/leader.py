@@ -1,4 +1,4 @@
-"""Who leads a PostgreSQL cluster: the holder of an advisory lock, under an epoch in a row.
+"""Leader election on PostgreSQL: an advisory lock, and an epoch in the leader row.
 
 Rules a change must keep:
 
@@ -6,8 +6,8 @@ Rules a change must keep:
    taken, that connection is closed.
 2. A new leader first ends the sessions of older epochs, then raises the epoch; the row makes it
    wait for a commit in flight.
-3. A term ends with its lock session: who lost it stops, and does not take the lock again under the
-   same epoch.
+3. A term ends with its lock session: a leader that lost it stops, and does not take the lock again
+   under the same epoch.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _ENDING_TIMEOUT_MS = 2000
 
 
 class LockSession:
-    """The connection whose life is the leadership."""
+    """The connection that holds the leader lock."""
 
     def __init__(self, settings: PostgresSettings) -> None:
         self._settings = settings
@@ -89,7 +89,7 @@ class LockSession:
         self._checked_at = time.monotonic_ns()
 
     async def run(self, work: Callable[[Connection], Awaitable[None]]) -> None:
-        """Has work done over this session, once it is there."""
+        """Runs an operation on this session, once it is connected."""
         if not self.is_held:
             name = session_name(self._settings.schema, None)
             url = self._settings.lock_url or self._settings.url
@@ -104,7 +104,7 @@ class LockSession:
             raise
 
     async def _ask(self, question: str, *arguments: object) -> bool:
-        """Asks over the connection that there is now; who asked before may have found it dead."""
+        """Queries the current connection, which an earlier caller may have found dead."""
         connection = self._connection
         timeout = self._settings.session_timeout / SECOND
         async with self._lock:
@@ -125,7 +125,7 @@ class LockSession:
             self._give_up(self._connection)
 
     def _give_up(self, connection: Connection) -> None:
-        """Ends a connection, and the session if it is this one's still."""
+        """Closes a connection, and ends the session if it still uses that connection."""
         connection.terminate()
         if self._connection is connection:
             self._connection = None
@@ -142,7 +142,7 @@ class LockSession:
 
 
 async def migrate(connection: Connection, schema: str) -> None:
-    """Brings the tables to this build's form, one process at a time.
+    """Migrates the tables to the current schema version, one process at a time.
 
     Raises:
         Unusable: They are newer than this build.
@@ -166,7 +166,7 @@ async def migrate(connection: Connection, schema: str) -> None:
 
 
 async def _make_schema(connection: Connection, schema: str) -> None:
-    """Makes what is missing; asks first, for a role may be allowed to use and not to make."""
+    """Creates what is missing. Checks first, since a role may have USAGE without CREATE."""
     there = await connection.fetchval("SELECT to_regnamespace($1)", quoted(schema))
     if there is None:
         await connection.execute(f"CREATE SCHEMA {quoted(schema)}")

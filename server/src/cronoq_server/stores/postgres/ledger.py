@@ -1,9 +1,9 @@
-"""What a leader keeps in memory of its PostgreSQL tables: where rows are, and which tasks live.
+"""The leader's in-memory index of its PostgreSQL tables: row locations and live tasks.
 
-Tasks lie in segments, tables that are filled one after the other and dropped as a whole. Which of
-them live is kept as bitmaps over blocks of ids, so that a new leader goes straight to the live rows
-however many others there are. Both are written in the transaction that changes them; this copy
-follows when the transaction is known to have been committed.
+Tasks are stored in segments, tables that are filled one after the other and dropped as a whole. The
+set of live tasks is kept as bitmaps over blocks of ids, so that a new leader goes straight to the
+live rows however many others there are. Both are written in the transaction that changes them; this
+copy follows when the transaction is known to have been committed.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ BLOCK = 1 << _BITS
 _MASK = BLOCK - 1
 
 STRAGGLERS = 0
-"""The segment of stragglers."""
+"""The segment of stragglers: tasks moved out of old segments so that those can be dropped."""
 
 
 class Blocks:
-    """Which (unsigned) ids live."""
+    """The set of live (unsigned) ids, as a bitmap per block."""
 
     def __init__(self, rows: Iterable[tuple[int, bytes]] = ()) -> None:
         """Takes the blocks as they are stored."""
@@ -38,7 +38,7 @@ class Blocks:
         return [i for i in ids if not alive.get(i >> _BITS, 0) >> (i & _MASK) & 1]
 
     def altered(self, born: Iterable[int], died: Iterable[int]) -> dict[int, int]:
-        """The blocks that change when these come to life and then those end."""
+        """The blocks that change when the given ids are added and then the ended ones removed."""
         alive = self._alive
         found = {block: alive.get(block, 0) | bits for block, bits in _bitmaps(sorted(born))}
         for block, bits in _bitmaps(sorted(died)):
@@ -46,7 +46,7 @@ class Blocks:
         return {block: bits for block, bits in found.items() if bits != alive.get(block, 0)}
 
     def apply(self, altered: dict[int, int]) -> None:
-        """Takes over what was committed."""
+        """Applies the committed changes."""
         alive = self._alive
         for block, bits in altered.items():
             if bits:
@@ -133,7 +133,7 @@ class Segments:
         return found
 
     def that_may_hold(self, keys: Iterable[str]) -> tuple[list[int], list[str]]:
-        """Pairs of a segment and a key that it may hold, side by side."""
+        """Pairs of a segment and a key that it may hold, as parallel lists."""
         known = [STRAGGLERS, *(segment for _, segment in self._firsts)]
         return that_may_hold(keys, [(segment, self.filters.get(segment)) for segment in known])
 
@@ -144,7 +144,7 @@ class Segments:
         self.with_starts.add(segment)
 
     def drop(self, segment: int) -> None:
-        """A segment is no more."""
+        """Removes a dropped segment."""
         self.filters.pop(segment, None)
         self.unread.pop(segment, None)
         self.with_starts.discard(segment)
@@ -160,7 +160,7 @@ class Segments:
 
 
 class Ledger:
-    """One leader's knowledge.
+    """A leader's in-memory view of the tables.
 
     Attributes:
         position: The batch that it reflects.

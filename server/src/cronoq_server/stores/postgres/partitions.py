@@ -36,7 +36,7 @@ async def begin_segment(db: Connection, segment: int, first_id: int) -> None:
 
 
 async def drop_segment(db: Connection, segment: int) -> bool:
-    """Drops a segment; False when somebody reads from it just now: another time, then."""
+    """Drops a segment; False if it is being read, so that it is retried later."""
     tables = ", ".join(f"{parent}_{segment}" for parent in _PRIMARY_KEYS)
     await db.execute("SAVEPOINT dropping; SET LOCAL lock_timeout = '100ms'")
     try:

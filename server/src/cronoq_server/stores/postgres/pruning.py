@@ -1,9 +1,9 @@
-"""How old ends go from PostgreSQL: at once in what is seen, later in what is stored.
+"""Prunes finished tasks in PostgreSQL: logically at once, physically later.
 
-A mark in the leader row says up to where ends are gone; moving it is one look at an index, however
-many rows there are. A segment whose ends all lie behind the mark is dropped as a whole, so nothing
-is left for the vacuum; what still lives in it, and what live tasks depend on, is first written anew
-among the stragglers. Of those the mark says nothing: they go one by one.
+A mark in the leader row hides all ends up to it; advancing it is one index query, however many rows
+there are. A segment whose ends are all hidden is dropped whole, leaving nothing to vacuum. Its live
+tasks, and parents of live tasks, are first copied to the stragglers' segment. The mark does not
+remove stragglers: they are deleted one by one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _LOOKED_AT = 3
 """Oldest segments that one batch looks at."""
 
 _WORTH = 10
-"""Segments are emptied when no more than one in so many of their tasks lives."""
+"""A segment is emptied once at most one in this many of its tasks is live."""
 
 
 OLDEST = (
@@ -50,7 +50,7 @@ class Pruned:
         mark: The new mark, or None.
         moved: Ids that became stragglers.
         left: Ids that were among the stragglers and have gone.
-        dropped: Segments that are no more.
+        dropped: Segments that were dropped.
     """
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class Pruned:
         self.dropped: list[int] = []
 
     def apply(self, ledger: Ledger) -> None:
-        """Takes over what was committed."""
+        """Applies the committed changes."""
         if self.mark is not None:
             ledger.pruned = self.mark
         ledger.segments.stragglers.difference_update(self.left)
@@ -153,7 +153,7 @@ async def _erase(connection: Connection, segment: int, group: Group, members: se
 
 
 async def drop_oldest(connection: Connection, ledger: Ledger, mark: tuple[int, int]) -> Pruned:
-    """Drops, of the oldest segments, the first one that can go; empties it before, step by step."""
+    """Drops the first droppable of the oldest segments, after emptying it incrementally."""
     done = Pruned()
     for segment, first, end in ledger.segments.full_ones()[:_LOOKED_AT]:
         if await connection.fetchval(LATER.format(segment=segment), *mark) is not None:

@@ -1,4 +1,4 @@
-"""What becomes of rows that a new leader cannot read: they are quarantined, under its own epoch."""
+"""Quarantines the rows that a new leader cannot decode, fenced by its epoch."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cronoq_server.stores.postgres.session import Connection, transaction
 async def quarantine_tasks(
     db: Connection, epoch: int, holder: str, ledger: Ledger, ids: Sequence[int]
 ) -> dict[int, int]:
-    """Live tasks end as failed; returns the blocks of the living that changed.
+    """Fails live tasks; returns the changed blocks of the live bitmap.
 
     Raises:
         Fenced: The term is over.
@@ -55,7 +55,7 @@ async def quarantine_schedules(
 
 
 async def _fence(db: Connection, epoch: int, holder: str) -> Instant:
-    """First statement of a transaction that is no commit; returns the database's wall time."""
+    """Fences a transaction other than a batch commit; returns the database's wall time."""
     now: Instant | None = await db.fetchval(
         "UPDATE cronoq_leader SET epoch = epoch WHERE epoch = $1 AND holder = $2 "
         "RETURNING (extract(epoch FROM clock_timestamp()) * 1000000000)::bigint",

@@ -1,8 +1,7 @@
-"""What is read from PostgreSQL tables, and by which index.
+"""The read queries of the PostgreSQL store.
 
-Ends behind the mark of pruning are gone, though their rows may still be there: every statement
-that reads ends compares. A single statement sees one state of the database, so most look-ups need
-no transaction.
+Pruned tasks may still have rows, so every query of finished tasks checks the pruning mark. A single
+statement sees one state of the database, so most look-ups need no transaction.
 """
 
 from __future__ import annotations
@@ -50,9 +49,11 @@ PLANNING = (
     "SET enable_seqscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off; "
     "SET enable_bitmapscan = off; SET enable_sort = off; SET plan_cache_mode = force_generic_plan"
 )
-"""All look-ups are walks along an index with others beside it; statistics, which lag behind tables
-that grow this fast, must not talk the planner into reading them whole. For the same reason rows
-are joined one by one (`LATERAL … LIMIT 1`), which is an order that it cannot turn round."""
+"""Planner settings that force index scans.
+
+Statistics lag behind these fast-growing tables and could cause sequential scans. For the same
+reason, joins use `LATERAL … LIMIT 1`, which the planner cannot reorder.
+"""
 
 _END = """CROSS JOIN LATERAL (
     SELECT id, position, at, status, change, content_type, output FROM cronoq_ends
@@ -77,11 +78,11 @@ _KEYED = """(
     ) k
 ) w"""
 _FILTERS_READ = 8
-"""Filters of full segments that one look-up reads at most; those left are looked into."""
+"""Maximum filters loaded per lookup; the remaining segments are searched directly."""
 
 
 def places(segments: Segments, ids: Iterable[int]) -> tuple[list[int], list[int]]:
-    """Segments and signed ids of these tasks, side by side; impossible ids are left out."""
+    """Segments and signed ids of these tasks, as parallel lists; impossible ids are left out."""
     possible = [i for i in ids if 0 < i < 1 << 64]
     return [segments.of(i) for i in possible], [signed(i) for i in possible]
 
@@ -147,7 +148,7 @@ async def read_filters(db: Connection, segments: Segments) -> None:
 async def tasks(
     db: Connection, segments: Segments, ids: Sequence[int], base: int
 ) -> list[StoredTask]:
-    """Tasks with their payloads, whether they live or have ended."""
+    """Tasks with their payloads, whether they are live or have ended."""
     where = places(segments, dict.fromkeys(ids))
     rows = await db.fetch(f"SELECT {WHOLE} FROM {_NAMED} {_TASK} WHERE {_SPARED}", *where)
     found = _ended(rows, base)

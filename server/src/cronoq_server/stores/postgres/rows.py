@@ -1,7 +1,7 @@
-"""How a batch becomes rows of PostgreSQL tables: planned first, then sent in a few calls.
+"""Writes a batch to PostgreSQL: planned first, then sent in a few calls.
 
 Planning needs no database: it knows from the ledger what lives and which segment holds it. Tasks,
-changes and ends go in by COPY unless they are few; what happens seldom is a statement each.
+changes and ends go in by COPY unless they are few; rare mutations take a statement each.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Plan:
 
     Attributes:
         begins: The new segment that its tasks begin, its first (unsigned) id, and its keys.
-        returned: Ids whose end is taken back: tasks put back, or ended anew after that.
+        returned: Ids whose end is taken back: tasks redriven, or ended again after that.
         altered: Blocks of living ids that change.
         rows: Tasks in the newest segment afterwards.
         top: The highest id afterwards.
@@ -138,10 +138,10 @@ class Plan:
                 add((segment, signed(task_id), position, end.at, status, blob, kind, content))
 
     async def write(self, connection: Connection, schema: str) -> None:
-        """Sends it, within the transaction that is open.
+        """Executes the plan in the open transaction.
 
         Raises:
-            Rejected: A new task is there already, or one that is changed is not.
+            Rejected: A new task already exists, or one that is changed is not.
         """
         if self._new and min(self._new) <= self._ledger.top:
             known = await reads.stored(connection, self._ledger.segments, self._new)
@@ -179,7 +179,7 @@ class Plan:
             )
 
     async def _take_back(self, connection: Connection) -> None:
-        """Removes the ends of tasks that live again, or have ended anew since."""
+        """Removes the ends of tasks that live again, or have ended again since."""
         if not self.returned:
             return
         missing = set(self.returned)

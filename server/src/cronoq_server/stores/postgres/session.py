@@ -1,12 +1,12 @@
-"""How PostgreSQL is connected to, and what its errors mean.
+"""PostgreSQL connections and error mapping.
 
 Rules a change must keep:
 
-1. A connection is used by one piece of work at a time. After an error, or when its work was
+1. A connection is used by one operation at a time. After an error, or when its work was
    cancelled, it is closed: whatever it was doing can have no effect that a retry would not see.
-2. A lost connection is tried once more at once: it may have died long ago, or at the hand of a new
-   leader, and then the retry is told so by the leader row.
-3. What the server can never store is `Rejected`; what must be changed by people is `Unusable`;
+2. A lost connection is tried once more at once: it may have died long ago, or been terminated by a
+   new leader, in which case the leader row fences the retry.
+3. What the server can never store is `Rejected`; what an operator must fix is `Unusable`;
    everything else is `Unavailable`.
 """
 
@@ -40,8 +40,11 @@ FAULTS = (
     asyncpg.InternalClientError,
     OSError,
 )
-"""What a call of the library raises. A timeout is an OSError; the internal error is what the first
-call hears after the server has said goodbye."""
+"""Exceptions that asyncpg raises.
+
+A timeout is an OSError; the internal error comes from the first call after the server closed the
+connection.
+"""
 
 VERSION_MIN = 14
 """The first PostgreSQL whose `pg_terminate_backend` waits for the session to end."""
@@ -53,13 +56,13 @@ _POOLER = (
 
 
 class PostgresSettings(msgspec.Struct, frozen=True):
-    """Where a PostgreSQL store lies and how it behaves; durations in nanoseconds.
+    """Where a PostgreSQL store is and how it behaves; durations in nanoseconds.
 
     Attributes:
         url: The database, as a libpq URL.
         lock_url: A direct route for the connection that holds the lock, and for the others if
             `url` leads through a pooler; empty = `url`.
-        schema: The schema that holds the tables; made if it is not there.
+        schema: The schema that holds the tables; created if missing.
         lock_poll: How often a standby tries the lock.
         keepalive: How often the leader checks the connection that holds it.
         session_timeout: How long a connection may be silent.
@@ -115,7 +118,7 @@ def lock_key(schema: str, purpose: str) -> int:
 
 
 def session_name(schema: str, epoch: int | None) -> str:
-    """The application name of a connection; tells a new leader whose sessions are of the past."""
+    """A connection's application name, by which a new leader finds sessions of older epochs."""
     cluster = f"cronoq {lock_key(schema, 'leader') & (1 << 64) - 1:016x}"
     return f"{cluster} epoch {epoch}" if epoch is not None else cluster
 
@@ -196,7 +199,7 @@ def _configuration_mistake(error: BaseException, target: Target) -> str | None:
 
 @asynccontextmanager
 async def prepared(connection: Connection) -> AsyncIterator[None]:
-    """Ends a connection that nobody has yet, if what is done inside to set it up fails.
+    """Closes a new connection if the setup inside the context fails.
 
     Raises:
         Unavailable: The server did not do it.
@@ -279,7 +282,7 @@ def as_store_error(error: Exception) -> StoreError:
 
 
 class ManagedConnection:
-    """One connection, opened when it is needed, for one piece of work at a time.
+    """One connection, opened when it is needed, for one operation at a time.
 
     Attributes:
         has_worked: Whether any work was ever done over it.
@@ -294,16 +297,16 @@ class ManagedConnection:
 
     @property
     def is_busy(self) -> bool:
-        """Whether work is under way."""
+        """Whether work is in flight."""
         return self._lock.locked()
 
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """Has work done.
+        """Runs an operation on the connection.
 
         Raises:
             Unavailable: It could not be done now; its outcome may be unknown.
             Rejected: The server can never store what it writes.
-            Unusable: It never worked, and won't. Once it has, what looks like that may pass.
+            Unusable: A setup error before its first success; later ones count as temporary.
         """
         async with self._lock:
             try:
@@ -339,13 +342,13 @@ class ManagedConnection:
             self._connection = None
 
     def close(self) -> None:
-        """Closes it for good."""
+        """Closes it permanently."""
         self._closed = True
         self.drop()
 
 
 class ConnectionPool:
-    """Several connections for work that may go side by side; opened as they are needed."""
+    """A pool of connections, opened on demand."""
 
     def __init__(self, open_connection: Callable[[], Awaitable[Connection]], count: int) -> None:
         assert count > 0, count
@@ -353,7 +356,7 @@ class ConnectionPool:
         self._turn = 0
 
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """Has work done by the first that is free, or, if none is, by each in turn.
+        """Runs an operation on the first free connection, or round-robin if all are busy.
 
         Raises as `ManagedConnection.run` does.
         """
@@ -374,14 +377,14 @@ class ConnectionPool:
             connection.drop()
 
     def close(self) -> None:
-        """Closes all for good."""
+        """Closes all permanently."""
         for connection in self._connections:
             connection.close()
 
 
 @asynccontextmanager
 async def transaction(connection: Connection, mode: str = "") -> AsyncIterator[None]:
-    """All or none of what is done inside; after an error the connection is closed anyway."""
+    """A transaction; after an error the connection is closed anyway."""
     await connection.execute(f"BEGIN {mode}")
     yield
     await commit(connection)

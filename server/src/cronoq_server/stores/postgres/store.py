@@ -1,13 +1,13 @@
-"""The store of many hosts: a schema in a PostgreSQL database, led by the holder of a lock.
+"""The PostgreSQL store: one schema, shared by replicas on any number of hosts.
 
 Rules a change must keep:
 
 1. A commit is one transaction over one connection. Its first statement is one UPDATE of the leader
    row that matches epoch, holder and the position before.
 2. A term lives as long as the session that holds the lock, and no longer than its row says.
-3. The ledger follows the database, never leads it: after an outcome that was unknown it is read
-   anew.
-4. Nothing here is done row by row, but what happens seldom.
+3. The ledger follows the database, never leads it: after an outcome that was unknown it is
+   reloaded.
+4. Only rare operations work row by row.
 
 Sessions and errors, the lock, rows, pruning, look-ups: `session`, `leader`, `rows`,
 `pruning`, `quarantine`, `reads`.
@@ -277,7 +277,7 @@ class PostgresStore:
         return True
 
     async def _begin(self, holder: str, since: Instant) -> PostgresLeadership:
-        """Raises the epoch, then goes on under its name."""
+        """Increments the epoch, and names the sessions after it."""
         epochs: list[int] = []
 
         async def begin(db: Connection) -> None:
@@ -383,7 +383,7 @@ class PostgresStore:
     async def _confirm(self, db: Connection, term: PostgresLeadership, position: int) -> None:
         """Finds out why the leader row did not match.
 
-        Returns when the batch is there already, and replicated.
+        Returns when the batch already exists, and replicated.
 
         Raises:
             Fenced: The term is over.
@@ -405,7 +405,7 @@ class PostgresStore:
             await self._reload(term)
 
     async def _reload(self, term: PostgresLeadership) -> None:
-        """Reads the ledger anew: something was committed without an answer."""
+        """Reloads the ledger after a commit whose acknowledgement was lost."""
         term.ledger = await self._reader.run(reads.ledger)
         self._segments = term.ledger.segments
         self._cache.clear()
@@ -464,7 +464,7 @@ class PostgresStore:
             yield RecoveredChunk(finished=finished)
 
     def _live(self, term: PostgresLeadership) -> AsyncIterator[tuple[list[StoredTask], list[int]]]:
-        """What lives, in order; each time with ids of those that cannot be read."""
+        """Yields chunks of live tasks in order, each with the ids that cannot be decoded."""
         segments, base = term.ledger.segments, self._base
         ids = list(term.ledger.blocks.ids())
 
@@ -480,7 +480,7 @@ class PostgresStore:
     async def _read(
         self, term: PostgresLeadership, work: Callable[[Connection], Awaitable[T]]
     ) -> T:
-        """Reads under a term that holds when all was read."""
+        """Reads, then confirms that the term still holds."""
 
         async def checked(db: Connection) -> T:
             found = await work(db)
@@ -535,7 +535,7 @@ class PostgresStore:
         return await self._look_up(partial(reads.tasks, ids=ids, base=self._base))
 
     async def _look_up(self, work: Callable[..., Awaitable[T]]) -> T:
-        """Reads with the knowledge of where rows are."""
+        """Runs a read that needs the ledger's row locations."""
 
         async def look(db: Connection) -> T:
             if self._segments is None:
@@ -568,7 +568,7 @@ def _term(leadership: Leadership) -> PostgresLeadership:
 
 
 def _advance(ledger: Ledger, position: int, plan: Plan, pruned: list[Pruned]) -> None:
-    """The ledger follows a commit."""
+    """Applies a committed batch to the ledger."""
     ledger.position = position
     ledger.top = plan.top
     ledger.rows = plan.rows

@@ -1,4 +1,4 @@
-"""How a SQLite file is opened: who may read it, where it may lie, how it is written, its tables.
+"""Opens a SQLite file: permissions, file system checks, pragmas and migrations.
 
 Everything here blocks; it runs on a store's own threads.
 """
@@ -50,10 +50,10 @@ CREATE TABLE IF NOT EXISTS cronoq_schema_version (
 
 
 class SqliteSettings(msgspec.Struct, frozen=True):
-    """Where a SQLite store lies and how it behaves; durations in nanoseconds.
+    """Where a SQLite store is and how it behaves; durations in nanoseconds.
 
     Attributes:
-        path: The file; made if it is not there.
+        path: The file; created if missing.
         full_sync: Whether every commit waits for the disk.
         busy_timeout: How long a lock of another process is waited for.
         lease_ttl: How long a lease lasts.
@@ -165,7 +165,7 @@ def _prepare_file(path: Path) -> None:
 
 
 def _create(path: Path) -> None:
-    """Makes an empty file that is its owner's alone; SQLite gives its journal the same rights."""
+    """Creates an empty owner-only file; SQLite gives its journal the same permissions."""
     _refuse_network(path)
     wal, shm = journal_paths(path)
     if wal.exists() and not path.exists():
@@ -220,7 +220,7 @@ def file_system_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo"))
 
 
 def _migrate(db: sqlite3.Connection) -> None:
-    """Brings the tables to this build's form, one process at a time."""
+    """Migrates the tables to the current schema version, one process at a time."""
     db.execute("BEGIN IMMEDIATE")
     try:
         db.execute(_VERSION_TABLE)

@@ -1,13 +1,14 @@
-"""When a process may take the lease of a SQLite file from the one that holds it.
+"""Leader election on SQLite: when a standby may take over the lease.
 
 Rules a change must keep:
 
-1. Any doubt means: wait. Only the holder's release, its provable death or its silence makes room.
-2. The wall clock alone is never believed: a standby has to see the row unchanged for a whole lease
+1. When in doubt, wait. Only the holder's release, its provable death or its silence frees the
+   lease.
+2. The wall clock alone is never trusted: a standby has to see the row unchanged for a whole lease
    by its own monotonic clock. The length is the holder's, not the standby's.
-3. The row counts its renewals, so that a watcher sees life whatever clocks say.
+3. The row counts its renewals, so that a standby sees activity regardless of clocks.
 
-Reading and writing the row is the store's business.
+Reading and writing the row is up to the store.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ def decode_holder(text: str | None) -> tuple[Process | None, Duration | None]:
 
 
 def _stat(pid: int) -> list[str] | None:
-    """What the system says of a process, from its state on; None when that cannot be read."""
+    """The fields of a process's `stat` file, from its state on; None if unreadable."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -115,10 +116,10 @@ def _started(pid: int) -> int | None:
 
 
 def _has_ended(pid: int) -> bool:
-    """Whether a process has ended and only waits for its parent to hear of it.
+    """Whether a process is a zombie.
 
-    One whose first thread has ended looks the same while others run on: those are listed until
-    they have let go of everything.
+    It also looks like one when only its main thread has exited; the other threads stay listed until
+    they are gone.
     """
     stat = _stat(pid)
     if stat is None or stat[0] != "Z":
@@ -131,7 +132,7 @@ def _has_ended(pid: int) -> bool:
 
 
 def this_process() -> Process | None:
-    """This process; None where the system does not tell."""
+    """This process; None if the system does not expose its identity."""
     pid = os.getpid()
     started = _started(pid)
     try:
@@ -143,7 +144,7 @@ def this_process() -> Process | None:
 
 
 def is_gone(holder: Process | None) -> bool:
-    """Whether a process is certainly no more."""
+    """Whether a process has certainly exited."""
     here = this_process()
     if holder is None or here is None:
         return False
@@ -198,5 +199,5 @@ class LeaseObserver:
         return is_gone(row.process)
 
     def forget(self) -> None:
-        """Begins anew: what was seen concerns a term of one's own."""
+        """Resets the observations, which concern this process's own term."""
         self._seen = None

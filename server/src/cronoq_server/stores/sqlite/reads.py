@@ -1,11 +1,11 @@
-"""What is read from a SQLite file, and by which index.
+"""The read queries of the SQLite store.
 
 Every function works within one transaction of a reading connection. Where many rows are read in
 order, callers come back for more, so that no reader holds up the journal for long.
 
-Ended tasks are read as one row that holds them all as JSON: for each row SQLite gives up the
-interpreter's lock, and a thread gets it back from a busy event loop only after five milliseconds.
-What lives is read before there is anything to be busy with, row by row.
+Ended tasks are read as one row that holds them all as JSON: for each row SQLite releases the GIL,
+and a thread gets it back from a busy event loop only after five milliseconds. Live tasks are read
+row by row, during recovery, when the loop is idle.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ def by_keys(db: sqlite3.Connection, keys: Sequence[str], base: int) -> list[Stor
 
 
 def tasks(db: sqlite3.Connection, ids: Sequence[int], base: int) -> list[StoredTask]:
-    """Tasks with their payloads, whether they live or have ended."""
+    """Tasks with their payloads, whether they are live or have ended."""
     numbers = id_list(signed_list(ids))
     select = f"SELECT {WHOLE} FROM cronoq_ends e {_TASK_OF_END} WHERE e.id IN {IDS}"
     ended = [EndedColumns(*row) for row in db.execute(select, (numbers,))]

@@ -1,8 +1,8 @@
-"""One thread with one SQLite connection: how the event loop is kept from waiting for a disk.
+"""A thread with one SQLite connection, so that the event loop never waits for the disk.
 
 Rules a change must keep:
 
-1. A connection is used by its own thread only, one piece of work after the other.
+1. A connection is used by its own thread only, one operation after the other.
 2. Work that is cancelled is interrupted, and waited for: when `run` returns, it has no effect any
    more, or has had all of it.
 3. After an error that leaves doubt about a connection it is closed; the next work opens another.
@@ -38,7 +38,7 @@ class DbThread:
         self._closed = False
 
     async def run(self, work: Work[T]) -> T:
-        """Has work done on the thread.
+        """Runs an operation on the thread.
 
         Raises:
             Unavailable: The database could not do it now, or the thread was closed.
@@ -96,7 +96,7 @@ class DbThread:
 
 @contextmanager
 def transaction(db: sqlite3.Connection, mode: str = "IMMEDIATE") -> Iterator[None]:
-    """All or none of what is done inside."""
+    """Runs the block in a transaction."""
     db.execute(f"BEGIN {mode}")
     try:
         yield
@@ -108,7 +108,7 @@ def transaction(db: sqlite3.Connection, mode: str = "IMMEDIATE") -> Iterator[Non
 
 
 async def _ended(future: asyncio.Future[T]) -> None:
-    """Waits until it is over, whatever happens to the one who waits."""
+    """Waits for the operation to finish, even if the waiter is cancelled."""
     while not future.done():
         try:
             await asyncio.wait({future})

@@ -1,4 +1,4 @@
-"""One term at a time, and nobody's writes but its own."""
+"""There is one leader at a time, and all other writers are fenced."""
 
 from __future__ import annotations
 

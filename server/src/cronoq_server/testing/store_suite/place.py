@@ -1,4 +1,4 @@
-"""Where a suite's stores persist to, and what its tests do with them again and again."""
+"""`Place`, the storage behind a test's stores, and helpers that the tests share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Old ends go when a batch says so, and what is needed stays."""
+"""Pruning deletes old finished tasks and keeps those that are still needed."""
 
 from __future__ import annotations
 

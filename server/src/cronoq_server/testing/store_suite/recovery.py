@@ -1,4 +1,4 @@
-"""What a new leader is given is what was written."""
+"""Recovery returns what was written."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ids use all 64 bits, texts come back letter for letter, instants mean the same to everybody."""
+"""Ids, strings and instants survive a round trip exactly."""
 
 from __future__ import annotations
 
