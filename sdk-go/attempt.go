@@ -21,7 +21,7 @@ type host interface {
 	writeFeed(to feedKey, entry *pb.FeedEntry)
 }
 
-// Attempt is one try of one task, while its handler runs; a handler finds it by [AttemptFrom].
+// Attempt is one execution of a task, while its handler runs; a handler finds it by [AttemptFrom].
 //
 // TaskID and Number together are the fencing token toward outside systems: a higher number of the
 // same task is the newer attempt.
@@ -58,10 +58,10 @@ func (a *Attempt) Key() string { return a.run.message.GetKey() }
 // Pool is the pool that the task belongs to.
 func (a *Attempt) Pool() string { return a.run.message.GetPool() }
 
-// Priority is the class of the task.
+// Priority is the priority class of the task.
 func (a *Attempt) Priority() Priority { return or(Priority(a.run.message.GetPriority()), Normal) }
 
-// Payload is the payload as it came.
+// Payload is the raw payload.
 func (a *Attempt) Payload() []byte { return a.run.message.GetPayload() }
 
 // ContentType is that of the payload.
@@ -75,7 +75,7 @@ func (a *Attempt) Decode(into any) error {
 // Tags are those of the task.
 func (a *Attempt) Tags() map[string]string { return maps.Clone(a.run.message.GetTags()) }
 
-// Deadline is when the task should be done, zero if nothing was said; nothing ends it then.
+// Deadline is the task's soft deadline, which is not enforced; zero if it has none.
 func (a *Attempt) Deadline() time.Time { return instantPtr(a.run.message.DeadlineUnixNs) }
 
 // Timeout is the longest time of this attempt, after which the server ends it; nil if there is none.
@@ -86,7 +86,7 @@ func (a *Attempt) TraceContext() map[string]string {
 	return maps.Clone(a.run.message.GetTraceContext())
 }
 
-// LastProgress is what the attempt before this one said last; nil if it said nothing.
+// LastProgress is the last progress that the previous attempt reported; nil if there is none.
 func (a *Attempt) LastProgress() *Progress { return readProgress(a.run.message.GetLastProgress()) }
 
 // Parents are the ids of the tasks that this one depended on.
@@ -103,8 +103,8 @@ func (a *Attempt) CancelReason() string {
 	return ""
 }
 
-// Progress says how far the handler is; only the last word counts, and it goes out soon. The data, at
-// most 1024 bytes, is handed to the next attempt. The fraction is the done part, 0 to 1, or nil.
+// Progress reports progress. Updates are coalesced, so only the latest is sent. The data, at most
+// 1024 bytes, is handed to the next attempt. The fraction is the completed share, 0 to 1, or nil.
 func (a *Attempt) Progress(data []byte, fraction *float64) error {
 	if len(data) > progressBytesMax {
 		return failure(ErrInvalidField, "progress: %d bytes, at most %d", len(data), progressBytesMax)

@@ -15,5 +15,5 @@
 // Errors wrap one sentinel per reason, drawn as a tree at [ErrInvalidRequest].
 package cronoq
 
-// Version is that of this SDK.
+// Version is the version of this SDK.
 const Version = "0.3.0"

@@ -36,7 +36,7 @@ import (
 //	  ErrNotLeader ErrStopping ErrStoreUnavailable ErrShardUnavailable
 //	ErrDeadline              the caller's time is up; wraps context.DeadlineExceeded
 //	  ErrWaitTimeout
-//	ErrWatchLost             a watch cannot go on without a gap
+//	ErrWatchLost             a watch cannot continue without a gap
 //	  ErrWatchTooSlow ErrCursorUnknown
 //	ErrUnsupported           this server does not know the call
 //	ErrInternal
@@ -44,7 +44,7 @@ import (
 //	ErrTaskFailed            Result of a task that did not succeed; see TaskFailedError
 //	ErrOutputUnavailable     the output is no longer kept
 //	ErrPayload               bytes and values do not match
-//	ErrGaveUp                a worker met an answer that no retry can change
+//	ErrGaveUp                a worker got a non-retryable error
 //	ErrClosed                the client or worker was closed
 //
 // The sentinels that stand for a reason of the wire, and their parents.
@@ -120,8 +120,8 @@ var (
 	ErrClosed            = top("the client or worker is closed")
 )
 
-// ErrorReason is why a server refused, one word for all languages. The values are the words of the
-// wire in lower case; a newer server may send words that have no constant here.
+// ErrorReason is why a server refused, the same in every SDK. The values are the wire names in
+// lower case; a newer server may send words that have no constant here.
 type ErrorReason string
 
 // The reasons that this version knows.
@@ -201,7 +201,7 @@ func under(parent error, reason ErrorReason) error {
 type Error struct {
 	// Reason is the server's reason; empty if it gave none.
 	Reason ErrorReason
-	// Message says for people what happened.
+	// Message is the human-readable description.
 	Message string
 	// Details is what the server added: field, limit, shard, endpoint, index and the like.
 	Details map[string]string

@@ -30,7 +30,7 @@ func typed[In, Out any](function func(context.Context, In) (Out, error)) handler
 
 // Handle makes a function the handler of a kind. The payload is decoded into an In (struct{} takes
 // and ignores any payload), what it returns is encoded; its context ends when it should stop and
-// leads to the [Attempt]. An error ends the attempt: [Permanent], [Cancel] and [Reject] as they say,
+// carries the [Attempt]. An error ends the attempt: [Permanent], [Cancel] and [Reject] as they say,
 // anything else, panics included, as retryable.
 //
 // It panics when the kind has a handler already or the worker was started, as either is a mistake in

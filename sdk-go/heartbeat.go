@@ -10,7 +10,7 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// When a session sends signs of life, and which of its leases have run out meanwhile.
+// When a session sends heartbeats, and which of its leases have run out meanwhile.
 
 const (
 	leaseRoom    = 10 // What one lease takes in a heartbeat, at most.

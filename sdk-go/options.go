@@ -40,7 +40,7 @@ type Backoff struct {
 	Maximum time.Duration
 }
 
-// Keepalive says how a dead connection is noticed.
+// Keepalive says how a dead connection is detected.
 type Keepalive struct {
 	// Interval is the silence before a ping; 20 s when zero, at least 10 s, since servers close on
 	// pings that come too often.
@@ -61,9 +61,9 @@ type ClientOptions struct {
 	Backoff Backoff
 	// ConnectTimeout is the time to get a connection; 5 s when zero.
 	ConnectTimeout time.Duration
-	// Keepalive says how a dead connection is noticed.
+	// Keepalive says how a dead connection is detected.
 	Keepalive Keepalive
-	// Codec makes bytes of values; JSON when nil.
+	// Codec encodes and decodes payloads and outputs; JSON when nil.
 	Codec Codec
 	// MaxMessageBytes is the largest message that is built; 4 MiB when zero. The server's limit must
 	// not be smaller.
@@ -71,17 +71,18 @@ type ClientOptions struct {
 	// Deadline is the time that a call may take with all its tries when its context has no deadline;
 	// 60 s when zero. Wait and Result have none unless their context does.
 	Deadline time.Duration
-	// MaxWait is the length of one slice of a wait; 60 s when zero. The server's max_wait_s or less.
+	// MaxWait is the length of one long poll of a wait; 60 s when zero. The server's max_wait_s or
+	// less.
 	MaxWait time.Duration
 	// MaxTasksPerBatch bounds the tasks of one request; 1000 when zero.
 	MaxTasksPerBatch int
-	// TraceContext is asked for the W3C trace context of each task that names none, with the context
-	// of the call that submits it; nil asks nobody. The module cronoqotel has one for OpenTelemetry.
+	// TraceContext supplies the W3C trace context of each task that has none, with the context of
+	// the call that submits it; nil disables this. The module cronoqotel has one for OpenTelemetry.
 	TraceContext func(ctx context.Context) map[string]string `json:"-"`
 	// OnSubmit is called as a submission begins, with the context of the call; what it returns is
 	// called with the error, or nil, as it ends. The module cronoqotel has one for OpenTelemetry.
 	OnSubmit func(ctx context.Context, submission *Submission) (ended func(error)) `json:"-"`
-	// Logger is told when the server cannot be reached and when it is back; slog.Default() when nil.
+	// Logger logs when the server cannot be reached and when it is back; slog.Default() when nil.
 	Logger *slog.Logger `json:"-"`
 }
 
@@ -91,7 +92,7 @@ type Submission struct {
 	Operation string
 	// Tasks are the tasks.
 	Tasks []TaskSpec
-	// TraceContext goes with each task that names none; set it as the submission begins.
+	// TraceContext goes with each task that has none; set it as the submission begins.
 	TraceContext map[string]string
 	// TaskIDs are, once it has ended without an error, the id of each task; 0 where it was refused.
 	TaskIDs []uint64
@@ -125,9 +126,9 @@ type WorkerOptions struct {
 	Backoff Backoff
 	// ConnectTimeout is the time to get a connection; 5 s when zero.
 	ConnectTimeout time.Duration
-	// Keepalive says how a dead connection is noticed.
+	// Keepalive says how a dead connection is detected.
 	Keepalive Keepalive
-	// Codec makes values of bytes and bytes of values; JSON when nil.
+	// Codec encodes and decodes payloads and outputs; JSON when nil.
 	Codec Codec
 	// MaxMessageBytes is the largest message until a server names its own; 4 MiB when zero.
 	MaxMessageBytes int
@@ -140,11 +141,11 @@ type WorkerOptions struct {
 	Name string
 	// Labels are what this worker can do; tasks may ask for labels.
 	Labels map[string]string
-	// InsecureRedirectHTTP sends the token over plain http to hosts that a server named.
+	// InsecureRedirectHTTP sends the token over plain http when following a redirect.
 	InsecureRedirectHTTP bool
 	// DrainTimeout is the time that running attempts get when the worker stops; 30 s when zero.
 	DrainTimeout time.Duration
-	// SessionReset is the length of a session that starts the backoff anew; 50 s when zero.
+	// SessionReset is the length of a session that resets the backoff; 50 s when zero.
 	SessionReset time.Duration
 
 	// Interceptors are called around every handler, the first outermost.
@@ -153,12 +154,12 @@ type WorkerOptions struct {
 	OnConnect func(endpoint string) `json:"-"`
 	// OnDisconnect is called with endpoint and reason when such a stream ended.
 	OnDisconnect func(endpoint, reason string) `json:"-"`
-	// OnRedirect is called with the endpoint that a server named, and why it is not followed (empty
-	// if it is).
+	// OnRedirect is called with the endpoint of a redirect, and why it is not followed (empty if it
+	// is).
 	OnRedirect func(endpoint, refused string) `json:"-"`
 	// OnAbort is called with attempt and reason when a handler is told to stop.
 	OnAbort func(attempt *Attempt, reason string) `json:"-"`
-	// Logger hears what the worker does; slog.Default() when nil.
+	// Logger receives the worker's log; slog.Default() when nil.
 	Logger *slog.Logger `json:"-"`
 }
 

@@ -13,8 +13,8 @@ import (
 )
 
 // OutboxText returns the argument for `SELECT cronoq_outbox.submit($1)`; it does no IO. Run that
-// statement in your own PostgreSQL transaction: it returns the task's key, and the task exists exactly
-// if the transaction commits. The payload is encoded as JSON unless a codec is given.
+// statement in your own PostgreSQL transaction: it returns the task's key, and the task exists if
+// and only if the transaction commits. The payload is encoded as JSON unless a codec is given.
 func OutboxText(spec TaskSpec, codec ...Codec) (string, error) {
 	var chosen Codec = JSONCodec{}
 	if len(codec) > 0 && codec[0] != nil {

@@ -15,7 +15,7 @@ import (
 
 // RetryableError ends an attempt as failed; another may succeed. Made by Retryable and RetryAfter.
 type RetryableError struct {
-	// Err says why, for people.
+	// Err is the cause.
 	Err error
 	// After replaces the backoff before the next attempt; nil leaves it.
 	After *time.Duration
@@ -39,13 +39,13 @@ func (e *RetryableError) Error() string { return e.Err.Error() }
 // Unwrap returns what was wrapped by %w.
 func (e *RetryableError) Unwrap() error { return e.Err }
 
-// PermanentError fails the task for good. Made by Permanent.
+// PermanentError fails the task permanently. Made by Permanent.
 type PermanentError struct {
-	// Err says why, for people.
+	// Err is the cause.
 	Err error
 }
 
-// Permanent returns an error that fails the task for good; the format is that of fmt.Errorf.
+// Permanent returns an error that fails the task permanently; the format is that of fmt.Errorf.
 func Permanent(format string, arguments ...any) error {
 	return &PermanentError{Err: fmt.Errorf(format, arguments...)}
 }
@@ -68,13 +68,13 @@ func Cancel(reason string) error { return &CancelError{Reason: reason} }
 // Error says why.
 func (e *CancelError) Error() string { return "cancelled: " + e.Reason }
 
-// RejectError gives the attempt back unrun, for another worker. Made by Reject.
+// RejectError returns the attempt without running it, for another worker. Made by Reject.
 type RejectError struct {
-	// Reason is for people.
+	// Reason is a human-readable explanation.
 	Reason string
 }
 
-// Reject returns an error that gives the attempt back unrun; it does not count as a try.
+// Reject returns an error that returns the attempt without running it; it does not count as a try.
 func Reject(reason string) error { return &RejectError{Reason: reason} }
 
 // Error says why.
@@ -105,7 +105,7 @@ type failed struct {
 // interrupted is the outcome of an attempt that the worker's own stop ended (WP-42).
 var interrupted = failed{message: string(stopStopped), isInterrupted: true}
 
-// nacked: the attempt was given back unrun.
+// nacked: the attempt was returned without being run.
 type nacked struct{ reason string }
 
 // cancelled: the handler cancelled its task, or ended after the server cancelled it.

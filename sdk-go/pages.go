@@ -35,7 +35,7 @@ func (c *Client) List(wanted TaskFilter, options ListOptions) *TaskPages {
 // UnavailableShards names the shards that the pages read so far lack.
 func (p *TaskPages) UnavailableShards() []string { return slices.Clone(p.unavailable) }
 
-// All yields the tasks. When a page cannot be had, the last pair holds the error.
+// All yields the tasks. When a page cannot be fetched, the last pair holds the error.
 func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 	return func(yield func(TaskInfo, error) bool) {
 		size, err := countOf("list: page size", p.options.PageSize)

@@ -13,11 +13,11 @@ import (
 	"unicode/utf8"
 )
 
-// How values become bytes and bytes become values. A codec names the content type of what it makes
-// and reads content types it knows. Bytes stay bytes (application/octet-stream). Transforms wrap the
-// bytes and add ";transform=NAME" to the content type, so that the reader undoes what the writer did.
-// Bytes that are not what they say are ErrPayload; a worker fails such an attempt permanently, since
-// no retry can change them.
+// Encodes and decodes payloads and outputs and bytes become values. A codec names the content type
+// of what it makes and reads content types it knows. Bytes stay bytes (application/octet-stream).
+// Transforms wrap the bytes and add ";transform=NAME" to the content type, so that the reader
+// undoes what the writer did. Bytes that do not match their content type are ErrPayload; a worker
+// fails such an attempt permanently, since no retry can change them.
 
 const (
 	bytesType     = "application/octet-stream"

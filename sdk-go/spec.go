@@ -13,7 +13,7 @@ import (
 // What a caller can say about a task. Values only: how they travel is convert.go's business, whether
 // they are allowed the server's. What is absent means the server's or the pool's default.
 
-// Priority is the class of a task; higher classes go first.
+// Priority is the priority class of a task; higher classes go first.
 type Priority int32
 
 // The classes. Zero in a TaskSpec is normal.
@@ -27,7 +27,7 @@ const (
 // String returns the name in lower case.
 func (p Priority) String() string { return word(pb.Priority(p).String(), "PRIORITY_") }
 
-// TaskStatus is where a task stands. Terminal ones are left only by a retry from outside.
+// TaskStatus is the status of a task. Only a redrive leaves a terminal status.
 type TaskStatus int32
 
 // The statuses; from Succeeded on they are terminal.
@@ -64,7 +64,7 @@ const (
 	OnFailure  EdgeCond = 3
 )
 
-// MissPolicy is what becomes of a task that did not start in time.
+// MissPolicy is what happens to a task that did not start in time.
 type MissPolicy int32
 
 // The policies. Zero in a TaskSpec is MissRunLate.
@@ -85,7 +85,7 @@ const (
 	BulkDelete BulkAction = 3
 )
 
-// Overlap is what becomes of an occurrence while the one before it is alive.
+// Overlap is what happens to an occurrence if the previous one has not ended.
 type Overlap int32
 
 // The guards. Zero in a ScheduleSpec is OverlapSkip.
@@ -115,7 +115,7 @@ const (
 	FoldBoth  Fold = 3
 )
 
-// CatchUp is what becomes of occurrences that could not be created in time.
+// CatchUp is what happens to occurrences that could not be created in time.
 type CatchUp int32
 
 // The choices. Zero in a ScheduleSpec is CatchUpLatest.
@@ -169,8 +169,8 @@ type Dep struct {
 	Cond EdgeCond
 }
 
-// TaskSpec is one task as the caller wants it. Pointers and zero instants mean that nothing is said;
-// new(5*time.Second) says five seconds.
+// TaskSpec is a task to submit. Nil pointers and zero times mean unset; write new(5*time.Second)
+// for five seconds.
 type TaskSpec struct {
 	// Kind is the name of the handler; empty is "default".
 	Kind string
@@ -181,11 +181,12 @@ type TaskSpec struct {
 	ContentType string
 	// Pool is the pool to run in; empty is the server's default.
 	Pool string
-	// Priority is the class; zero is normal.
+	// Priority is the priority class; zero is normal.
 	Priority Priority
 	// Key makes the submission idempotent: submitting it again returns the same task. See NewKey.
 	Key string
-	// DeadlineIn is the time within which the task should be done; raises urgency, ends nothing.
+	// DeadlineIn is the time within which the task should be done; it raises urgency but is not
+	// enforced.
 	DeadlineIn *time.Duration
 	// DeadlineAt is the same as an instant.
 	DeadlineAt time.Time
@@ -207,7 +208,7 @@ type TaskSpec struct {
 	Deps []Dep
 	// Resources are amounts of named resources, held while an attempt runs.
 	Resources map[string]uint32
-	// Tags are free pairs, for listings and filters.
+	// Tags are arbitrary key-value pairs, for listings and filters.
 	Tags map[string]string
 	// Labels are what the worker must have.
 	Labels map[string]string
@@ -223,8 +224,7 @@ type TaskSpec struct {
 	ExpiresIn *time.Duration
 }
 
-// TaskFilter says which tasks a listing or bulk call means: all conditions must hold, and empty ones
-// hold for all.
+// TaskFilter selects tasks for a listing or bulk call. All non-empty conditions must match.
 type TaskFilter struct {
 	// Pools: any of these.
 	Pools []string
@@ -261,8 +261,7 @@ func (f TaskFilter) isSearch() bool {
 
 func (f TaskFilter) validate() error { return checkInstants("filter", f.EndedSince, f.EndedBefore) }
 
-// ScheduleSpec is a schedule as the caller wants it; putting it again under the same name replaces
-// it.
+// ScheduleSpec is a schedule's definition; saving it again under the same name replaces it.
 type ScheduleSpec struct {
 	// Name is unique within a shard.
 	Name string
@@ -272,7 +271,7 @@ type ScheduleSpec struct {
 	Template TaskSpec
 	// TZ is the IANA time zone; UTC when empty.
 	TZ string
-	// Overlap says what happens while the occurrence before is alive.
+	// Overlap says what happens if the previous occurrence has not ended.
 	Overlap Overlap
 	// Gap is about local times that do not exist.
 	Gap Gap
@@ -280,11 +279,11 @@ type ScheduleSpec struct {
 	Fold Fold
 	// CatchUp is about occurrences that were missed.
 	CatchUp CatchUp
-	// Paused says whether it rests.
+	// Paused says whether it is paused.
 	Paused bool
 }
 
-// ScheduleRef names a schedule; the pool tells apart schedules of one name.
+// ScheduleRef names a schedule; the pool tells apart schedules with the same name.
 type ScheduleRef struct {
 	// Name of the schedule.
 	Name string
@@ -292,7 +291,7 @@ type ScheduleRef struct {
 	Pool string
 }
 
-// NewKey returns a key that nobody else has, for a submission that shall be safe to repeat.
+// NewKey returns a unique idempotency key, which makes a submit safe to retry.
 func NewKey() string {
 	var random [16]byte
 	rand.Read(random[:]) // Never fails; it ends the program where there is no randomness.

@@ -12,7 +12,7 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// FakeAttempt is what [TryHandler] tells a handler about its attempt. The zero value is the first
+// FakeAttempt is the attempt that [TryHandler] passes to a handler. The zero value is the first
 // attempt of task 1, of kind "test" in pool "default".
 type FakeAttempt struct {
 	// TaskID is the id of the task; 1 when zero.
@@ -39,7 +39,7 @@ type FakeAttempt struct {
 	Outputs map[uint64]any
 	// ParentStatuses says how parents ended, by task id; those only in Outputs succeeded.
 	ParentStatuses map[uint64]TaskStatus
-	// OnProgress is called with each progress that the handler tells.
+	// OnProgress is called with each progress that the handler reports.
 	OnProgress func(Progress)
 	// Codec of the worker; JSON when nil.
 	Codec Codec
@@ -97,9 +97,8 @@ func (o HandlerOutcome) Decode(into any) error {
 	return o.codec.Decode(o.Output, o.ContentType, into)
 }
 
-// TryHandler runs a handler as a worker would, without a server: for the tests of those who write
-// handlers. The payload is what a client would submit, nil for none. The end of the context tells the
-// handler to stop.
+// TryHandler runs a handler as a worker would, without a server, for unit tests. The payload is
+// what a client would submit, nil for none. The end of the context tells the handler to stop.
 func TryHandler[In, Out any](
 	ctx context.Context, function func(context.Context, In) (Out, error), payload any,
 	fake FakeAttempt,

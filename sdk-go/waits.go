@@ -17,7 +17,7 @@ import (
 
 // How concurrent waits share streams. Waits that begin together go out as one WaitMany stream. Few
 // streams are open at a time: when all are in use, new waits gather for a moment and then join the
-// smallest one, which is opened anew. Targets are ids, since answers carry ids only. Waits change
+// smallest one, which is reopened. Targets are ids, since answers carry ids only. Waits change
 // nothing, so a stream that ends or breaks is opened again for what is still unanswered, in slices
 // that the server allows.
 

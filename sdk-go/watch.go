@@ -19,17 +19,17 @@ type WatchOptions struct {
 	IDs []uint64
 	// Keys: tasks with these keys.
 	Keys []string
-	// AllTransitions asks for every change; else only ends come.
+	// AllTransitions reports every status change, not only terminal ones.
 	AllTransitions bool
 	// AfterCursor resumes after an event seen before.
 	AfterCursor []byte
 }
 
-// Watch watches tasks change; it reconnects and resumes by itself, until its context ends or the
-// reader stops. The end of a task is never missed and may come twice; other transitions may be missed
-// across a reconnection. Servers that know no cursors are watched anew after a break. The last pair
-// holds an error: ErrCursorUnknown when the server cannot resume from the cursor, the context's, or
-// why the watch was refused.
+// Watch watches status changes; it reconnects and resumes by itself, until its context ends or the
+// reader stops. Terminal events are delivered at least once; other transitions may be missed across
+// a reconnection. With an older server that has no cursors, the watch restarts instead of resuming.
+// The last pair holds an error: ErrCursorUnknown when the server cannot resume from the cursor, the
+// context's, or why the watch was refused.
 func (c *Client) Watch(ctx context.Context, options WatchOptions) iter.Seq2[StatusEvent, error] {
 	return func(yield func(StatusEvent, error) bool) {
 		request := &pb.WatchRequest{

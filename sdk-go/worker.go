@@ -21,8 +21,8 @@ type Worker struct {
 	present *workerRun
 }
 
-// NewWorker makes a worker; it does nothing before Run or Start. It fails when an option is out of its
-// range or the endpoint cannot be read.
+// NewWorker makes a worker; it does nothing before Run or Start. It fails when an option is out of
+// its range or the endpoint is malformed.
 func NewWorker(options WorkerOptions) (*Worker, error) {
 	filled, connection, err := options.filled()
 	if err != nil {
@@ -107,7 +107,7 @@ func (w *Worker) Drain(ctx context.Context) DrainReport {
 }
 
 // Run runs the worker until the context ends or Stop is called, and drains in both cases. It fails
-// with ErrGaveUp when a server's answer makes retries useless.
+// with ErrGaveUp when a server returns a non-retryable error.
 func (w *Worker) Run(ctx context.Context) error {
 	if err := w.Start(); err != nil {
 		return err
@@ -135,8 +135,8 @@ func (w *Worker) runPresent(ctx context.Context, present *workerRun) error {
 	return failure
 }
 
-// RunForever runs the worker until SIGTERM or SIGINT, then drains; a second signal ends the drain. It
-// fails with ErrGaveUp when a server's answer makes retries useless.
+// RunForever runs the worker until SIGTERM or SIGINT, then drains; a second signal ends the drain.
+// It fails with ErrGaveUp when a server returns a non-retryable error.
 func (w *Worker) RunForever() error {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT)

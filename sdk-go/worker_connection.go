@@ -337,7 +337,7 @@ func (c *workerConnection) close() {
 	notify(c.wake)
 }
 
-// halfClose ends this side of the stream for good; the server ends the other.
+// halfClose ends this side of the stream permanently; the server ends the other.
 func (c *workerConnection) halfClose() {
 	c.mu.Lock()
 	c.isOver = true

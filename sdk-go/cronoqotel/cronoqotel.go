@@ -26,7 +26,8 @@ var propagator = propagation.NewCompositeTextMapPropagator(
 	propagation.TraceContext{}, propagation.Baggage{},
 )
 
-// CurrentTraceContext returns the trace context of what runs now: for ClientOptions.TraceContext.
+// CurrentTraceContext returns the trace context of the current span: for
+// ClientOptions.TraceContext.
 func CurrentTraceContext(ctx context.Context) map[string]string {
 	carrier := propagation.MapCarrier{}
 	propagator.Inject(ctx, carrier)

@@ -36,7 +36,7 @@ type Options struct {
 	Args []string
 }
 
-// Server is a server in memory whose time stands still until it is moved.
+// Server is a server in memory with a manual clock.
 type Server struct {
 	endpoint string
 	command  *exec.Cmd

@@ -1,6 +1,6 @@
-//! Decides how the calls of those who run the queue are made: schedules, pools, resources.
+//! The client's calls for operators: schedules, pools, resources.
 //!
-//! A pool tells apart schedules of one name.
+//! A pool tells apart schedules with the same name.
 
 use std::time::SystemTime;
 
@@ -91,7 +91,7 @@ impl Client {
         Ok(())
     }
 
-    /// Removes a schedule; its tasks stay. True if it was there.
+    /// Removes a schedule; its tasks stay. True if it existed.
     pub async fn remove_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<bool> {
         let ScheduleRef { name, pool } = schedule.into();
         let request = proto::RemoveRecurringRequest { name, pool };
@@ -120,12 +120,12 @@ impl Client {
         })
     }
 
-    /// Lets a schedule rest; pausing twice is pausing once.
+    /// Pauses a schedule; idempotent.
     pub async fn pause_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<()> {
         self.set_paused(schedule.into(), true).await
     }
 
-    /// Lets a schedule go on.
+    /// Resumes a paused schedule.
     pub async fn resume_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<()> {
         self.set_paused(schedule.into(), false).await
     }
@@ -137,7 +137,7 @@ impl Client {
         Ok(())
     }
 
-    /// Makes an occurrence now and returns its task's id; never repeated by itself.
+    /// Makes an occurrence now and returns its task's id. Not retried if its outcome is unknown.
     pub async fn trigger_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<u64> {
         let ScheduleRef { name, pool } = schedule.into();
         let request = proto::TriggerRecurringRequest { name, pool };
@@ -146,8 +146,8 @@ impl Client {
         Ok(answer.task_id)
     }
 
-    /// Makes the occurrences of a past range that have no task; never repeated by itself. With
-    /// `dry_run` it only counts them.
+    /// Makes the occurrences of a past range that have no task. Not retried if its outcome is
+    /// unknown. With `dry_run` it only counts them.
     pub async fn backfill_schedule(
         &self,
         schedule: impl Into<ScheduleRef>,
@@ -207,7 +207,7 @@ impl Client {
         Ok(gathered(answer.pools, read_pool, answer.unavailable_shards))
     }
 
-    /// Starts no more attempts in a pool; running ones go on.
+    /// Starts no more attempts in a pool; running ones continue.
     pub async fn pause_pool(&self, pool: impl Into<String>) -> Result<()> {
         let request = proto::PausePoolRequest { pool: pool.into() };
         self.ask("pause_pool", rpc!(admin, pause_pool), request, true).await?;

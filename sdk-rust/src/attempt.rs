@@ -1,4 +1,4 @@
-//! Decides what a handler is given beside its payload, and what it can say beside a value.
+//! The context that a handler receives with its payload.
 //!
 //! A handler ends an attempt by returning `Ok(value)` or an error: a [`HandlerError`] made by one
 //! of its functions, or any other error, which counts as retryable, as does a panic.
@@ -57,7 +57,7 @@ impl HandlerError {
         Self(Ending::Retryable { message: message.into(), retry_after: Some(wait) })
     }
 
-    /// The task failed for good; no further attempt.
+    /// The task failed permanently; no further attempt.
     pub fn permanent(message: impl Into<String>) -> Self {
         Self(Ending::Permanent(message.into()))
     }
@@ -67,7 +67,7 @@ impl HandlerError {
         Self(Ending::Cancel(reason.into()))
     }
 
-    /// The handler gives the attempt back unrun, for another worker.
+    /// The handler returns the attempt without running it, for another worker.
     pub fn reject(reason: impl Into<String>) -> Self {
         Self(Ending::Reject(reason.into()))
     }
@@ -146,7 +146,7 @@ pub(crate) trait Host: Send + Sync {
     fn live_room<'a>(&'a self, run: &'a RunningAttempt) -> BoxFuture<'a, ()>;
 }
 
-/// One try of one task, while its handler runs. Cheap to clone.
+/// One execution of a task, while its handler runs. Cheap to clone.
 ///
 /// [`task_id`](Self::task_id) and [`number`](Self::number) together are the fencing token toward
 /// outside systems: a higher number of the same task is the newer attempt.
@@ -197,13 +197,13 @@ impl Attempt {
         &self.run.message.pool
     }
 
-    /// Class of the task.
+    /// Priority of the task.
     #[must_use]
     pub fn priority(&self) -> Priority {
         Priority::from_number(self.run.message.priority).unwrap_or(Priority::Normal)
     }
 
-    /// The payload as it came.
+    /// The raw payload.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
         &self.run.message.payload
@@ -226,7 +226,7 @@ impl Attempt {
         borrowed(&self.run.message.tags)
     }
 
-    /// When the task should be done; nothing ends it then.
+    /// When the task should be done; it is not enforced.
     #[must_use]
     pub fn deadline(&self) -> Option<SystemTime> {
         maybe_instant(self.run.message.deadline_unix_ns)
@@ -244,7 +244,7 @@ impl Attempt {
         borrowed(&self.run.message.trace_context)
     }
 
-    /// What the attempt before this one said last.
+    /// The last progress that the previous attempt reported.
     #[must_use]
     pub fn last_progress(&self) -> Option<Progress> {
         self.run.message.last_progress.clone().map(read_progress)
@@ -296,10 +296,10 @@ impl Attempt {
             || self.is_cancelled()
     }
 
-    /// Says how far the handler is; only the last word counts, and it goes out soon.
+    /// Reports progress. Updates are coalesced, so only the latest is sent.
     ///
     /// `data` is anything, at most 1024 bytes, and is handed to the next attempt; `fraction` is the
-    /// done part, 0 to 1.
+    /// completed share, 0 to 1.
     pub fn progress(&self, data: impl AsRef<[u8]>, fraction: impl Into<Option<f64>>) -> Result<()> {
         let (data, fraction) = (data.as_ref(), fraction.into());
         if data.len() > PROGRESS_BYTES_MAX {

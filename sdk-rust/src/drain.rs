@@ -1,7 +1,7 @@
-//! Decides how a worker stops: what may finish, what is told to stop, what is reported anyway.
+//! Graceful shutdown of a worker: drain, cancel what is left, and report.
 //!
 //! Rules WP-40 … WP-44 of docs/internals/worker-protocol.md. A stop goes through its phases in
-//! order; a second one can only draw the end of the present phase nearer.
+//! order; a second one can only shorten the current phase.
 
 use std::time::Duration;
 

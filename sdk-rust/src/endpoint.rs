@@ -1,8 +1,8 @@
-//! Decides what an endpoint text means and whether it may be used at all.
+//! Parses and validates endpoints.
 //!
 //! A configured endpoint is `host:port`, `http://…` or `https://…`; a redirect is a URL, nothing
-//! else. Knows no sockets and resolves no names: whether a host is loopback is judged by how it is
-//! written. Read by hand, since URL libraries repair and normalize what must be refused here.
+//! else. No names are resolved: loopback is recognized from the host's spelling. Read by hand,
+//! since URL libraries repair and normalize what must be refused here.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,4 +1,4 @@
-//! Decides what a refusal, a failed task or a broken call is told as: one type, a kind, a reason.
+//! The SDK's error type, with its kinds and reasons.
 //!
 //! ```text
 //! ErrorKind              gRPC status             reasons
@@ -16,7 +16,7 @@
 //! TaskFailed             of `result`: the task ended without success
 //! OutputUnavailable      of `result`: the output is no longer kept
 //! Payload                bytes and value do not match
-//! GaveUp                 a worker met an answer that no retry can change
+//! GaveUp                 a worker got a non-retryable error
 //! Closed                 the client or worker is closed
 //! InvalidOption          an option or endpoint cannot be used
 //! ```
@@ -53,7 +53,7 @@ pub enum ErrorKind {
     Unavailable,
     /// The call did not finish in time; whether it took effect may be unknown.
     Deadline,
-    /// The watch cannot go on without a gap.
+    /// The watch cannot continue without a gap.
     WatchLost,
     /// The server does not know this call.
     Unsupported,
@@ -65,7 +65,7 @@ pub enum ErrorKind {
     OutputUnavailable,
     /// The bytes and the wanted value do not match.
     Payload,
-    /// The worker met an answer that no retry can change.
+    /// The worker got a non-retryable error.
     GaveUp,
     /// The client or worker is closed.
     Closed,
@@ -75,7 +75,7 @@ pub enum ErrorKind {
 
 macro_rules! reasons {
     ($($name:ident, $word:literal, $kind:ident, $text:literal;)*) => {
-        /// Why a server refused, one word for all languages.
+        /// Why a server refused, the same in every SDK.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum ErrorReason {
@@ -86,7 +86,7 @@ macro_rules! reasons {
             /// All reasons that this version knows.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// The word of the wire, such as `queue_full`.
+            /// The wire name, such as `queue_full`.
             #[must_use]
             pub const fn word(self) -> &'static str {
                 match self { $(Self::$name => $word,)* }
@@ -328,7 +328,7 @@ impl Error {
         self.0.reason
     }
 
-    /// What happened, for people.
+    /// The human-readable description.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.0.message

@@ -1,4 +1,4 @@
-//! Decides how a handler is called and what its end means.
+//! Calls a handler, and maps its result or error to an outcome.
 //!
 //! A handler is `async fn(Attempt, In) -> Result<Out, E>`, or the same without `async` for code that
 //! blocks its thread. The payload is decoded into an `In`, what it returns is encoded.
@@ -99,7 +99,7 @@ where
     })
 }
 
-/// The rest of the way to a handler, for an [`Interceptor`] to go.
+/// The rest of the interceptor chain, ending in the handler; see [`Interceptor`].
 pub struct Next(Box<dyn FnOnce() -> BoxFuture<'static, Result<(), HandlerError>> + Send>);
 
 impl Next {

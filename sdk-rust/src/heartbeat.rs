@@ -1,4 +1,4 @@
-//! Decides when a session sends signs of life, and which of its leases have run out meanwhile.
+//! Schedules a session's heartbeats, and detects its expired leases.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Decides which options a client and a worker have, and their defaults.
+//! Client and worker options and their defaults.
 //!
 //! Names and defaults are the same in every language; `conformance/defaults.toml` lists the shared
 //! ones and a test compares.
@@ -55,7 +55,7 @@ impl Default for Backoff {
     }
 }
 
-/// How a dead connection is noticed.
+/// How a dead connection is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
     /// Silence before a ping; at least 10 s, since servers close on pings that come too often.
@@ -70,7 +70,7 @@ impl Default for Keepalive {
     }
 }
 
-/// Tells the W3C trace context of what runs now; `otel::current_trace_context` is one.
+/// Returns the W3C trace context of the current span; `otel::current_trace_context` is one.
 pub type TraceContext = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
 
 /// One call that submits tasks, as [`ClientOptions::on_submit`] sees it.
@@ -81,7 +81,7 @@ pub struct Submission {
     pub operation: &'static str,
     /// The tasks; of `submit_many` those that were taken so far, all at its end.
     pub tasks: Vec<TaskSpec>,
-    /// Goes with each task that names none; set it as the submission begins.
+    /// Goes with each task that has none; set it as the submission begins.
     pub trace_context: Option<BTreeMap<String, String>>,
     /// Once it has ended without an error, the id of each task; 0 where it was refused.
     pub task_ids: Vec<u64>,
@@ -106,19 +106,19 @@ pub struct ClientOptions {
     pub backoff: Backoff,
     /// Time to get a connection.
     pub connect_timeout: Duration,
-    /// How a dead connection is noticed.
+    /// How a dead connection is detected.
     pub keepalive: Keepalive,
-    /// How values become bytes.
+    /// Encodes and decodes payloads and outputs.
     pub codec: Arc<dyn Codec>,
     /// Largest message that is built; the server's limit must not be smaller.
     pub max_message_bytes: usize,
     /// Time that a call may take with all its retries. Waits have none unless given.
     pub deadline: Duration,
-    /// Length of one slice of a wait; the server's `max_wait_s` or less.
+    /// Length of one long poll of a wait; the server's `max_wait_s` or less.
     pub max_wait: Duration,
     /// Tasks in one request.
     pub max_tasks_per_batch: usize,
-    /// Asked for the trace context of each task that names none.
+    /// Supplies the trace context of each task that has none.
     pub trace_context: Option<TraceContext>,
     /// Called as a submission begins and as it ends.
     pub on_submit: Option<OnSubmit>,
@@ -158,7 +158,7 @@ impl fmt::Debug for ClientOptions {
 pub type OnConnect = Arc<dyn Fn(&str) + Send + Sync>;
 /// Called with endpoint and reason when a stream that had been accepted ended.
 pub type OnDisconnect = Arc<dyn Fn(&str, &str) + Send + Sync>;
-/// Called with the endpoint that a server named and why it is not followed; empty if it is.
+/// Called with the endpoint of a redirect and why it is not followed; empty if it is.
 pub type OnRedirect = Arc<dyn Fn(&str, &str) + Send + Sync>;
 /// Called with attempt and reason when a handler is told to stop.
 pub type OnAbort = Arc<dyn Fn(&Attempt, &str) + Send + Sync>;
@@ -180,19 +180,19 @@ pub struct WorkerOptions {
     pub token: Option<String>,
     /// TLS files; with `https://` alone the system's certificates are trusted.
     pub tls: Option<TlsOptions>,
-    /// Send the token over plain http to hosts that a server named.
+    /// Send the token over plain http when following a redirect.
     pub insecure_redirect_http: bool,
     /// Time that running attempts get when the worker stops.
     pub drain_timeout: Duration,
     /// Delays between connections.
     pub backoff: Backoff,
-    /// A session of this length starts the backoff anew.
+    /// A session of this length resets the backoff.
     pub session_reset: Duration,
     /// Time to get a connection.
     pub connect_timeout: Duration,
-    /// How a dead connection is noticed.
+    /// How a dead connection is detected.
     pub keepalive: Keepalive,
-    /// How values become bytes.
+    /// Encodes and decodes payloads and outputs.
     pub codec: Arc<dyn Codec>,
     /// Largest message until a server names its own.
     pub max_message_bytes: usize,
@@ -202,7 +202,7 @@ pub struct WorkerOptions {
     pub on_connect: Option<OnConnect>,
     /// Hook: such a stream ended.
     pub on_disconnect: Option<OnDisconnect>,
-    /// Hook: a server named another one.
+    /// Hook: a server redirected the worker.
     pub on_redirect: Option<OnRedirect>,
     /// Hook: a handler is told to stop.
     pub on_abort: Option<OnAbort>,

@@ -1,4 +1,4 @@
-//! Decides how tasks appear in OpenTelemetry traces.
+//! OpenTelemetry tracing.
 //!
 //! A submission is a span, whose context its tasks carry; each attempt is a trace of its own, linked
 //! to that span. The program chooses tracer provider and propagator:
@@ -28,8 +28,8 @@ use crate::errors::ErrorReason;
 use crate::handlers::{Interceptor, Next};
 use crate::options::{OnSubmit, OnSubmitted, Submission};
 
-/// The trace context of what runs now: the option `trace_context` of a client that makes no spans of
-/// its submissions.
+/// The trace context of the current span: the option `trace_context` of a client that makes no
+/// spans of its submissions.
 #[must_use]
 pub fn current_trace_context() -> BTreeMap<String, String> {
     carried(&Context::current())

@@ -12,7 +12,7 @@ use crate::spec::{Dep, EdgeCond, MissPolicy, Priority, TaskRef, TaskSpec};
 /// Returns the argument for `SELECT cronoq_outbox.submit($1)`; does no IO.
 ///
 /// Run that statement in your own database transaction. It returns the task's key, and the task
-/// exists exactly if the transaction commits. The payload is encoded as JSON.
+/// exists if and only if the transaction commits. The payload is encoded as JSON.
 pub fn outbox_text(spec: &TaskSpec) -> Result<String> {
     outbox_text_with(spec, &JsonCodec)
 }

@@ -1,4 +1,4 @@
-//! Decides what a handler's end means for its task: the outcomes a worker can report.
+//! The attempt outcomes that a worker can report.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(crate) enum Outcome {
     Failed { message: String, is_permanent: bool, retry_after: Option<Duration> },
     /// The worker's own stop ended the attempt (WP-42).
     Interrupted,
-    /// The attempt was given back unrun.
+    /// The attempt was returned without being run.
     Nacked { reason: String },
     /// The handler cancelled its task, or ended after the server cancelled it.
     Cancelled { reason: String },

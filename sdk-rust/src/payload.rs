@@ -1,11 +1,11 @@
-//! Decides how values become bytes and bytes become values.
+//! Codecs and transforms for payloads and outputs.
 //!
 //! A codec names the content type of what it makes and reads content types it knows. `Vec<u8>`
 //! stays bytes (`application/octet-stream`), everything else goes through the codec of the client
 //! or worker. Transforms (compression, encryption) wrap the bytes and add `;transform=NAME` to the
-//! content type, so that the reader undoes what the writer did. Bytes that are not what they say
-//! are [`ErrorKind::Payload`](crate::ErrorKind::Payload); a worker fails such an attempt
-//! permanently, since no retry can change the bytes.
+//! content type, so that the reader undoes what the writer did. Bytes that do not match their
+//! content type are [`ErrorKind::Payload`](crate::ErrorKind::Payload); a worker fails such an
+//! attempt permanently, since no retry can change the bytes.
 //!
 //! [`Payload`] stands for any of these, where the type is not known beforehand.
 

@@ -53,7 +53,7 @@ fn no_payload_is_nothing() {
     assert_eq!(kind_of(decode::<u32>(&JsonCodec, b"", "")), Some(ErrorKind::Payload));
 }
 
-/// Bytes that are not what they say are refused, whatever is wrong with them (R18).
+/// Bytes that do not match their content type are refused, whatever is wrong with them (R18).
 // Covers R18.
 #[test]
 fn bytes_that_do_not_fit_are_refused() {

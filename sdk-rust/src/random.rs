@@ -1,6 +1,6 @@
-//! Decides where chance comes from: the keys that the standard library draws from the system.
+//! Random numbers from the standard library's randomly seeded hash keys.
 //!
-//! Good enough to spread delays, and one dependency less; nothing secret is made of it.
+//! Good enough for jitter, and saves a dependency. Never used for secrets.
 
 use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};

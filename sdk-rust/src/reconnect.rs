@@ -1,7 +1,7 @@
-//! Decides when and where a worker connects: pure policy without sockets, clock or chance.
+//! The worker's reconnect policy: pure, without sockets, clock or randomness.
 //!
-//! Rules RR-01 … of docs/internals/worker-protocol.md, cited below. Input is what happened and
-//! when (a monotonic clock), output is one decision. Chance comes in as a function that returns a
+//! Rules RR-01 … of docs/internals/worker-protocol.md, cited below. Input is what happened and when
+//! (a monotonic clock), output is one decision. Randomness is injected as a function that returns a
 //! fraction in [0, 1). The same events and fractions give the same decisions in every language;
 //! `conformance/vectors/reconnect.json` holds them.
 

@@ -1,4 +1,4 @@
-//! Decides what is known of one lease in this process, and shared with its handler.
+//! The state of one lease in this process, shared with its handler.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

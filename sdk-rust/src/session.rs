@@ -1,4 +1,4 @@
-//! Decides what a worker says to its server and believes of its leases: one session, no IO.
+//! The state machine of a worker session: leases, reports and receipts, without IO.
 //!
 //! Rules WP-01 … of docs/internals/worker-protocol.md, cited below. A session outlives its streams:
 //! reports keep their numbers and are kept until their receipt, leases are named in every resume.

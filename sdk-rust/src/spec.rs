@@ -1,7 +1,7 @@
-//! Decides what a caller can say about a task.
+//! Task specs, schedule specs and filters.
 //!
-//! Values only: how they travel is `convert`'s business, whether they are allowed the server's. An
-//! absent value means the server's or the pool's default, never a zero.
+//! These are plain values: `convert` serializes them and the server validates them. An absent value
+//! means the server's or the pool's default, never a zero.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -71,13 +71,13 @@ macro_rules! wire_enum {
 pub(crate) use wire_enum;
 
 wire_enum! {
-    /// The class of a task; higher classes go first.
+    /// The priority class of a task; higher classes go first.
     Priority {
         /// Before all others.
         Critical = 1, "critical";
         /// Before normal ones.
         High = 2, "high";
-        /// Where nothing else is said.
+        /// The default.
         Normal = 3, "normal";
         /// After all others.
         Low = 4, "low";
@@ -85,7 +85,7 @@ wire_enum! {
 }
 
 wire_enum! {
-    /// Where a task stands. Terminal ones are left only by a retry from outside.
+    /// The status of a task. Only a redrive leaves a terminal status.
     TaskStatus {
         /// Waits for dependencies.
         Blocked = 1, "blocked";
@@ -97,9 +97,9 @@ wire_enum! {
         Running = 4, "running";
         /// Between attempts.
         Retrying = 5, "retrying";
-        /// Ended well.
+        /// The handler returned a value.
         Succeeded = 6, "succeeded";
-        /// Failed for good.
+        /// Failed permanently.
         Failed = 7, "failed";
         /// Attempts used up.
         DeadLettered = 8, "dead_lettered";
@@ -127,7 +127,7 @@ wire_enum! {
     EdgeCond {
         /// Succeeded.
         OnSuccess = 1, "on_success";
-        /// However.
+        /// Any terminal status.
         OnComplete = 2, "on_complete";
         /// Failed or dead-lettered.
         OnFailure = 3, "on_failure";
@@ -135,7 +135,7 @@ wire_enum! {
 }
 
 wire_enum! {
-    /// What becomes of a task that did not start in time.
+    /// What happens to a task that did not start in time.
     MissPolicy {
         /// It starts late.
         RunLate = 1, "run_late";
@@ -151,13 +151,13 @@ wire_enum! {
     BulkAction {
         /// Cancels them.
         Cancel = 1, "cancel";
-        /// Puts them back with fresh attempts.
+        /// Requeues them with a fresh attempt budget.
         Retry = 2, "retry";
     }
 }
 
 wire_enum! {
-    /// What becomes of an occurrence while the one before it is alive.
+    /// What happens to an occurrence if the previous one has not ended.
     Overlap {
         /// It is left out.
         Skip = 1, "skip";
@@ -193,7 +193,7 @@ wire_enum! {
 }
 
 wire_enum! {
-    /// What becomes of occurrences that could not be created in time.
+    /// What happens to occurrences that could not be created in time.
     CatchUp {
         /// The latest runs.
         Latest = 1, "latest";
@@ -283,7 +283,7 @@ impl<T: Into<TaskRef>> From<T> for Dep {
     }
 }
 
-/// One task as the caller wants it.
+/// A task to submit.
 #[derive(Clone, Debug, Default)]
 pub struct TaskSpec {
     /// Name of the handler; empty is `default`.
@@ -294,11 +294,11 @@ pub struct TaskSpec {
     pub content_type: String,
     /// Pool to run in; empty is the server's default.
     pub pool: String,
-    /// Class; `None` is normal.
+    /// Priority class; `None` is normal.
     pub priority: Option<Priority>,
     /// Idempotency key: submitting it again returns the same task.
     pub key: String,
-    /// Time within which the task should be done; raises urgency, ends nothing.
+    /// Time within which the task should be done; it raises urgency but is not enforced.
     pub deadline_in: Option<Duration>,
     /// The same as an instant.
     pub deadline_at: Option<SystemTime>,
@@ -320,7 +320,7 @@ pub struct TaskSpec {
     pub deps: Vec<Dep>,
     /// Amounts of named resources, held while an attempt runs.
     pub resources: BTreeMap<String, u32>,
-    /// Free pairs, for listings and filters.
+    /// Arbitrary key-value pairs, for listings and filters.
     pub tags: BTreeMap<String, String>,
     /// Labels that the worker must have.
     pub labels: BTreeMap<String, String>,
@@ -355,7 +355,7 @@ impl TaskSpec {
     }
 }
 
-/// Which tasks a listing or bulk call means: all conditions must hold, empty ones hold for all.
+/// Selects tasks for a listing or bulk call: all non-empty conditions must match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskFilter {
     /// Any of these pools.
@@ -374,7 +374,7 @@ pub struct TaskFilter {
     pub schedule: String,
 }
 
-/// A schedule as the caller wants it; putting it again under the same name replaces it.
+/// A schedule's definition; saving it again under the same name replaces it.
 #[derive(Clone, Debug)]
 pub struct ScheduleSpec {
     /// Unique within a shard.
@@ -385,7 +385,7 @@ pub struct ScheduleSpec {
     pub template: TaskSpec,
     /// IANA time zone.
     pub tz: String,
-    /// What happens while the occurrence before is alive; `None` is `Skip`.
+    /// What happens if the previous occurrence has not ended; `None` is `Skip`.
     pub overlap: Option<Overlap>,
     /// Local times that do not exist; `None` is `RunAfter`.
     pub gap: Option<Gap>,
@@ -393,7 +393,7 @@ pub struct ScheduleSpec {
     pub fold: Option<Fold>,
     /// Occurrences that were missed; `None` is `Latest`.
     pub catch_up: Option<CatchUp>,
-    /// Whether it rests.
+    /// Whether it is paused.
     pub paused: bool,
 }
 
@@ -413,7 +413,7 @@ impl Default for ScheduleSpec {
     }
 }
 
-/// Returns a key that nobody else has, for a submission that shall be safe to repeat.
+/// Returns a unique idempotency key, which makes a submit safe to retry.
 #[must_use]
 pub fn new_key() -> String {
     // Each state is keyed anew from the system's randomness.

@@ -1,5 +1,4 @@
-//! Decides how handlers are tried without a server, and how tests get a server whose clock they
-//! move.
+//! Test helpers: run a handler without a server, or start a server with a manual clock.
 //!
 //! ```
 //! # use cronoq::{Attempt, HandlerError};
@@ -57,8 +56,8 @@ mod fake_journal;
 
 pub use fake_journal::FakeJournal;
 
-/// What a handler under test is told about its attempt; the default is the first attempt of task 1,
-/// of kind `test` in pool `default`, without payload.
+/// The attempt that a handler under test receives; the default is the first attempt of task 1, of
+/// kind `test` in pool `default`, without payload.
 #[derive(Clone)]
 pub struct FakeAttempt {
     /// What a client would submit.
@@ -77,15 +76,15 @@ pub struct FakeAttempt {
     pub tags: BTreeMap<String, String>,
     /// Deadline of the task.
     pub deadline: Option<SystemTime>,
-    /// Longest time of the attempt, which the handler is told; nothing ends it then.
+    /// Longest time of the attempt, which the handler is told; it is not enforced.
     pub timeout: Option<Duration>,
     /// W3C trace context of the submitter.
     pub trace_context: BTreeMap<String, String>,
-    /// What the attempt before said last.
+    /// The last progress that the previous attempt reported.
     pub last_progress: Option<Progress>,
     /// Outputs of parents by task id.
     pub outputs: BTreeMap<u64, Payload>,
-    /// Called with each progress that the handler tells.
+    /// Called with each progress that the handler reports.
     pub on_progress: Option<Arc<dyn Fn(Progress) + Send + Sync>>,
     /// Tells the handler to stop, as if its task was cancelled.
     pub cancelled: CancellationToken,
@@ -263,7 +262,7 @@ impl HandlerOutcome {
     }
 }
 
-/// Runs an async handler just as a worker would, and tells how it ended.
+/// Runs an async handler just as a worker would, and returns how it ended.
 pub async fn run_handler<In, Out, E, F, Fut>(
     handler: F,
     fake: FakeAttempt,
@@ -278,7 +277,7 @@ where
     FakeJournal::default().run(handler, fake).await
 }
 
-/// Runs a handler that blocks its thread just as a worker would, and tells how it ended.
+/// Runs a handler that blocks its thread just as a worker would, and returns how it ended.
 pub async fn run_handler_blocking<In, Out, E, F>(
     handler: F,
     fake: FakeAttempt,

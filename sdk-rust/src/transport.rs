@@ -1,4 +1,4 @@
-//! Decides how connections are made and what their failures mean.
+//! Opens gRPC connections and maps their failures to errors.
 //!
 //! Rules a change must keep: each dial makes one connection, which is never made again by itself,
 //! so that certificate files are read for each (RR-20) and the caller's backoff is the only one

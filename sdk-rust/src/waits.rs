@@ -1,9 +1,9 @@
-//! Decides how concurrent waits share streams.
+//! Multiplexes concurrent waits over a few streams.
 //!
 //! Waits that begin together go out as one `WaitMany` stream. Few streams are open at a time: when
-//! all are in use, new waits gather for a moment and then join the smallest one, which is opened
-//! anew. Targets are ids, since answers carry ids only. Waits change nothing, so a stream that ends
-//! or breaks is opened again for what is still unanswered, in slices that the server allows.
+//! all are in use, new waits gather for a moment and then join the smallest one, which is reopened.
+//! Targets are ids, since answers carry ids only. Waits change nothing, so a stream that ends or
+//! breaks is opened again for what is still unanswered, in slices that the server allows.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};

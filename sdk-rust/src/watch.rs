@@ -1,4 +1,4 @@
-//! Decides how watches and listings are read: event by event, page by page.
+//! Iterators over watches and listings.
 //!
 //! A watch goes on across breaks, from the cursor of the last event or bookmark that its reader
 //! took. A listing fetches pages while it is read.
@@ -29,15 +29,15 @@ pub struct WatchOptions {
     pub ids: Vec<u64>,
     /// Tasks with these keys.
     pub keys: Vec<String>,
-    /// Every change; else only ends.
+    /// Report every status change, not only terminal ones.
     pub all_transitions: bool,
     /// Resume after an event seen before.
     pub after_cursor: Vec<u8>,
 }
 
-/// Changes of tasks, for ever, over as many streams as it takes.
+/// Changes of tasks, forever, over as many streams as it takes.
 ///
-/// The end of a task is never missed and may come twice; other transitions may be missed across a
+/// Terminal events are delivered at least once; other transitions may be missed across a
 /// reconnection. It ends after an error that no new stream can mend.
 pub struct Watch(BoxStream<'static, Result<StatusEvent>>);
 
@@ -65,7 +65,7 @@ impl Watch {
         Self(unfold(state, Watching::step).boxed())
     }
 
-    /// The next change. The future may be dropped and called for again.
+    /// The next change. Cancel-safe: the future may be dropped and `next` called again.
     pub async fn next(&mut self) -> Option<Result<StatusEvent>> {
         self.0.next().await
     }
@@ -187,7 +187,7 @@ fn ended() -> Error {
     Error::from_code(tonic::Code::Unavailable, None, "the server ended the watch")
 }
 
-/// How a listing is read.
+/// Options of a listing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ListOptions {
     /// Only tasks beyond this id.
@@ -223,7 +223,7 @@ impl TaskPages {
         Self { tasks: unfold(state, Listing::step).boxed(), unavailable_shards }
     }
 
-    /// The next task. The future may be dropped and called for again.
+    /// The next task. Cancel-safe: the future may be dropped and `next` called again.
     pub async fn next(&mut self) -> Option<Result<TaskInfo>> {
         self.tasks.next().await
     }

@@ -1,4 +1,4 @@
-//! Decides what a worker offers to a program: handlers by kind, start, readiness, stop.
+//! The public worker: handler registration and lifecycle.
 
 use std::fmt;
 use std::future::Future;
@@ -219,7 +219,7 @@ impl Worker {
         self.stop_within(self.options.drain_timeout).await;
     }
 
-    /// The same with another time for running handlers; a shorter one counts.
+    /// [`stop`](Self::stop) with another drain timeout; the shortest one wins.
     pub async fn stop_within(&self, drain_timeout: Duration) {
         let running = self.running().clone();
         if let Some(running) = running {
@@ -237,8 +237,8 @@ impl Worker {
         self.ended().await
     }
 
-    /// Waits until a started worker has ended: in order after a stop, or with
-    /// [`ErrorKind::GaveUp`] when a server's answer makes retries useless.
+    /// Waits until a started worker has ended: normally after a stop, or with [`ErrorKind::GaveUp`]
+    /// when a server returns a non-retryable error.
     pub async fn ended(&self) -> Result<()> {
         let running = self.current()?;
         let state = running.until(|state| state.is_over || state.failure.is_some()).await;

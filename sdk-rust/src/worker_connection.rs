@@ -1,4 +1,4 @@
-//! Decides nothing itself: carries a session over streams, as the reconnect policy says.
+//! Runs a session over gRPC streams, following the reconnect policy.
 //!
 //! One place at a time: waiting, opening a stream, reading one, or over. Each stream has a
 //! connection of its own (RR-08, RR-09).

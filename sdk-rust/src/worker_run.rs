@@ -1,4 +1,4 @@
-//! Decides how a started worker runs what its connection brings, and how it stops.
+//! One run of a worker: executes leases, reports their outcomes, and drains on stop.
 //!
 //! One object per start, owned by one task on a thread of its own: heartbeats and reports go out
 //! whatever handlers do to their runtime (WP-26). Handlers are tasks on the runtime that started the
@@ -68,7 +68,7 @@ enum Phase {
     Settling(Moment),
     /// The receipt for log lines is awaited, briefly: a server with a full disk gives none.
     Flushing(Moment),
-    /// A registration is under way. The server returns the leases that are in transit only after
+    /// A registration is in flight. The server returns the leases that are in transit only after
     /// `SetSlots(0)`, which needs its answer.
     Registering(Moment),
     /// The server ends the stream.

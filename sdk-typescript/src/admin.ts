@@ -1,4 +1,4 @@
-/** Decides how the calls of those who run the queue are made: the `Admin` service. */
+/** The client's calls for operators: the `Admin` service. */
 
 import {
   BACKFILL_OPTIONS,
@@ -95,8 +95,8 @@ export class AdminCalls {
   /**
    * Creates a schedule, or replaces the one of its name.
    *
-   * @throws {CronInvalidError} The expression cannot be read.
-   * @throws {CronNeverFiresError} It names no instant that ever comes.
+   * @throws {CronInvalidError} The expression is malformed.
+   * @throws {CronNeverFiresError} It has no occurrences.
    * @throws {ZoneUnknownError} The time zone is not known.
    */
   async putSchedule(spec: ScheduleSpec, options: CallOptions = {}): Promise<void> {
@@ -107,7 +107,7 @@ export class AdminCalls {
     return writeSchedule(spec, this.caller.settings.codec);
   }
 
-  /** Removes a schedule; its tasks stay. True if it was there. */
+  /** Removes a schedule; its tasks stay. True if it existed. */
   async removeSchedule(name: string, options: ScheduleCallOptions = {}): Promise<boolean> {
     const request = { name, pool: options.pool };
     return (await this.call(AdminService.removeRecurring, request, options, BY_NAME)).removed;
@@ -131,19 +131,19 @@ export class AdminCalls {
     );
   }
 
-  /** Lets a schedule rest; pausing twice is pausing once. */
+  /** Pauses a schedule; idempotent. */
   async pauseSchedule(name: string, options: ScheduleCallOptions = {}): Promise<void> {
     const request = { name, paused: true, pool: options.pool };
     await this.call(AdminService.pauseRecurring, request, options, BY_NAME);
   }
 
-  /** Lets a schedule go on. */
+  /** Resumes a paused schedule. */
   async resumeSchedule(name: string, options: ScheduleCallOptions = {}): Promise<void> {
     const request = { name, paused: false, pool: options.pool };
     await this.call(AdminService.pauseRecurring, request, options, BY_NAME);
   }
 
-  /** Makes an occurrence now and returns its task's id; never repeated by itself. */
+  /** Makes an occurrence now and returns its task's id. Not retried if its outcome is unknown. */
   async triggerSchedule(name: string, options: ScheduleCallOptions = {}): Promise<bigint> {
     const request = { name, pool: options.pool };
     return (
@@ -154,7 +154,9 @@ export class AdminCalls {
     ).taskId;
   }
 
-  /** Makes the occurrences of a past range that have no task; never repeated by itself. */
+  /**
+   * Makes the occurrences of a past range that have no task. Not retried if its outcome is unknown.
+   */
   async backfillSchedule(
     name: string,
     start: Instant,
@@ -176,7 +178,7 @@ export class AdminCalls {
     return { created: Number(answer.created), nextAt: maybeInstant(answer.nextUnixNs) };
   }
 
-  /** Returns the next instants of a schedule, by name or as it might be put. */
+  /** Returns the next instants of a schedule, given its name or a spec. */
   async previewSchedule(
     schedule: string | ScheduleSpec,
     options: PreviewOptions = {},
@@ -201,7 +203,7 @@ export class AdminCalls {
     return gathered(answer.pools.map(readPool), answer.unavailableShards);
   }
 
-  /** Starts no more attempts in a pool; running ones go on. */
+  /** Starts no more attempts in a pool; running ones continue. */
   async pausePool(pool: string, options: CallOptions = {}): Promise<void> {
     await this.call(AdminService.pausePool, { pool }, options);
   }

@@ -1,4 +1,4 @@
-/** What a handler is given beside its payload. */
+/** The context that a handler receives with its payload. */
 
 import { types } from "node:util";
 
@@ -31,9 +31,9 @@ const LEVELS = Object.values(LogLevel);
 /** Goes around every handler; calls `next`, once, and returns what that returned, or throws. */
 export type Interceptor = (attempt: Attempt, next: () => Promise<unknown>) => Promise<unknown>;
 
-/** What a handler may want of a parent's output. */
+/** Options for reading a parent's output. */
 export interface OutputOptions<T> {
-  /** Makes sure that it is what is wanted. */
+  /** Validates the decoded value. */
   readonly as?: Parser<T> | undefined;
 }
 
@@ -45,11 +45,11 @@ export interface ParentResult<T = unknown> {
   readonly output: T | undefined;
 }
 
-/** Tells what is behind an attempt; for this package alone. */
+/** Returns an attempt's internal state; private to this package. */
 export let insideOf: (attempt: Attempt) => { readonly run: RunningAttempt; readonly host: Host };
 
 /**
- * One try of one task, while its handler runs.
+ * One execution of a task, while its handler runs.
  *
  * `taskId` and `number` together are the fencing token toward outside systems: a higher number of
  * the same task is the newer attempt.
@@ -99,12 +99,12 @@ export class Attempt extends JournalCalls {
     return this.#run.message.pool;
   }
 
-  /** Class of the task. */
+  /** Priority of the task. */
   get priority(): Priority {
     return wordOf(WirePriority, Priority, this.#run.message.priority) ?? "normal";
   }
 
-  /** The payload as it came. */
+  /** The raw payload. */
   get payload(): Uint8Array {
     return this.#run.message.payload;
   }
@@ -119,7 +119,7 @@ export class Attempt extends JournalCalls {
     return readMap(this.#run.message.tags);
   }
 
-  /** When the task should be done; nothing ends it then. */
+  /** When the task should be done; it is not enforced. */
   get deadline(): Date | undefined {
     return maybeInstant(this.#run.message.deadlineUnixNs);
   }
@@ -134,7 +134,7 @@ export class Attempt extends JournalCalls {
     return readMap(this.#run.message.traceContext);
   }
 
-  /** What the attempt before this one said last. */
+  /** The last progress that the previous attempt reported. */
   get lastProgress(): Progress | undefined {
     return readProgress(this.#run.message.lastProgress);
   }
@@ -160,11 +160,11 @@ export class Attempt extends JournalCalls {
   }
 
   /**
-   * Says how far the handler is; only the last word counts, and it goes out soon (WP-25).
+   * Reports progress. Updates are coalesced, so only the latest is sent (WP-25).
    *
    * @param data Anything, at most 1024 bytes; handed to the next attempt. A number alone is the
    *   fraction.
-   * @param fraction Done part, 0 to 1.
+   * @param fraction Fraction completed, 0 to 1.
    * @throws {RangeError} The data is too long or the fraction outside its range.
    */
   progress(data: Uint8Array | string | number = NOTHING, fraction?: number): void {

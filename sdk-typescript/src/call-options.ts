@@ -3,7 +3,7 @@
 import type { Shape } from "./fields.js";
 import type { Parser } from "./payload.js";
 
-/** What bounds one call. */
+/** Deadline and cancellation of one call. */
 export interface CallOptions {
   /** Time for this call with all its retries, ms; the client's deadline if not given. */
   readonly callDeadlineMs?: number | undefined;
@@ -19,24 +19,24 @@ export interface SendSignalOptions extends CallOptions {
   readonly contentType?: string | undefined;
 }
 
-/** Tells apart schedules of one name in several shards. */
+/** Tells apart schedules with the same name in several shards. */
 export interface ScheduleCallOptions extends CallOptions {
   readonly pool?: string | undefined;
 }
 
-/** How a backfill is done. */
+/** Options of a backfill. */
 export interface BackfillOptions extends ScheduleCallOptions {
   /** Count, but make nothing. */
   readonly dryRun?: boolean | undefined;
 }
 
-/** How far a preview looks. */
+/** Options of a schedule preview. */
 export interface PreviewOptions extends ScheduleCallOptions {
   /** How many instants, at most 100; 10. */
   readonly count?: number | undefined;
 }
 
-/** Another size of a resource; what is absent stays as it is. */
+/** A new size for a resource; absent fields are unchanged. */
 export interface ResourceSize {
   /** Of a semaphore. */
   readonly permits?: number | undefined;
@@ -48,21 +48,21 @@ export interface ResourceSize {
   readonly restore?: boolean | undefined;
 }
 
-/** What bounds a wait. */
+/** Timeout and cancellation of a wait. */
 export interface WaitOptions {
-  /** Longest wait, ms; for ever if not given. */
+  /** Longest wait, ms; forever if not given. */
   readonly timeoutMs?: number | undefined;
   /** Ends the wait; its reason is thrown then. */
   readonly signal?: AbortSignal | undefined;
 }
 
-/** What a caller wants of an output. */
+/** Options for decoding an output. */
 export interface ResultOptions<T> extends WaitOptions {
-  /** Makes sure that it is what is wanted: a zod schema, or anything that has `parse`. */
+  /** Validates the decoded value: a zod schema, or anything that has `parse`. */
   readonly as?: Parser<T> | undefined;
 }
 
-/** How a bulk call goes about. */
+/** Options of a bulk call. */
 export interface BulkOptions extends CallOptions {
   /** Makes one request for at most so many tasks; go on with `after`. All tasks if not given. */
   readonly limit?: number | undefined;
@@ -72,7 +72,7 @@ export interface BulkOptions extends CallOptions {
   readonly dryRun?: boolean | undefined;
 }
 
-/** How a listing is read. */
+/** Options of a listing. */
 export interface ListOptions {
   /** Only tasks beyond this id. */
   readonly after?: bigint | undefined;
@@ -83,7 +83,7 @@ export interface ListOptions {
   readonly signal?: AbortSignal | undefined;
 }
 
-/** What a watch is told of. */
+/** Selects the events of a watch. */
 export interface WatchOptions {
   /** Tasks of these pools; with neither pools, ids nor keys: all. */
   readonly pools?: readonly string[] | undefined;
@@ -91,7 +91,7 @@ export interface WatchOptions {
   readonly ids?: readonly bigint[] | undefined;
   /** Tasks with these keys. */
   readonly keys?: readonly string[] | undefined;
-  /** Every change; else only ends. */
+  /** Report every status change, not only terminal ones. */
   readonly allTransitions?: boolean | undefined;
   /** Resume after an event seen before. */
   readonly afterCursor?: Uint8Array | undefined;

@@ -1,5 +1,5 @@
 /**
- * Decides which calls are made again, when, and for how long.
+ * The retry policy and deadlines of client calls.
  *
  * A call is repeated only on UNAVAILABLE: always when nothing was executed, else only if repeating
  * it changes nothing. Delays grow with full jitter; the deadline covers all tries together.
@@ -29,7 +29,7 @@ const DOUBLINGS_MAX = 64;
 // will: where nothing was executed nothing is overloaded, and the leader is one connection away.
 const NOT_LEADER_FAILURES = 1;
 
-/** The delays of one row of failures: full jitter, growing to a bound. */
+/** The delays of consecutive failures: full jitter, growing to a bound. */
 export class BackoffSeries {
   readonly #bounds: ClientSettings["backoff"];
   #failures = 0;
@@ -49,7 +49,7 @@ export class BackoffSeries {
     return Math.random() * bound;
   }
 
-  /** Starts the series anew, after a success. */
+  /** Resets the backoff after a success. */
   reset(): void {
     this.#failures = 0;
   }
@@ -60,7 +60,7 @@ export function mayRepeat(error: CronoqError, idempotent: boolean): boolean {
   return error instanceof UnavailableError && (idempotent || error.executed === false);
 }
 
-/** Passes on what is no error of a call: a bug, or the reason of an aborted signal. */
+/** Rethrows anything that is not a call's error: a bug, or an aborted signal's reason. */
 export function cronoqErrorOf(error: unknown): CronoqError {
   if (error instanceof CronoqError) {
     return error;
@@ -70,7 +70,7 @@ export function cronoqErrorOf(error: unknown): CronoqError {
 
 /** How one call may be made. */
 export interface CallPlan {
-  /** Whether making it twice is making it once. */
+  /** Whether it is safe to repeat. */
   readonly idempotent: boolean;
   /** When to give up, by the monotonic clock. */
   readonly endsAt: number;

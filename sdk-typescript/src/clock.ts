@@ -1,4 +1,4 @@
-/** Decides what time is inside: milliseconds of a monotonic clock; and how one waits. */
+/** The monotonic clock, in milliseconds, and abortable sleeps. */
 
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
 
@@ -10,7 +10,7 @@ export function monotonicMs(): number {
   return performance.now();
 }
 
-/** Waits; when the signal says so, no longer, and throws its reason. */
+/** Sleeps; if the signal is aborted, throws its reason. */
 export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   return new Promise((resolve, reject) => {
     signal?.throwIfAborted();

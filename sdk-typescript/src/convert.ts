@@ -1,5 +1,5 @@
 /**
- * Decides how the SDK's values stand on the wire, in both directions.
+ * Converts between the SDK's values and protobuf messages.
  *
  * Ranges are the server's to check; refused here is what would be lost or changed on the wire.
  */
@@ -452,7 +452,7 @@ function readRetry(message: wire.RetryPolicy): RetryPolicy {
   };
 }
 
-/** Returns all that the server told about a task. */
+/** Returns a task's details. */
 export function readDetail(message: wire.TaskDetail): TaskDetail {
   if (message.info === undefined || message.spec === undefined) {
     throw new InternalError("the server described a task without saying which");

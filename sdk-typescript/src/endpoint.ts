@@ -1,10 +1,9 @@
 /**
- * Decides what an endpoint text means and whether it may be used at all.
+ * Parses and validates endpoints.
  *
  * A configured endpoint is `host:port`, `http://…` or `https://…`; a redirect is a URL, nothing
- * else. Knows no sockets and resolves no names: whether a host is loopback is judged by how it is
- * written. Not read by the platform's URL class, which mends what it finds (`http:/\h`, `http://1`)
- * where a refusal is due.
+ * else. No names are resolved: loopback is recognized from the host's spelling. The platform's URL
+ * class is not used, because it repairs input that must be refused (`http:/\h`, `http://1`).
  */
 
 import { isIPv4, isIPv6 } from "node:net";

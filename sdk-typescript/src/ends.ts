@@ -32,7 +32,7 @@ export class Retryable extends Error {
   }
 }
 
-/** The task failed for good; no further attempt. */
+/** The task failed permanently; no further attempt. */
 export class Permanent extends Error {
   readonly [END] = "permanent";
 
@@ -52,7 +52,7 @@ export class Cancel extends Error {
   }
 }
 
-/** The handler gives the attempt back unrun, for another worker. */
+/** The handler returns the attempt without running it, for another worker. */
 export class Reject extends Error {
   readonly [END] = "reject";
 

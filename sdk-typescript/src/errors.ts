@@ -1,5 +1,5 @@
 /**
- * Decides which error a refusal, a failed task or a broken call becomes.
+ * The SDK's error hierarchy.
  *
  *     CronoqError
  *     ├── InvalidRequestError            the call can never succeed as it is (INVALID_ARGUMENT)
@@ -25,7 +25,7 @@
  *     │   └── NotLeaderError · StoppingError · StoreUnavailableError · ShardUnavailableError
  *     ├── DeadlineError                  the caller's time is up (DEADLINE_EXCEEDED)
  *     │   └── WaitTimeoutError
- *     ├── WatchLostError                 a watch cannot go on without a gap (DATA_LOSS)
+ *     ├── WatchLostError                 a watch cannot continue without a gap (DATA_LOSS)
  *     │   └── WatchTooSlowError · CursorUnknownError
  *     ├── UnsupportedError               this server does not know the call (UNIMPLEMENTED)
  *     ├── InternalError                  (INTERNAL and anything unexpected)
@@ -33,13 +33,13 @@
  *     ├── TaskFailedError                result() of a task that did not succeed
  *     ├── OutputUnavailableError         the output is no longer kept
  *     ├── PayloadError                   bytes and values do not match
- *     ├── GaveUpError                    a worker met an answer that no retry can change
+ *     ├── GaveUpError                    a worker got a non-retryable error
  *     └── ClosedError                    the client or worker was closed
  *
  * Every reason of the wire has exactly one class.
  */
 
-/** Why a server refused: one word for all languages. The values are the words of the wire. */
+/** Why a server refused: the same in every SDK. The values are the wire names. */
 export const ErrorReason = {
   INVALID_FIELD: "invalid_field",
   FIELD_CONFLICT: "field_conflict",
@@ -110,7 +110,7 @@ export interface CronoqErrorOptions {
   readonly details?: Readonly<Record<string, string>> | undefined;
   /** False when the server certainly did nothing, undefined when that is unknown. */
   readonly executed?: false | undefined;
-  /** What brought it about. */
+  /** The underlying error. */
   readonly cause?: unknown;
 }
 
@@ -214,13 +214,13 @@ export class CrossShardResourceError extends InvalidRequestError {
     "A task cannot use a resource of another shard.";
 }
 
-/** The cron expression cannot be read. */
+/** The cron expression is malformed. */
 export class CronInvalidError extends InvalidRequestError {
   static override readonly defaultReason: ErrorReason = ErrorReason.CRON_INVALID;
   static override readonly defaultMessage: string = "The cron expression cannot be read.";
 }
 
-/** The cron expression names no instant that ever comes. */
+/** The cron expression has no occurrences. */
 export class CronNeverFiresError extends InvalidRequestError {
   static override readonly defaultReason: ErrorReason = ErrorReason.CRON_NEVER_FIRES;
   static override readonly defaultMessage: string =
@@ -442,7 +442,7 @@ export class WaitTimeoutError extends DeadlineError {
     "The task did not finish within the time waited.";
 }
 
-/** The watch cannot go on without a gap. */
+/** The watch cannot continue without a gap. */
 export class WatchLostError extends CronoqError {
   static override readonly defaultMessage: string = "The watch cannot go on without a gap.";
 }
@@ -489,7 +489,7 @@ export class PayloadError extends CronoqError {
   static override readonly defaultMessage: string = "The bytes and the wanted value do not match.";
 }
 
-/** The worker met an answer that no retry can change. */
+/** The worker got a non-retryable error. */
 export class GaveUpError extends CronoqError {
   static override readonly defaultMessage: string =
     "The worker met an answer that no retry can change.";

@@ -1,8 +1,8 @@
 /**
- * Decides how a handler is called and what its end means (WP-13, WP-14, WP-17).
+ * Calls a handler, and maps its result or error to an outcome (WP-13, WP-14, WP-17).
  *
- * A handler is called with the payload, decoded and made sure of by a parser if there is one, and
- * with the attempt. Whatever it throws is its attempt's end, never the worker's.
+ * A handler is called with the payload, decoded and validated by a parser if there is one, and with
+ * the attempt. Whatever it throws is its attempt's end, never the worker's.
  */
 
 import type { Attempt, Interceptor } from "./attempt.js";

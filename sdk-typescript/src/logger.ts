@@ -1,4 +1,4 @@
-/** Decides who hears what the SDK has to say: a logger of the program's, or the console. */
+/** The SDK's logging: to the program's logger, or to the console. */
 
 /** The part of a logger that is used; `console` and the common libraries have it. */
 export interface Logger {

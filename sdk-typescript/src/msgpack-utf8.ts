@@ -1,6 +1,6 @@
 /**
- * Decides whether the text in a value of MessagePack is UTF-8, which the library does not look at:
- * it makes of other bytes what it can, where all SDKs must agree on a refusal.
+ * Checks that the strings in a MessagePack value are valid UTF-8. The library decodes invalid bytes
+ * leniently, but all SDKs must refuse them.
  */
 
 import { isUtf8 } from "node:buffer";
@@ -14,7 +14,7 @@ interface Head {
   readonly counts: "text" | "bytes" | "values";
 }
 
-/** True unless some text is not UTF-8. Of what is no whole value, as much as there is is looked at. */
+/** True unless a string is not UTF-8. A truncated value is checked as far as it goes. */
 export function isTextUtf8(payload: Uint8Array): boolean {
   let at = 0;
   while (at < payload.length) {

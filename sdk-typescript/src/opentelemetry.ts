@@ -1,6 +1,6 @@
 /**
- * Decides how tasks show in traces: a submission is a span, and each attempt a trace of its own that
- * is linked to it.
+ * OpenTelemetry tracing: a submission is a span, and each attempt a trace of its own that is linked
+ * to it.
  *
  * Needs the package @opentelemetry/api, which nothing else in this one does.
  */
@@ -149,7 +149,7 @@ function attributesOf(attempt: Attempt): Record<string, string | number> {
   };
 }
 
-/** Returns the trace context of what runs now: the option `traceContext` of a client. */
+/** Returns the trace context of the current span: the option `traceContext` of a client. */
 export function currentTraceContext(): Record<string, string> {
   const carrier: Record<string, string> = {};
   propagation.inject(context.active(), carrier);

@@ -1,5 +1,5 @@
 /**
- * Decides which options a client and a worker have, and their defaults.
+ * Client and worker options and their defaults.
  *
  * The names and defaults are the same in every language, durations with their unit: milliseconds.
  * conformance/defaults.toml lists the shared ones and a test compares.
@@ -57,7 +57,7 @@ export interface Backoff {
   readonly maximumMs?: number | undefined;
 }
 
-/** How a dead connection is noticed. */
+/** How a dead connection is detected. */
 export interface Keepalive {
   /** Silence before a ping, ms, at least 10 000: servers close on pings that come too often. */
   readonly intervalMs?: number | undefined;
@@ -77,13 +77,13 @@ export interface ConnectOptions {
   readonly backoff?: Backoff | undefined;
   /** Time to get a connection, ms; 5000. */
   readonly connectTimeoutMs?: number | undefined;
-  /** How a dead connection is noticed. */
+  /** How a dead connection is detected. */
   readonly keepalive?: Keepalive | undefined;
-  /** How values become bytes; JSON. */
+  /** Encodes and decodes payloads and outputs; JSON. */
   readonly codec?: Codec | undefined;
   /** Largest message that is built; the server's limit must not be smaller. 4 MiB. */
   readonly maxMessageBytes?: number | undefined;
-  /** Hears what the SDK does; warnings and errors go to the console if not given. */
+  /** Receives the SDK's log; warnings and errors go to the console if not given. */
   readonly logger?: Logger | undefined;
 }
 
@@ -94,13 +94,13 @@ export interface ClientOptions extends ConnectOptions {
    * unless given.
    */
   readonly deadlineMs?: number | undefined;
-  /** Length of one slice of a wait, ms; the server's `max_wait_s` or less. 60 000. */
+  /** Length of one long poll of a wait, ms; the server's `max_wait_s` or less. 60 000. */
   readonly maxWaitMs?: number | undefined;
   /** Tasks in one request; 1000. */
   readonly maxTasksPerBatch?: number | undefined;
   /** Gives the trace context of tasks that are submitted without one. */
   readonly traceContext?: (() => Readonly<Record<string, string>>) | undefined;
-  /** Called as a submission begins and, what it returns, as it ends. */
+  /** Called when a submission begins; the function it returns is called when it ends. */
   readonly onSubmit?: OnSubmit | undefined;
 }
 
@@ -109,7 +109,7 @@ export interface Submission {
   readonly operation: "submit" | "submit_batch" | "submit_many";
   /** The tasks; of `submitMany` those that were taken so far, all at its end. */
   readonly tasks: readonly TaskSpec[];
-  /** Goes with each task that names none; set it as the submission begins. */
+  /** Goes with each task that has none; set it as the submission begins. */
   traceContext?: Readonly<Record<string, string>> | undefined;
   /** Once it has ended, the id of each task; 0 where it was refused. */
   taskIds: readonly bigint[];
@@ -128,11 +128,11 @@ export interface WorkerOptions extends ConnectOptions {
   readonly name?: string | undefined;
   /** What this worker can do; tasks may ask for labels. */
   readonly labels?: Readonly<Record<string, string>> | undefined;
-  /** Send the token over plain http to hosts that a server named; false. */
+  /** Send the token over plain http when following a redirect; false. */
   readonly insecureRedirectHttp?: boolean | undefined;
   /** Time that running attempts get when the worker stops, ms; 30 000. */
   readonly drainTimeoutMs?: number | undefined;
-  /** A session of this length starts the backoff anew, ms; 50 000. */
+  /** A session of this length resets the backoff, ms; 50 000. */
   readonly sessionResetMs?: number | undefined;
   /** Called around every handler, the first outermost. */
   readonly interceptors?: readonly Interceptor[] | undefined;
@@ -140,9 +140,7 @@ export interface WorkerOptions extends ConnectOptions {
   readonly onConnect?: ((endpoint: string) => void) | undefined;
   /** Called with endpoint and reason when such a stream ended. */
   readonly onDisconnect?: ((endpoint: string, reason: string) => void) | undefined;
-  /**
-   * Called with the endpoint that a server named, and why it is not followed (empty if it is).
-   */
+  /** Called with the endpoint of a redirect, and why it is not followed (empty if it is). */
   readonly onRedirect?: ((endpoint: string, refused: string) => void) | undefined;
   /** Called with attempt and reason when a handler is told to stop. */
   readonly onAbort?: ((attempt: Attempt, reason: string) => void) | undefined;
@@ -220,7 +218,7 @@ export interface WorkerSettings extends ConnectSettings {
  * Returns a client's options with their defaults.
  *
  * @throws {RangeError} An option is out of its range.
- * @throws {EndpointError} The endpoint cannot be read.
+ * @throws {EndpointError} The endpoint is malformed.
  */
 export function clientSettings(options: ClientOptions): ClientSettings {
   return {
@@ -240,7 +238,7 @@ export function clientSettings(options: ClientOptions): ClientSettings {
  * Returns a worker's options with their defaults.
  *
  * @throws {RangeError} An option is out of its range.
- * @throws {EndpointError} The endpoint cannot be read.
+ * @throws {EndpointError} The endpoint is malformed.
  */
 export function workerSettings(options: WorkerOptions): WorkerSettings {
   const slots = options.slots ?? WORKER_DEFAULTS.slots;

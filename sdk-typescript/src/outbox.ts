@@ -17,7 +17,7 @@ export interface OutboxOptions {
  * Returns the argument for `SELECT cronoq_outbox.submit($1)`; does no IO.
  *
  * Run that statement in your own PostgreSQL transaction. It returns the task's key, and the task
- * exists exactly if the transaction commits.
+ * exists if and only if the transaction commits.
  *
  * @throws {InvalidFieldError} A value has the wrong type, or would abort the transaction.
  * @throws {PayloadError} The payload cannot be encoded.

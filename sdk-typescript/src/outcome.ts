@@ -1,4 +1,4 @@
-/** Decides what a handler's end means for its task: the outcomes a worker can report. */
+/** The attempt outcomes that a worker can report. */
 
 import type { JournalWait, StepRecord } from "./gen/cronoq/v1/workers.js";
 
@@ -23,7 +23,7 @@ export interface Failed {
   readonly interrupted?: boolean;
 }
 
-/** The attempt was given back unrun. */
+/** The attempt was returned without being run. */
 export interface Nacked {
   readonly type: "nacked";
   readonly reason: string;

@@ -1,4 +1,4 @@
-/** Decides how a listing is read: page by page, while someone iterates. */
+/** Lazy pagination of listings. */
 
 import type { Caller } from "./calls.js";
 import { monotonicMs } from "./clock.js";

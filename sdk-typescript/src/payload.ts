@@ -1,11 +1,12 @@
 /**
- * Decides how values become bytes and bytes become values.
+ * Codecs and transforms for payloads and outputs.
  *
  * A codec names the content type of what it makes and reads content types it knows. Bytes stay
  * bytes (`application/octet-stream`), everything else goes through the codec of the client or
  * worker. Transforms (compression, encryption) wrap the bytes and add `;transform=NAME` to the
- * content type, so that the reader undoes what the writer did. Bytes that are not what they say are
- * a PayloadError; a worker fails such an attempt permanently, since no retry can change the bytes.
+ * content type, so that the reader undoes what the writer did. Bytes that do not match their
+ * content type are a PayloadError; a worker fails such an attempt permanently, since no retry can
+ * change the bytes.
  */
 
 import { isUtf8 } from "node:buffer";
@@ -23,19 +24,19 @@ export const MSGPACK_TYPE = "application/msgpack";
 const ASCII = /^[\x00-\x7f]*$/;
 const TRANSFORM_MARK = ";transform=";
 
-/** Bytes and what they are. */
+/** Bytes with their content type. */
 export interface Encoded {
   readonly payload: Uint8Array;
   readonly contentType: string;
 }
 
-/** Makes sure that a value is what is wanted: a zod schema, or anything else that has `parse`. */
+/** Validates a value: a zod schema, or anything else that has `parse`. */
 export interface Parser<T> {
-  /** Returns the value as it is wanted; throws if it is something else. */
+  /** Returns the validated value, or throws. */
   parse(value: unknown): T;
 }
 
-/** Wants the bytes as they came, whatever their content type says. */
+/** Requests the raw bytes, regardless of content type. */
 export const BYTES: Parser<Uint8Array> = {
   parse(value: unknown): Uint8Array {
     if (value instanceof Uint8Array) {
@@ -50,9 +51,9 @@ export interface Codec {
   /** Returns the bytes and their content type; throws PayloadError if there are none. */
   encode(value: unknown): Encoded;
   /**
-   * Returns the value in a payload, as `wanted` has it, or throws PayloadError. Without `wanted` it
-   * is whatever is there; if that is `BYTES`, the payload itself. An empty content type means that
-   * the sender did not say; the codec's own is meant.
+   * Decodes a payload and validates it with `wanted`, or throws PayloadError. Without `wanted` the
+   * value is not validated; `BYTES` returns the raw payload. An empty content type means the
+   * codec's own.
    */
   decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown;
 }

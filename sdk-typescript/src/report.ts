@@ -1,4 +1,4 @@
-/** Decides how an outcome stands in a report, and how much room it takes there. */
+/** Encodes outcomes as reports, and bounds their size. */
 
 import type { Report, WorkerMessage } from "./gen/cronoq/v1/workers.js";
 import { cleanMessage, type Outcome, type Recorded } from "./outcome.js";

@@ -1,4 +1,4 @@
-/** Decides what is known of one lease in this process: its message, its progress, its stop. */
+/** The state of one lease in this process: its message, its progress, its stop. */
 
 import type { JournalEntry } from "./gen/cronoq/v1/task.js";
 import type { Lease } from "./gen/cronoq/v1/workers.js";
@@ -89,7 +89,7 @@ export class RunningAttempt {
     this.#controller?.abort(new StopError(this.stopText));
   }
 
-  /** Takes what the handler says of how far it is. */
+  /** Records the handler's progress. */
   setProgress(progress: Progress): void {
     this.progress = progress;
     this.progressIsNew = true;

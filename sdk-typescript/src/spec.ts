@@ -1,14 +1,14 @@
 /**
- * Decides what a caller can say about a task.
+ * Task specs, schedule specs and filters.
  *
- * Values only: how they travel is `convert`'s business, whether they are allowed the server's. What
- * is absent means the server's or the pool's default, never a zero. Durations are milliseconds,
- * instants are `Date` or, to the nanosecond, `bigint`.
+ * These are plain values: `convert` serializes them and the server validates them. What is absent
+ * means the server's or the pool's default, never a zero. Durations are milliseconds, instants are
+ * `Date` or, to the nanosecond, `bigint`.
  */
 
 import { randomUUID } from "node:crypto";
 
-/** The class of a task; higher classes go first. */
+/** The priority class of a task; higher classes go first. */
 export const Priority = {
   CRITICAL: "critical",
   HIGH: "high",
@@ -18,7 +18,7 @@ export const Priority = {
 /** One of the classes. */
 export type Priority = (typeof Priority)[keyof typeof Priority];
 
-/** Where a task stands. Terminal ones are left only by a retry from outside. */
+/** The status of a task. Only a redrive leaves a terminal status. */
 export const TaskStatus = {
   BLOCKED: "blocked",
   SCHEDULED: "scheduled",
@@ -58,7 +58,7 @@ export const EdgeCond = {
 /** One of the conditions. */
 export type EdgeCond = (typeof EdgeCond)[keyof typeof EdgeCond];
 
-/** What becomes of a task that did not start in time. */
+/** What happens to a task that did not start in time. */
 export const MissPolicy = { RUN_LATE: "run_late", SKIP: "skip", FAIL: "fail" } as const;
 /** One of the policies. */
 export type MissPolicy = (typeof MissPolicy)[keyof typeof MissPolicy];
@@ -68,7 +68,7 @@ export const BulkAction = { CANCEL: "cancel", RETRY: "retry", DELETE: "delete" }
 /** One of the actions. */
 export type BulkAction = (typeof BulkAction)[keyof typeof BulkAction];
 
-/** What becomes of an occurrence while the one before it is alive. */
+/** What happens to an occurrence if the previous one has not ended. */
 export const Overlap = {
   SKIP: "skip",
   ALLOW: "allow",
@@ -88,7 +88,7 @@ export const Fold = { FIRST: "first", LAST: "last", BOTH: "both" } as const;
 /** One of the rules. */
 export type Fold = (typeof Fold)[keyof typeof Fold];
 
-/** What becomes of occurrences that could not be created in time. */
+/** What happens to occurrences that could not be created in time. */
 export const CatchUp = { LATEST: "latest", NONE: "none", ALL: "all" } as const;
 /** One of the rules. */
 export type CatchUp = (typeof CatchUp)[keyof typeof CatchUp];
@@ -141,7 +141,7 @@ export interface RetryPolicy {
   readonly jitter?: boolean | undefined;
 }
 
-/** Whatever tells the id of a task: handles, results, descriptions. */
+/** Anything with a task id, such as a handle, result or `TaskInfo`. */
 export interface HasId {
   readonly id: bigint;
 }
@@ -156,17 +156,17 @@ export interface Dep {
   readonly cond?: EdgeCond | undefined;
 }
 
-/** What can be said about a task beside kind and payload. */
+/** A task's options besides kind and payload. */
 export interface TaskOptions {
   /** Overrides the codec's content type, for payloads that are bytes already. */
   readonly contentType?: string | undefined;
   /** Pool to run in; the server's default if not given. */
   readonly pool?: string | undefined;
-  /** Class; normal if not given. */
+  /** Priority class; normal if not given. */
   readonly priority?: Priority | undefined;
   /** Idempotency key: submitting it again returns the same task. */
   readonly key?: string | undefined;
-  /** Time within which the task should be done, ms; raises urgency, ends nothing. */
+  /** Time within which the task should be done, ms; it raises urgency but is not enforced. */
   readonly deadlineInMs?: number | undefined;
   /** The same as an instant. */
   readonly deadlineAt?: Instant | undefined;
@@ -188,7 +188,7 @@ export interface TaskOptions {
   readonly deps?: readonly (Dep | HasId | bigint | string)[] | undefined;
   /** Amounts of named resources, held while an attempt runs. */
   readonly resources?: Readonly<Record<string, number>> | undefined;
-  /** Free pairs, for listings and filters. */
+  /** Arbitrary key-value pairs, for listings and filters. */
   readonly tags?: Readonly<Record<string, string>> | undefined;
   /** Labels that the worker must have. */
   readonly labels?: Readonly<Record<string, string>> | undefined;
@@ -204,7 +204,7 @@ export interface TaskOptions {
   readonly expiresInMs?: number | undefined;
 }
 
-/** One task as the caller wants it. */
+/** A task to submit. */
 export interface TaskSpec extends TaskOptions {
   /** Name of the handler; `default` if not given. */
   readonly kind?: string | undefined;
@@ -215,7 +215,7 @@ export interface TaskSpec extends TaskOptions {
   readonly payload?: unknown;
 }
 
-/** Which tasks a listing or bulk call means: all conditions must hold, absent ones hold for all. */
+/** Selects tasks for a listing or bulk call. All given conditions must match. */
 export interface TaskFilter {
   /** Any of these pools. */
   readonly pools?: readonly string[] | undefined;
@@ -243,7 +243,7 @@ export interface TaskFilter {
   readonly resource?: string | undefined;
 }
 
-/** A schedule as the caller wants it; putting it again under the same name replaces it. */
+/** A schedule's definition; saving it again under the same name replaces it. */
 export interface ScheduleSpec {
   /** Unique within a shard. */
   readonly name: string;
@@ -253,7 +253,7 @@ export interface ScheduleSpec {
   readonly template: TaskSpec;
   /** IANA time zone; UTC if not given. */
   readonly tz?: string | undefined;
-  /** What happens while the occurrence before is alive; `skip` if not given. */
+  /** What happens if the previous occurrence has not ended; `skip` if not given. */
   readonly overlap?: Overlap | undefined;
   /** Local times that do not exist; `run_after` if not given. */
   readonly gap?: Gap | undefined;
@@ -261,11 +261,11 @@ export interface ScheduleSpec {
   readonly fold?: Fold | undefined;
   /** Occurrences that were missed; `latest` if not given. */
   readonly catchUp?: CatchUp | undefined;
-  /** Whether it rests. */
+  /** Whether it is paused. */
   readonly paused?: boolean | undefined;
 }
 
-/** Returns a key that nobody else has, for a submission that shall be safe to repeat. */
+/** Returns a unique idempotency key, which makes a submit safe to retry. */
 export function newKey(): string {
   return randomUUID().replaceAll("-", "");
 }

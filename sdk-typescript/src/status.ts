@@ -1,6 +1,4 @@
-/**
- * Decides what a gRPC status says: its reason and details, and whether the call was ever sent.
- */
+/** Reads a gRPC status: its reason, its details, and whether the call was ever sent. */
 
 import { BinaryReader, WireType } from "@bufbuild/protobuf/wire";
 import { type Metadata, status as Code } from "@grpc/grpc-js";
@@ -28,7 +26,7 @@ const NEVER_SENT = [
 const CONNECTION_ENDED =
   /^(Received RST_STREAM|Bandwidth exhausted|Write error|Failed to start HTTP\/2 stream)/;
 
-/** What a status is made of, whoever tells it. */
+/** The fields of a status, from any source. */
 export interface StatusLike {
   readonly code: number;
   readonly details: string;

@@ -26,7 +26,7 @@ export class TaskHandle implements HasId {
     return this.#client.result(this.id, options);
   }
 
-  /** Waits until the task has ended, however; see `Client.wait`. */
+  /** Waits until the task has ended with any status; see `Client.wait`. */
   wait(options: WaitOptions = {}): Promise<TaskResult> {
     return this.#client.wait(this.id, options);
   }

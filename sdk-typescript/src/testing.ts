@@ -1,7 +1,4 @@
-/**
- * Decides how handlers and programs are tested: a handler without a server, called just as a worker
- * would call it; and a real server whose clock a test moves.
- */
+/** Test helpers: run a handler without a server, or start a server with a manual clock. */
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { createInterface } from "node:readline";
@@ -45,9 +42,9 @@ const ADVANCE_TIMEOUT_MS = 60_000;
 const STALL_MS = 5_000;
 const SILENT: Logger = { ...CONSOLE, warn: () => undefined };
 
-/** What `runHandler` tells a handler about its attempt, and what the worker's options would be. */
+/** The attempt and worker options that `runHandler` uses. */
 export interface FakeAttempt<T = unknown> {
-  /** Makes sure of the payload, as it does at `Worker.handler`. */
+  /** Validates the payload, as it does at `Worker.handler`. */
   readonly as?: Parser<T> | undefined;
   /** Id of the task; 1 if not given. */
   readonly taskId?: bigint | undefined;
@@ -72,7 +69,7 @@ export interface FakeAttempt<T = unknown> {
   readonly steps?: Readonly<Record<string, unknown>> | undefined;
   /** Results of waits that are over, by name. An error stands for a timeout or a failed subtask. */
   readonly waits?: Readonly<Record<string, unknown>> | undefined;
-  /** Called with each progress that the handler tells. */
+  /** Called with each progress that the handler reports. */
   readonly onProgress?: ((progress: Progress) => void) | undefined;
   /** Tells the handler to stop when aborted. */
   readonly signal?: AbortSignal | undefined;
@@ -208,7 +205,7 @@ function leaseOf<T>(payload: unknown, fake: FakeAttempt<T>, codec: Codec): Lease
   };
 }
 
-/** Stands for the worker: knows outputs of parents, hears progress. */
+/** A fake worker that serves parents' outputs and records progress. */
 class FakeHost<T> implements Host {
   readonly logger = SILENT;
   readonly limits = { hasJournals: true, maxOutputBytes: Infinity, stopping: new Int32Array(1) };
@@ -287,7 +284,7 @@ const ADVANCE: Shape<Advance> = {
   ms: "number",
 };
 
-/** A server in memory whose time stands still until it is moved. */
+/** A server in memory with a manual clock. */
 export interface TestServer extends AsyncDisposable {
   /** Where it listens, for clients and workers. */
   readonly endpoint: string;
@@ -302,7 +299,7 @@ export interface TestServer extends AsyncDisposable {
 /**
  * Starts `cronoq-server --test-clock` on a free port of this machine.
  *
- * @throws {Error} It cannot be started, or ended before it served; the text is what it said.
+ * @throws {Error} It cannot be started, or ended before it served; the message includes its output.
  */
 export async function startTestServer(options: TestServerOptions = {}): Promise<TestServer> {
   const command = options.command ?? process.env["CRONOQ_SERVER"] ?? "cronoq-server";

@@ -1,6 +1,5 @@
 /**
- * Decides how handlers run in threads: those that compute, and would hold up the event loop and its
- * heartbeats.
+ * Runs CPU-bound handlers in threads, so that they block neither event loop nor heartbeats.
  *
  * The file of the thread calls `serveThread` with its handler; the worker has `threadHandler` of
  * that file as handler. A thread runs one attempt at a time. Payloads are decoded and outputs
@@ -39,7 +38,7 @@ const STOPPED = 1;
 
 /** How threads are used. */
 export interface ThreadOptions {
-  /** Most threads; as many as the machine runs at once if not given. */
+  /** Maximum number of threads; the machine's available parallelism by default. */
   readonly threads?: number | undefined;
   /**
    * Ends a thread whose handler was told to stop and has not ended by then, ms; its slot is free at
@@ -159,7 +158,7 @@ class ThreadPool {
     }
   }
 
-  /** Makes up for a thread that has gone; who gets none hears why, and does not wait for ever. */
+  /** Makes up for a thread that has gone; who gets none hears why, and does not wait forever. */
   #makeForNext(): void {
     while (this.#count < this.#size) {
       const next = this.#waiting.shift();
@@ -292,13 +291,13 @@ function alone({ entries, message: lease }: RunningAttempt): Lease {
 
 /** How a thread reads and writes values. */
 export interface ServeOptions<T> {
-  /** How values become bytes; JSON if not given. Should be the clients' codec. */
+  /** Encodes and decodes payloads and outputs; JSON if not given. Should be the clients' codec. */
   readonly codec?: Codec | undefined;
-  /** Makes sure of the payload: a zod schema, or anything that has `parse`. */
+  /** Validates the payload: a zod schema, or anything that has `parse`. */
   readonly payload?: Parser<T> | undefined;
 }
 
-/** Runs in this thread what `threadHandler` of this file is asked for. */
+/** Serves, in this thread, the attempts that this file's `threadHandler` receives. */
 export function serveThread<T = unknown>(
   handler: HandlerFunction<T>,
   options: ServeOptions<T> = {},

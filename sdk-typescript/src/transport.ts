@@ -1,5 +1,5 @@
 /**
- * Decides how connections are made and what their failures mean.
+ * Opens gRPC connections and maps their failures to errors.
  *
  * Rules a change must keep: a token travels in the metadata of calls only (grpc-js refuses call
  * credentials on plain connections); a channel has connections of its own, so a fresh channel is a
@@ -160,7 +160,7 @@ export class Channel {
     return this.#client.getChannel().getConnectivityState(false) === connectivityState.READY;
   }
 
-  /** True while no call is under way. */
+  /** True while no call is in flight. */
   get isIdle(): boolean {
     return this.#open.size === 0;
   }
@@ -286,7 +286,7 @@ export class Channel {
   }
 
   /**
-   * Ends the connection: at once with a reason, which all calls under way throw then; else calls
+   * Ends the connection: at once with a reason, which all calls in flight throw then; else calls
    * that wait for it fail, and it ends with the last one that it carries.
    */
   close(reason?: CronoqError): void {
@@ -321,7 +321,7 @@ function isStatus(error: unknown): error is Pick<StatusObject, "code" | "details
 }
 
 /**
- * A client's way to one server: its channel, made anew when certificates have changed or when no
+ * A client's way to one server: its channel, recreated when certificates have changed or when no
  * connection comes about in time.
  */
 export class Connection {
@@ -442,7 +442,7 @@ export class Connection {
     this.#channel = undefined;
   }
 
-  /** Calls under way go on there; it is closed when none is left, or with the connection. */
+  /** Calls in flight go on there; it is closed when none is left, or with the connection. */
   #retire(channel: Channel): void {
     for (const retired of this.#retired.splice(0)) {
       if (retired.isIdle) {

@@ -1,3 +1,3 @@
-/** Decides which version this package says it is; a test holds it equal to package.json. */
+/** The package version; a test checks it against package.json. */
 
 export const VERSION = "0.3.0";

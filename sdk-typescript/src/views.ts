@@ -1,16 +1,16 @@
 /**
- * Decides what a caller is told: tasks, results, events, as plain values.
+ * Result types: tasks, results, events, as plain values.
  *
  * Instants are dates, `undefined` means not there (yet). Ids are `bigint`: they have 64 bits.
  */
 
 import type { EdgeCond, EntryKind, EntryState, Priority, TaskSpec, TaskStatus } from "./spec.js";
 
-/** What a running handler said last. */
+/** The latest progress that a handler reported. */
 export interface Progress {
-  /** Bytes of the handler's own, at most 1 KiB. */
+  /** Arbitrary bytes, at most 1 KiB. */
   readonly data: Uint8Array;
-  /** Done part, 0 to 1. */
+  /** Fraction completed, 0 to 1. */
   readonly fraction: number | undefined;
 }
 
@@ -35,7 +35,7 @@ export interface TaskInfo {
   readonly tags: Readonly<Record<string, string>>;
   readonly labels: Readonly<Record<string, string>>;
   readonly progress: Progress | undefined;
-  /** What it waits for, for people. */
+  /** Human-readable reasons why it has not started. */
   readonly waitingFor: readonly string[];
   readonly schedule: string;
   /** The task that started this one as a subtask. */
@@ -71,7 +71,7 @@ export interface AttemptRecord {
   readonly message: string;
 }
 
-/** One dependency of a task and where it stands. */
+/** One dependency of a task and its status. */
 export interface ParentRecord {
   readonly target: bigint | string;
   readonly cond: EdgeCond;
@@ -148,7 +148,7 @@ export interface BulkOutcome {
   readonly matched: number;
   /** Tasks that were changed. */
   readonly changed: number;
-  /** Pass it as `after` to go on; 0 when there is no more. */
+  /** Pass it as `after` to continue; 0 when there is no more. */
   readonly nextAfter: bigint;
   /** Shards that did not answer. */
   readonly unavailableShards: readonly string[];

@@ -1,11 +1,11 @@
 /**
- * Decides how concurrent waits share streams.
+ * Multiplexes concurrent waits over a few streams.
  *
- * Waits that begin in one turn of the event loop go out as one WaitMany stream. Few streams are open
- * at a time: when all are in use, new waits gather for a moment and then join the smallest one, which
- * is opened anew. Targets are ids, since answers carry ids only. Waits change nothing, so a stream
- * that ends or breaks is simply opened again for what is still unanswered, in slices that the server
- * allows.
+ * Waits that begin in one turn of the event loop go out as one WaitMany stream. Few streams are
+ * open at a time: when all are in use, new waits gather for a moment and then join the smallest
+ * one, which is reopened. Targets are ids, since answers carry ids only. Waits change nothing, so a
+ * stream that ends or breaks is simply opened again for what is still unanswered, in slices that
+ * the server allows.
  */
 
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
@@ -88,7 +88,7 @@ export class SharedWaits {
     return waiter;
   }
 
-  /** On a test server, ends the waits that its clock would hold for ever. */
+  /** On a test server, ends the waits that its clock would hold forever. */
   async #failStalled(): Promise<void> {
     const clock = TEST_CLOCKS.get(this.#caller.settings.endpoint.target);
     this.#looksForStalls = true;
@@ -364,7 +364,7 @@ export class SharedWaits {
     }
   }
 
-  /** Ends all that is under way. */
+  /** Ends all that is in flight. */
   close(reason: unknown): void {
     clearTimeout(this.#timer);
     this.#fail(this.#waiting.keys(), reason);
@@ -384,7 +384,7 @@ function newWaiter(): Waiter {
   return { promise, resolve, reject };
 }
 
-/** Does some work that listens to a signal, at most for so long. */
+/** Runs abortable work with a timeout. */
 export async function bounded<T>(
   what: string,
   options: WaitOptions,

@@ -1,4 +1,4 @@
-/** Decides how a watch goes on across breaks: from the cursor of the last event or bookmark. */
+/** Resumes a watch after a disconnect, from the cursor of the last event or bookmark. */
 
 import { BackoffSeries, type Caller, cronoqErrorOf } from "./calls.js";
 import { readEvent } from "./convert.js";
@@ -20,9 +20,9 @@ type Reader = (
 ) => AsyncGenerator<StatusEvent, void, undefined>;
 
 /**
- * Yields events for ever, over as many streams as it takes.
+ * Yields events forever, over as many streams as it takes.
  *
- * @throws {CronoqError} The watch was refused, or cannot go on.
+ * @throws {CronoqError} The watch was refused, or cannot continue.
  */
 export async function* watchEvents(
   caller: Caller,

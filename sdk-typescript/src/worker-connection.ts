@@ -1,5 +1,5 @@
 /**
- * Decides nothing itself: carries a session over streams, as the reconnect policy says.
+ * Runs a session over gRPC streams, following the reconnect policy.
  *
  * It lives on the event loop like everything else, so a handler that blocks the loop starves its
  * heartbeats (WP-26 needs threads: see cronoq/thread); the connection notices and says so.
@@ -33,7 +33,7 @@ const OUTPUT_TIMEOUT_MS = 30_000;
 // Pauses between tries to fetch a parent's output, about 20 s together.
 const OUTPUT_PAUSES_MS = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
 
-/** Who hears what happens on the connection. */
+/** Receives the connection's events. */
 export interface Listener {
   /** Leases arrived. */
   begin(runs: readonly RunningAttempt[]): void;
@@ -53,7 +53,7 @@ export interface Listener {
 
 type WorkStream = ClientDuplexStream<WorkerMessage, ServerMessage>;
 
-/** One worker's way to its servers. */
+/** One worker's connection, across reconnects. */
 export class WorkerConnection {
   readonly #session: Session;
   readonly #policy: ReconnectPolicy;
@@ -361,7 +361,7 @@ export class WorkerConnection {
     this.#wake();
   }
 
-  /** Ends this side of the stream for good; the server ends the other (WP-44). */
+  /** Ends this side of the stream permanently; the server ends the other (WP-44). */
   halfClose(): void {
     this.isOver = true;
     this.#wake();

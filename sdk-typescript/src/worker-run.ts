@@ -1,5 +1,5 @@
 /**
- * Decides how a started worker runs what the connection brings, and how it stops.
+ * One run of a worker: executes leases, reports their outcomes, and drains on stop.
  *
  * One object per start. What ends in one turn of the event loop is reported together. A handler
  * cannot be killed, so its slot is taken until it has really ended.
@@ -301,7 +301,7 @@ export class WorkerRun implements Listener, Host {
 
   // --- stopping ---------------------------------------------------------------------------------
 
-  /** Waits for a fact that some event of this worker brings about; throws when none can any more. */
+  /** Waits until a condition holds; throws if the worker ends first. */
   async until(isTrue: () => boolean, signal?: AbortSignal): Promise<void> {
     while (!isTrue()) {
       signal?.throwIfAborted();
@@ -315,7 +315,7 @@ export class WorkerRun implements Listener, Host {
     }
   }
 
-  /** WP-40: stops once; a shorter time counts. */
+  /** WP-40: stops once; the shortest timeout wins. */
   stop(drainTimeoutMs: number): Promise<void> {
     const endsAt = monotonicMs() + drainTimeoutMs;
     if (this.#stopping === undefined) {

@@ -1,4 +1,4 @@
-/** Decides what a worker offers to a program: handlers by kind, start, readiness, stop. */
+/** The public worker: handler registration and lifecycle. */
 
 import { WorkerRun } from "./worker-run.js";
 import { ClosedError } from "./errors.js";
@@ -7,7 +7,7 @@ import { Handler, type HandlerFunction, Handlers } from "./handlers.js";
 import { type WorkerOptions, workerSettings, type WorkerSettings } from "./options.js";
 import type { Parser } from "./payload.js";
 
-/** How a stop differs from the options. */
+/** Options of `Worker.stop`. */
 export interface StopOptions {
   /** Time for running handlers, ms, instead of the option's. */
   readonly drainTimeoutMs?: number | undefined;
@@ -32,7 +32,7 @@ export class Worker implements AsyncDisposable {
   /**
    * Makes a worker; nothing is sent before it is started.
    *
-   * @throws {EndpointError} The endpoint cannot be read.
+   * @throws {EndpointError} The endpoint is malformed.
    * @throws {RangeError} An option is out of its range.
    */
   constructor(options: WorkerOptions = {}) {
@@ -44,8 +44,8 @@ export class Worker implements AsyncDisposable {
   /**
    * Makes a function the handler of a kind.
    *
-   * With a parser (a zod schema, or anything that has `parse`) the payload is made sure of before
-   * the handler is called; what the parser refuses fails the task for good.
+   * With a parser (a zod schema, or anything that has `parse`) the payload is validated before the
+   * handler is called; what the parser refuses fails the task permanently.
    *
    * @throws {RangeError} The kind has a handler already.
    */
@@ -159,7 +159,7 @@ export class Worker implements AsyncDisposable {
   /**
    * Starts the worker and runs until `stop` is called or the signal is aborted; drains in both cases.
    *
-   * @throws {GaveUpError} A server's answer makes retries useless.
+   * @throws {GaveUpError} A server returns a non-retryable error.
    */
   async run(options: SignalOptions = {}): Promise<void> {
     checkFields(options, { signal: "signal" }, RangeError);
@@ -176,7 +176,7 @@ export class Worker implements AsyncDisposable {
   /**
    * Runs until SIGTERM or SIGINT, then drains; a second signal ends the drain.
    *
-   * @throws {GaveUpError} A server's answer makes retries useless.
+   * @throws {GaveUpError} A server returns a non-retryable error.
    */
   async runForever(): Promise<void> {
     let isStopping = false;

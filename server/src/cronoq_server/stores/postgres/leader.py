@@ -131,7 +131,7 @@ class LockSession:
             self._connection = None
 
     async def end(self) -> None:
-        """Ends the session in order: the lock is free when this returns, if the server answers."""
+        """Ends the session gracefully; the lock is then free, if the server answers."""
         if self._connection is None:
             return
         try:
