@@ -182,7 +182,7 @@ func (c *connection) NewStream(
 	if c.outage.isDown.Load() {
 		counted.accepted = time.AfterFunc(streamAccepted, func() { c.outage.connected(c.address) })
 	}
-	// Whoever opened it may go away without reading its end.
+	// The caller may abandon the stream without reading to its end.
 	context.AfterFunc(ctx, func() { counted.ended(nil) })
 	return counted, nil
 }
@@ -200,7 +200,7 @@ func (c *connection) close() error {
 	return errors.Join(failed...)
 }
 
-// countedStream is a stream whose connection hears of its end, once.
+// countedStream notifies its connection, once, when it ends.
 type countedStream struct {
 	grpc.ClientStream
 	connection *connection

@@ -100,8 +100,8 @@ func (h *handlerSet) kinds() []string {
 	return kinds
 }
 
-// execute runs a handler to its end, whatever that is, and says what it means (WP-17). A handler may
-// end the goroutine, so what follows is told and not returned.
+// execute runs a handler to its end, whatever that is, and determines its outcome (WP-17). A
+// handler may end the goroutine, so the outcome goes to a callback.
 func execute(found handler, attempt *Attempt, interceptors []Interceptor, tell func(outcome)) {
 	var how outcome = failed{message: "the handler ended its goroutine"}
 	hasReturned := false

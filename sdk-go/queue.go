@@ -2,7 +2,7 @@ package cronoq
 
 import "sync"
 
-// queue is an unbounded queue that one goroutine empties: whoever puts never waits.
+// queue is an unbounded queue that one goroutine empties: producers never block.
 type queue[T any] struct {
 	mu       sync.Mutex
 	items    []T

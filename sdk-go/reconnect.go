@@ -8,10 +8,10 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// When and where a worker connects: pure policy without sockets, clock or chance. Rules RR-01 … of
-// docs/internals/worker-protocol.md are cited below. Input is what happened and when (an instant
-// of a monotonic clock), output is one decision. The same events and fractions of chance lead to the
-// same decisions in every language; conformance/vectors/reconnect.json holds them.
+// The worker's reconnect policy: pure, without sockets, clock or randomness. Rules RR-01 … of
+// docs/internals/worker-protocol.md are cited below. Input is what happened and when (an instant of
+// a monotonic clock), output is one decision. The same events and random fractions lead to the same
+// decisions in every language; conformance/vectors/reconnect.json holds them.
 
 const (
 	redirectsMax        = 3  // RR-10

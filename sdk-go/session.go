@@ -159,7 +159,7 @@ func (s *session) accepted(
 	return lost
 }
 
-// loseUnadopted is WP-32: what the server does not adopt is no longer ours; told are those that run.
+// loseUnadopted is WP-32: drops the leases that were not adopted; returns those still running.
 func (s *session) loseUnadopted(adopted []uint64) []*runningAttempt {
 	var running []*runningAttempt
 	isAdopted := make(map[uint64]bool, len(adopted))
@@ -174,13 +174,13 @@ func (s *session) loseUnadopted(adopted []uint64) []*runningAttempt {
 			running = append(running, each)
 		}
 		each.tell(stopLost, "")
-		// Its id may come again, from a server that counts anew.
+		// A restarted server may reuse its id.
 		delete(s.runs, lease)
 	}
 	return running
 }
 
-// beginAnew is WP-34: the server may have begun anew, so what was seen before tells nothing.
+// beginAnew is WP-34: the server may have restarted, so earlier lease ids mean nothing.
 func (s *session) beginAnew() {
 	if s.confirmedNumber > 0 {
 		// It has: what it confirmed is gone, and with it every lease of these reports.
@@ -407,7 +407,7 @@ func (s *session) putReports(filled *sentReports) {
 	}
 }
 
-// writeReports packs anew for each stream: the next server may read no columns.
+// writeReports packs again for each stream: the next server may read no columns.
 func (s *session) writeReports(sent *sentReports) {
 	reports := &pb.Reports{Number: sent.number, Reports: sent.rows}
 	if s.hasColumns {

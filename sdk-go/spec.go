@@ -10,8 +10,8 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// What a caller can say about a task. Values only: how they travel is convert.go's business, whether
-// they are allowed the server's. What is absent means the server's or the pool's default.
+// Task specs, schedule specs and filters. These are plain values: convert.go serializes them and
+// the server validates them. An absent value means the server's or the pool's default.
 
 // Priority is the priority class of a task; higher classes go first.
 type Priority int32

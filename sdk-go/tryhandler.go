@@ -177,7 +177,7 @@ func told(how outcome, codec Codec) HandlerOutcome {
 	panic(fmt.Sprintf("cronoq: unknown outcome %T", how))
 }
 
-// fakeHost stands for the worker: it knows outputs of parents and hears progress.
+// fakeHost is a fake worker that serves parents' outputs and records progress.
 type fakeHost struct {
 	fake     FakeAttempt
 	encoding Codec

@@ -230,7 +230,7 @@ func (w *sharedWaits) stillOwed(stream *waitStream) bool {
 	return len(stream.targets) > 0
 }
 
-// read reads one stream to its end; true if the next shall wait a moment.
+// read reads one stream to its end; true if the next should back off.
 func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 	slice := w.caller.options.MaxWait
 	ctx, cancel := context.WithTimeout(w.caller.life, slice+sliceRoom)

@@ -24,7 +24,8 @@ const (
 	streamEndTime = 2 * time.Second
 )
 
-// listener hears what happens on the connection; called on the connection's goroutines, and never waits.
+// listener receives the connection's events; called on the connection's goroutines, and never
+// blocks.
 type listener interface {
 	begin(runs []*runningAttempt)
 	stopAttempts(runs []*runningAttempt)
@@ -286,7 +287,7 @@ func (c *workerConnection) take(message *pb.ServerMessage) {
 	}
 }
 
-// endOf returns what the end of a stream means, and why it came, for people.
+// endOf returns what the end of a stream means, and a human-readable reason.
 func (c *workerConnection) endOf(stream workStream, err error) (event, string) {
 	if errors.Is(err, io.EOF) {
 		return ended{code: codes.OK, notLeader: c.session.sawNotLeader()}, "the server ended the stream"

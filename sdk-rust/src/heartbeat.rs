@@ -47,7 +47,7 @@ impl Session {
         expired
     }
 
-    /// Works out anew when the next heartbeat and the next expiry are due.
+    /// Recomputes when the next heartbeat and the next expiry are due.
     pub(super) fn update_timers(&mut self) {
         let ttls = self.runs.values().map(|run| run.ttl);
         self.shortest_ttl = ttls.min().map_or(self.ttl, |ttl| ttl.min(self.ttl));

@@ -16,7 +16,7 @@ const CUT_MARK: &str = " … (cut)";
 pub(crate) enum Outcome {
     /// The handler returned a value.
     Completed(Encoded),
-    /// The attempt failed; `is_permanent` means that no other attempt shall follow.
+    /// The attempt failed; `is_permanent` means that it is not retried.
     Failed { message: String, is_permanent: bool, retry_after: Option<Duration> },
     /// The worker's own stop ended the attempt (WP-42).
     Interrupted,

@@ -35,7 +35,7 @@ impl Stop {
 
 /// One lease in this process, from its arrival until its report is written.
 pub(crate) struct RunningAttempt {
-    /// Tells runs apart whose leases have the same number, from a server that began anew.
+    /// Distinguishes attempts with the same lease id, which a restarted server may reuse.
     pub(crate) serial: u64,
     pub(crate) message: proto::Lease,
     pub(crate) arrived_at: Moment,
@@ -107,7 +107,7 @@ impl RunningAttempt {
         self.shared().stop
     }
 
-    /// Why it should stop, for people; empty while it need not.
+    /// Why it should stop; empty while it need not.
     pub(crate) fn stop_reason(&self) -> String {
         let shared = self.shared();
         match shared.stop {
@@ -139,7 +139,7 @@ impl RunningAttempt {
         self.shared().is_new_progress
     }
 
-    /// What it said last, if no heartbeat has carried it; told once.
+    /// Takes the latest progress, if no heartbeat has carried it yet.
     pub(crate) fn take_unsent_progress(&self) -> Option<proto::Progress> {
         let mut shared = self.shared();
         let is_new = std::mem::take(&mut shared.is_new_progress);

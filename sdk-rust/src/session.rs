@@ -191,7 +191,7 @@ impl Session {
         lost
     }
 
-    /// WP-32: what the server does not adopt is no longer ours; told are those that run on.
+    /// WP-32: drops the leases that were not adopted; returns those still running.
     fn lose_unadopted(&mut self, adopted: &HashSet<u64>) -> Vec<Arc<RunningAttempt>> {
         let (kept, lost): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.runs)
             .into_iter()
@@ -209,7 +209,7 @@ impl Session {
         running
     }
 
-    /// WP-34: the server may have begun anew, so what was seen before tells nothing.
+    /// WP-34: the server may have restarted, so earlier lease ids mean nothing.
     fn begin_anew(&mut self) {
         if self.confirmed_number > 0 {
             // It has: what it confirmed is gone, and with it every lease of these reports.
@@ -445,7 +445,7 @@ impl Session {
         self.sent.insert(number, sent);
     }
 
-    /// Packs anew for each stream: the next server may read no columns.
+    /// Packs again for each stream: the next server may read no columns.
     fn write_reports(&self, number: u64, rows: &[proto::Report]) {
         let reports = if self.has_columns { pack_reports(rows) } else { rows.to_vec() };
         self.write(worker_message(FromWorker::Reports(proto::Reports { reports, number })));

@@ -76,7 +76,7 @@ pub struct FakeAttempt {
     pub tags: BTreeMap<String, String>,
     /// Deadline of the task.
     pub deadline: Option<SystemTime>,
-    /// Longest time of the attempt, which the handler is told; it is not enforced.
+    /// The timeout that the handler sees; it is not enforced.
     pub timeout: Option<Duration>,
     /// W3C trace context of the submitter.
     pub trace_context: BTreeMap<String, String>,

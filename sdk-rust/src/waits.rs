@@ -265,7 +265,7 @@ impl SharedWaits {
         stream.targets.iter().copied().collect()
     }
 
-    /// Reads one stream to its end; true if the next shall wait a moment.
+    /// Reads one stream to its end; true if the next should back off.
     async fn read(
         self: &Arc<Self>,
         number: u64,

@@ -160,7 +160,7 @@ impl Worker {
     }
 
     /// Starts the worker; returns at once, connects in the background. Call it inside the tokio
-    /// runtime that shall run the handlers.
+    /// runtime that is to run the handlers.
     pub fn start(&self) -> Result<()> {
         let runtime = Handle::try_current().map_err(|error| {
             Error::new(ErrorKind::InvalidOption, "a worker starts inside a tokio runtime")

@@ -39,12 +39,12 @@ const UNKNOWN_MAX: usize = 1024;
 /// Ends that are taken at a time.
 const ENDS_MAX: usize = 1024;
 
-/// What a worker is told from outside.
+/// A command to a running worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Command {
     /// Drain within this time (WP-40).
     Stop(Duration),
-    /// Nobody is left to run handlers or to hear of them: end at once.
+    /// The handlers' runtime or the worker is gone: end at once.
     Abandon,
 }
 
@@ -482,7 +482,7 @@ fn log_end(run: &RunningAttempt, outcome: &Outcome) {
     }
 }
 
-/// A handler's place in its slot; however the handler's task ends, its end is told.
+/// Occupies a slot for a handler, and reports its end however its task ends.
 struct SlotGuard(Option<(Arc<RunningAttempt>, mpsc::UnboundedSender<Ended>)>);
 
 impl SlotGuard {

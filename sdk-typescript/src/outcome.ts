@@ -13,7 +13,7 @@ export interface Completed {
   readonly contentType: string;
 }
 
-/** The attempt failed; `permanent` means that no other attempt shall follow. */
+/** The attempt failed; `permanent` means that it is not retried. */
 export interface Failed {
   readonly type: "failed";
   readonly message: string;

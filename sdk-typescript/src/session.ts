@@ -157,7 +157,7 @@ export class Session {
     return lost;
   }
 
-  /** WP-32: what the server does not adopt is no longer ours; told are those that run on. */
+  /** WP-32: drops the leases that were not adopted; returns those still running. */
   #loseUnadopted(adopted: ReadonlySet<bigint>): RunningAttempt[] {
     const lost = [...this.#attempts.values()].filter((run) => !adopted.has(run.lease));
     const running = lost.filter((run) => run.stop === undefined);
@@ -169,7 +169,7 @@ export class Session {
     return running;
   }
 
-  /** WP-34: the server may have begun anew, so what was seen before tells nothing. */
+  /** WP-34: the server may have restarted, so earlier lease ids mean nothing. */
   #beginAnew(): void {
     if (this.#confirmedNumber > 0n) {
       // It has: what it confirmed is gone, and with it every lease of these reports.

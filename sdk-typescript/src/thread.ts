@@ -158,7 +158,7 @@ class ThreadPool {
     }
   }
 
-  /** Makes up for a thread that has gone; who gets none hears why, and does not wait forever. */
+  /** Replaces a thread that has exited; a waiter that gets none is rejected with the cause. */
   #makeForNext(): void {
     while (this.#count < this.#size) {
       const next = this.#waiting.shift();

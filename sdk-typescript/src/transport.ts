@@ -320,10 +320,7 @@ function isStatus(error: unknown): error is Pick<StatusObject, "code" | "details
   return error instanceof Error && "code" in error && "details" in error;
 }
 
-/**
- * A client's way to one server: its channel, recreated when certificates have changed or when no
- * connection comes about in time.
- */
+/** A client's channel to one server, recreated after a certificate change or a connect timeout. */
 export class Connection {
   readonly #settings: ConnectSettings;
   readonly #dialer: Dialer;
@@ -433,7 +430,7 @@ export class Connection {
     }
   }
 
-  /** Has the next call dial anew: behind the same address somebody else may lead. */
+  /** Makes the next call reconnect: another server behind the same address may be the leader. */
   #leave(channel: Channel): void {
     if (channel !== this.#channel || monotonicMs() - channel.madeAt < LEAVE_AFTER_MS) {
       return;

@@ -45,7 +45,7 @@ class Stream {
   constructor(readonly targets: Set<bigint>) {}
 }
 
-/** How reading one stream went: whether the next shall wait a moment, and what went wrong. */
+/** How reading one stream went: whether the next should back off, and what went wrong. */
 interface Reading {
   readonly needsPause: boolean;
   readonly lastError?: CronoqError;
@@ -223,7 +223,7 @@ export class SharedWaits {
     }
   }
 
-  /** True if the next stream shall wait a moment. */
+  /** True if the next stream should back off. */
   async #read(stream: Stream, backoff: BackoffSeries): Promise<boolean> {
     const request = {
       ids: [...stream.targets],

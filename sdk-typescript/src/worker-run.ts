@@ -382,7 +382,7 @@ export class WorkerRun implements Listener, Host {
     });
   }
 
-  /** WP-42: time is up: handlers are told, and what does not end is reported without them. */
+  /** WP-42: at the drain timeout, stops handlers and reports those that do not end. */
   async #stopRest(): Promise<void> {
     this.stopAttempts(this.session.stopAttempts(Stop.STOPPED));
     this.#drainEndsAt = monotonicMs() + STOP_GRACE_MS;

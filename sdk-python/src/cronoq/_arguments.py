@@ -165,7 +165,7 @@ class Arguments:
 
 
 def _is_attempt(name: str, hint: Any) -> bool:
-    """Whether a hint is `Attempt`, or that or None; without one the name tells."""
+    """Whether a hint is `Attempt` or `Attempt | None`; without a hint, the name decides."""
     if hint is None:
         return name == "attempt"
     if typing.get_origin(hint) in (typing.Union, types.UnionType):

@@ -39,8 +39,8 @@ GET_OUTPUT = Method("Workers", "GetOutput", workers_pb2.Output)
 # A call with less time left than this is not made again, seconds.
 LAST_TRY_S = 0.01
 
-# As if so many calls had failed in a row, at most, when the answer was that somebody else leads or
-# will: where nothing was executed nothing is overloaded, and the leader is one connection away.
+# Caps the backoff exponent after a leader change: nothing is overloaded, and the leader is one
+# reconnect away.
 NOT_LEADER_FAILURES = 1
 
 
@@ -61,7 +61,7 @@ class BackoffSeries:
         return random.random() * bound
 
     def reset(self) -> None:
-        """Starts the series anew, after a success."""
+        """Resets the backoff after a success."""
         self._failures = 0
 
 

@@ -325,7 +325,7 @@ class _PoolBatcher:
             call.remove_done_callback(sending.cancel)
 
     async def close(self) -> None:
-        """Ends all that is under way; whoever waits hears that the client is closed."""
+        """Cancels everything in flight; waiting callers get `ClosedError`."""
         batches = (*self._in_flight, *self._queue)
         self._queue.clear()
         self._open = None

@@ -435,7 +435,7 @@ def _read_position(message: task_pb2.QueuePosition) -> QueuePosition:
 
 
 def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
-    """Returns all that the server told about a task."""
+    """Returns a task's details."""
     return TaskDetail(
         task=read_info(message.info),
         spec=read_spec(message.spec),

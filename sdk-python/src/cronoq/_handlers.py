@@ -204,7 +204,7 @@ def _raised(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outc
 def _outcome_of(error: BaseException, run: RunningAttempt) -> Outcome:
     try:
         return _meant(error, run)
-    # What is said in an exception is made by the code of its class.
+    # Formatting an exception runs its own code, which may raise.
     except Exception:
         logger.exception("an exception of task %d cannot be read", run.task_id)
         return Failed(type(error).__name__, permanent=isinstance(error, Permanent))

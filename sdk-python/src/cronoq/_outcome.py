@@ -20,7 +20,7 @@ class Completed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Failed(msgspec.Struct, frozen=True, gc=False):
-    """The attempt failed; `permanent` means that no other attempt shall follow.
+    """The attempt failed; `permanent` means that it is not retried.
 
     `interrupted` means that the worker's own stop ended it, so it uses none of the task's attempts.
     """

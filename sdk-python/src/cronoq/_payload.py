@@ -28,7 +28,7 @@ BYTES_TYPE = "application/octet-stream"
 JSON_TYPE = "application/json"
 MSGPACK_TYPE = "application/msgpack"
 _TRANSFORM_MARK = ";transform="
-# Made once: a union in the place of use is made anew for each payload.
+# Built once: an inline union would be rebuilt for each payload.
 _BYTES = (bytes, bytearray, memoryview)
 
 
@@ -218,7 +218,7 @@ def plain_type(content_type: str) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def reader(media: str, wanted: Any) -> Any:
-    """Returns the function that reads one type; made once, since making it is dear."""
+    """Returns the decoder for one type; cached, since building it is expensive."""
     module = msgspec.json if media == JSON_TYPE else msgspec.msgpack
     model = model_base()
     if model is None or not _mentions(wanted, model):

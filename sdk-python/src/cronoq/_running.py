@@ -81,7 +81,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
     def wait_stop(self, timeout: float | None) -> bool:
         """Waits until the handler is told to stop; for handlers that run in threads."""
         if self.stop_signal is None:
-            # Made by the first who waits; who tells after that finds it, who told before is seen.
+            # Created by the first waiter. A later stop sets it; an earlier one is checked below.
             self.stop_signal = threading.Event()
         return self.stop is not None or self.stop_signal.wait(timeout)
 

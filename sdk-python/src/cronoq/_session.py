@@ -140,7 +140,7 @@ class Session:
             return lost
 
     def _lose_unadopted(self, adopted: set[int]) -> list[RunningAttempt]:
-        """WP-32: what the server does not adopt is no longer ours; told are those that run on."""
+        """WP-32: drops the leases that were not adopted; returns those still running."""
         if not self.has_journals:
             # An older server would skip their records, and confirm them all the same.
             adopted -= {lease for lease, run in self._runs.items() if run.journal is not None}
@@ -148,7 +148,7 @@ class Session:
         running = [run for run in lost if run.stop is None]
         for run in lost:
             run.tell(Stop.LOST)
-            # Its id may come again, from a server that counts anew.
+            # A restarted server may reuse its id.
             del self._runs[run.lease]
             if run.feeds is not None:
                 run.feeds.close()
@@ -156,7 +156,7 @@ class Session:
         return running
 
     def _begin_anew(self) -> None:
-        """WP-34: the server may have begun anew, so what was seen before tells nothing."""
+        """WP-34: the server may have restarted, so earlier lease ids mean nothing."""
         if self._confirmed_number:
             # It has: what it confirmed is gone, and with it every lease of these reports.
             self._sent.clear()
@@ -165,7 +165,7 @@ class Session:
         self._last_lease = 0
 
     def _send_again(self, seen: int) -> None:
-        """WP-33: everything the server has not read; it tells stale reports by itself."""
+        """WP-33: resends what the server has not read; the server detects stale reports."""
         assert self._write is not None
         if self._version < RECEIPTS_SINCE:
             self._sent.clear()
@@ -268,7 +268,7 @@ class Session:
         return self._write is not None and self._version >= RECEIPTS_SINCE
 
     def _news_of(self, ended: Sequence[Reported]) -> list[RunningAttempt]:
-        """Those that end with progress that the server has not heard of."""
+        """The ending attempts that have unsent progress."""
         runs = self._runs
         return [run for run, _ in ended if run.progress_is_new and runs.get(run.lease) is run]
 
@@ -450,7 +450,7 @@ class Session:
 
 
 def _add_progress(beat: workers_pb2.Heartbeats, runs: Iterable[RunningAttempt], room: int) -> bool:
-    """Adds what the server has not heard of, at least one; False if not all of it fits."""
+    """Adds unsent progress, at least one entry; False if not all of it fits."""
     for run in runs:
         if not run.progress_is_new:
             continue

@@ -189,7 +189,7 @@ class SharedWaits:
         return bool(stream.targets)
 
     async def _read(self, stream: _Stream, backoff: BackoffSeries) -> bool:
-        """Reads one stream to its end; True if the next shall wait a moment."""
+        """Reads one stream to its end; True if the next should back off."""
         request = tasks_pb2.WaitManyRequest(timeout_s=self._slice, columns=True)
         request.ids.extend(stream.targets)
         channel = self._caller.connection.channel()
@@ -269,7 +269,7 @@ class SharedWaits:
                     self._deliver([read_result(answer)])
 
     async def close(self) -> None:
-        """Ends all that is under way; whoever waits hears that the client is closed."""
+        """Cancels everything in flight; waiting callers get `ClosedError`."""
         if self._timer is not None:
             self._timer.cancel()
         for task in tuple(self._running):

@@ -55,7 +55,7 @@ OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
 
 
 class Listener(Protocol):
-    """Who hears what happens on the connection; called on the connection's threads."""
+    """Receives the connection's events, on the connection's threads."""
 
     def begin(self, runs: list[RunningAttempt]) -> None:
         """Leases arrived."""
@@ -140,7 +140,7 @@ class WorkerConnection:
             has_failed = False
         finally:
             if has_failed:
-                # A fault of this program, told by the thread's hook: nobody is to wait for it.
+                # A bug, which the thread's exception hook reports; release all waiters.
                 self._listener.gave_up("INTERNAL", "the connection's thread has failed")
             self._is_over = self.is_ended = True
             self._timer_wake.set()

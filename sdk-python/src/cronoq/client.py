@@ -278,7 +278,7 @@ class Client(TaskCalls):
 
     @contextlib.contextmanager
     def _watched(self, operation: str, tasks: Sequence[TaskSpec]) -> Iterator[Submission]:
-        """Tells the program's hook when a submission begins and how it ends."""
+        """Calls the `on_submit` hook when a submission begins and ends."""
         submission = Submission(operation, tasks)
         hook = self.options.on_submit
         if hook is None:

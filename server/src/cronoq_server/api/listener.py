@@ -218,7 +218,7 @@ class Listener:
         calls = limits.max_concurrent_requests + limits.max_waiters + limits.max_concurrent_streams
         options = [
             ("grpc.so_reuseport", 1),
-            # Calls whose message never comes are seen by nobody else, who they are of included.
+            # No other limit or authentication sees a call whose message never arrives.
             ("grpc.max_concurrent_streams", min(calls, UINT31_MAX)),
             ("grpc.max_receive_message_length", limits.max_message_bytes + RECEIVE_MARGIN),
             ("grpc.max_send_message_length", limits.max_message_bytes + SEND_MARGIN),

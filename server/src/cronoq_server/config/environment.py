@@ -62,7 +62,7 @@ def overlay(
     """
     places: dict[str, str] = {}
     problems: list[Problem] = []
-    # Shorter names first, so that a list stands before its parts are changed.
+    # Shorter names first, so that a list exists before its parts are changed.
     for variable in sorted(environment, key=lambda name: (name.count("__"), _padded(name))):
         if not variable.startswith(PREFIX):
             continue

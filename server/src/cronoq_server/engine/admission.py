@@ -167,7 +167,7 @@ def _park(unit: UnitOfWork, event: Submit, pool: Pool) -> None:
     pool.parked.append(event.call)
     state.park(event)
     if len(pool.parked) > PARKED_GONE_MIN + 2 * len(state.parked):
-        # Those who gave up behind somebody patient would stay for as long as he does.
+        # Otherwise abandoned calls would stay as long as the waiting call ahead of them.
         pool.parked = deque(call for call in pool.parked if call in state.parked)
     state.mono_timers.arm(event.until, TimerKind.PARK, event.call)
 

@@ -157,7 +157,7 @@ def prune(unit: UnitOfWork, event: Prune) -> None:
     Parents of live tasks are kept, because a later leader needs them.
     """
     state = unit.state
-    # `spared` lacks an old parent whose retention began anew when an earlier child ended.
+    # `spared` lacks an old parent whose retention restarted when an earlier child ended.
     ended = state.pinned.keys() & state.finished.keys()
     old = {parent for parent in ended if state.finished[parent].finished_at < event.before}
     keep = tuple(sorted(old.union(state.spared)))

@@ -112,7 +112,7 @@ def _end_one(
     if spec.dependencies:
         _leave_parents(unit, task)
     if task_id in state.children:
-        return _judge_children(unit, task)
+        return _resolve_children(unit, task)
     return []
 
 
@@ -153,7 +153,7 @@ def _leave_parents(unit: UnitOfWork, task: Task) -> None:
     state.unpin(state.parents.pop(task.id, ()), unit.now.mono)
 
 
-def _judge_children(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
+def _resolve_children(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
     """Passes a parent's end on: satisfied edges count down, impossible ones skip the child."""
     skipped: list[tuple[Task, str]] = []
     status = parent.status

@@ -218,7 +218,7 @@ class Engine:
             readiness.settle_unblocked(unit)
             readiness.line_up(unit)
             attempts.dispatch(unit)
-            # Dispatch makes room in the queue, and whoever gets in then may start at once.
+            # Dispatch makes room in the queue, and tasks admitted then may start at once.
             if not (unit.room_made and state.parked):
                 break
         capacity.sample_pools(unit)

@@ -131,7 +131,7 @@ def wake(unit: UnitOfWork) -> bool:
         if isinstance(task, str):
             unit.due_schedules.append(task)
         elif kind == TimerKind.DUE:
-            # The due instant counts, not the step's; but nobody joins a line in its past.
+            # The due instant counts, not the step's; but queue order must not go back in time.
             since = now.mono - min(now.wall - at, now.mono - state.last_mono)
             became_ready(unit, task, since)
         elif kind == TimerKind.WAIT_LIMIT:

@@ -100,7 +100,7 @@ class Restoration:
                 unsatisfiable_reason = _tie(unit, task, last(task.id), self._put_back)
                 if unsatisfiable_reason is not None:
                     unsatisfiable[task.id] = unsatisfiable_reason
-        # Whoever waits for a parent stands there before the first parent ends.
+        # All children are linked before the first parent can end.
         started: list[tuple[Task, StatusChanged]] = []
         ready: defaultdict[str, list[Task]] = defaultdict(list)
         wall, mono = unit.now.wall, unit.now.mono

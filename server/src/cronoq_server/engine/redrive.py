@@ -98,10 +98,10 @@ def put_back(unit: UnitOfWork, stored: StoredTask, found: Found) -> Refusal | No
         return Refusal(
             ErrorReason.KEY_IN_USE, f"key: {spec.key!r} is the key of another task that lives"
         )
-    judged = _judge_edges(state, stored, found)
-    if isinstance(judged, Refusal):
-        return judged
-    live_parents, parents = judged
+    checked = _check_edges(state, stored, found)
+    if isinstance(checked, Refusal):
+        return checked
+    live_parents, parents = checked
     retry = effective_retry(spec.retry, pool.retry)
     task = Task(
         id=stored.task_id,
@@ -161,7 +161,7 @@ def _reopen_journal(unit: UnitOfWork, task: Task, stored: JournalState, failure:
     unit.append(task, journal, marker)
 
 
-def _judge_edges(
+def _check_edges(
     state: State, stored: StoredTask, found: Found
 ) -> tuple[list[tuple[int, int]], dict[int, None]] | Refusal:
     """Looks at a task's edges again: which parents still live, which are known."""
@@ -230,7 +230,7 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
             return
         task_id = stored.task_id
         if task_id in state.tasks or task_id in state.deleted:
-            # What the store said was true before other events of this step, or of one before.
+            # The store lookup is stale: events of this or an earlier step came after it.
             refuse_unknown(unit, event.call, event.target)
             return
     state.forget_deleted(task_id)

@@ -437,7 +437,7 @@ def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | No
     state = unit.state
     chain_broken = state.schedules[task.schedule].stored.chain_broken
     if chain_broken and behind == EdgeCondition.ON_SUCCESS:
-        # Also if the one before was put back and succeeded: only a put mends a chain.
+        # Even if the previous one was redriven and succeeded: only a put repairs a chain.
         _skip(unit, task, "the chain of its schedule is broken")
         return
     if not parent or behind is None:

@@ -134,7 +134,7 @@ class Connection(HttpToolsProtocol):
         super().connection_lost(exc)
         answering = self._answering
         if answering is not None and self._task is not None and not answering.response_complete:
-            # With requests in line, this is not the one that the base class knows of.
+            # With pipelined requests, this is not the one that the base class knows of.
             answering.disconnected = True
             self._task.cancel()
 

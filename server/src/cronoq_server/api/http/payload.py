@@ -57,7 +57,7 @@ def read(
         raise validators.conflict(given[0], given[1])
     if not isinstance(value, UnsetType):
         if content_type and not is_json(content_type):
-            # A value of another type would be told in another form than it was given.
+            # A value of another type would be returned in another form than it was given.
             raise validators.conflict("payload", "a content_type that is not JSON")
         return bytes(value), content_type or JSON_TYPE
     if text is not None:

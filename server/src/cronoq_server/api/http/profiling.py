@@ -56,7 +56,7 @@ class Profiler:
         try:
             return await asyncio.to_thread(sample, seconds, ends)
         finally:
-            # Whoever asked may have left; nobody needs the rest then.
+            # The caller may have disconnected, so stop sampling.
             ends.set()
             self._is_taking = False
 

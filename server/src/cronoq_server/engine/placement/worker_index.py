@@ -114,8 +114,8 @@ class WorkerIndex:
         self.members = 0
         self.free = HELD_BIT
         self.connected = HELD_BIT  # profiles with a session, and HELD
-        # What the gates tell: the bits of the gates behind each profile; `reach` unites those of
-        # the free profiles.
+        # Set by the gates: the bits of the gates behind each profile; `reach` unites those of the
+        # free profiles.
         self.reaches: list[int] = [0]
         self.reach = UnionTree()
 
