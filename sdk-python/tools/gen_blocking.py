@@ -1,4 +1,4 @@
-"""Decides what `cronoq/blocking.py` looks like: the async client's surface, call by call.
+"""Generates `cronoq/blocking.py` from the async client's methods.
 
 Writes the file; with `--check` only exits with 1 if it is not what would be written.
 """

@@ -1,4 +1,4 @@
-"""Decides which long run is meant: `python -m tests.campaigns NAME [ARGUMENTS]`.
+"""Runs a long test campaign: `python -m tests.campaigns NAME [ARGUMENTS]`.
 
 A campaign is a module of this package with `main(arguments) -> exit code`; nothing is registered.
 """

@@ -1,4 +1,4 @@
-"""Decides which endpoints all SDKs must read alike: texts, with what each makes of them.
+"""Endpoint strings that all SDKs must parse alike, with the expected results.
 
 `conformance/vectors/endpoints.json` is one set of them, written by
 `python -m tests.campaigns._endpoint_vectors`; the campaign makes larger ones in the same form.

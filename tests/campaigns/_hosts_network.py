@@ -1,4 +1,4 @@
-"""Decides how one machine plays several hosts, and how what they say to each other is spoilt.
+"""Simulates several hosts on one machine, and injects network faults between them.
 
 Each host is a network namespace with a veth of its own on one bridge, without any way out. What
 is cut or lost is dropped by the firewall of the host that it is for, so that whoever sends hears

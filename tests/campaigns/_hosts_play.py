@@ -1,4 +1,4 @@
-"""Decides how one set of hosts is laid, loaded and struck, and when a fault counts as over.
+"""Sets up hosts, applies load and faults, and detects when a fault is over.
 
 What is seen of it is written down by the processes under load; `hosts` has it judged.
 """

@@ -1,4 +1,4 @@
-"""Decides which inputs a fuzzer of parsers tries: those kept, and ones made from them by damage.
+"""Inputs for fuzzing parsers: the corpus and its mutations.
 
 A corpus is a file of JSON texts, one a line, each byte a character from U+0000 to U+00FF. The same
 seed makes the same inputs.

@@ -1,4 +1,4 @@
-"""Decides what is fuzzed of all that parses, and what must hold whatever it is given.
+"""The parsers that are fuzzed, and the properties that must hold for any input.
 
 A target takes any bytes. It returns when they were understood or refused in order, and raises when
 anything else happened; where something was understood, it is held against what was said.

@@ -1,4 +1,4 @@
-"""Decides which payloads and refusals all SDKs must read alike: bytes, with what is made of them.
+"""Payloads and errors that all SDKs must decode alike, with the expected results.
 
 `python -m tests.campaigns._sdk_vectors` writes `conformance/vectors/payloads.json` and
 `conformance/vectors/errors.json`; the Python SDK says what is in them.

@@ -1,7 +1,8 @@
-"""Decides what is made of stored rows that somebody damaged: they are set aside, or can be led.
+"""Checks that damaged stored rows are either quarantined or safe for the engine.
 
 The bytes of a row go through the codec of the SQL stores. What it calls readable is taken over by
-an engine, which then has to go on: run the task, retry it, create occurrences, show and write it.
+an engine, which then has to continue: run the task, retry it, create occurrences, show and write
+it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides whether reports survive a connection that breaks every two seconds.
+"""Checks that reports survive a connection that breaks every two seconds.
 
     ./justw campaign cuts [--minutes 5] [--lang L] [--rate 500] [--every 2]
 

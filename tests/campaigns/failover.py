@@ -1,4 +1,4 @@
-"""Decides how real faults are played at length on real processes, and what is told of it.
+"""A long campaign of faults against real processes.
 
 Each fault has servers, a store, workers and callers of its own. `--save` keeps the figures for
 `docs/performance.md`.

@@ -1,4 +1,4 @@
-"""Decides how faults between hosts are played at length, and what is told of it.
+"""A long campaign of network faults between hosts.
 
 `./justw campaign hosts [--store S] [--episodes N] [--parts N] [--seed S] [--only FAULT] [--save]`
 puts the database, each server, clients and workers on hosts of their own, network namespaces of

@@ -1,4 +1,4 @@
-"""Decides how three shards are hurt at length on real processes, and what is told of it.
+"""A long campaign of faults against three shards of real processes.
 
     ./justw campaign shards [--store sqlite|postgres] [--minutes 3] [--seed 1] [--runs 3] [--save]
 

@@ -1,4 +1,4 @@
-"""Decides how the simulator is played at length: 10 000 seeds, with one line for each thousand."""
+"""A long simulator campaign: 10 000 seeds, with one line of output per thousand."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides how the whole is held under load and faults for long, and what has to stay as it was.
+"""A soak test: sustained load and faults, with checks on what must stay stable.
 
 `./justw campaign soak [--minutes N] [--seed S] [--rate R] [--every S] [--save NAME]` has three
 servers over one PostgreSQL, a worker of each language's SDK and callers that submit at a steady

@@ -1,4 +1,4 @@
-"""Decides how the blocks of a page are run: as its reader would, one after the other.
+"""Runs a page's code blocks in order, as its reader would.
 
 A page has a folder, two ports and, from the block on that needs it, a server. The addresses of the
 documentation stand for those ports, in programs, commands and configurations alike.

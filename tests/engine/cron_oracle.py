@@ -1,4 +1,4 @@
-"""Decides by brute force when a schedule is due; shares no code with what it is held against.
+"""A brute-force oracle for due times; shares no code with the implementation.
 
 It walks real time in steps of a minute (or a second), writes down what the wall clock reads at
 each, and then looks at the whole list: which readings match, which wall times were never read,

@@ -1,4 +1,4 @@
-"""Decides whether a schedule that was away catches up with what it should, and counts the rest."""
+"""After downtime, a schedule catches up as its policy says and counts the rest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides whether expressions are read as the dialect says, and refused where it says so."""
+"""Cron expressions are parsed or refused as the dialect specifies."""
 
 from __future__ import annotations
 

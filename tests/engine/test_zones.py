@@ -1,4 +1,4 @@
-"""Decides whether zones come from the bundled data alone, and whether no change is overlooked."""
+"""Zones come only from the bundled data, and no transition is missed."""
 
 from __future__ import annotations
 

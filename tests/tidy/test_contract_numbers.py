@@ -1,4 +1,4 @@
-"""Decides that the contract has exactly the messages, numbers and types that peers rely on.
+"""The contract has exactly the messages, numbers and types that peers rely on.
 
 The tables are written out by hand and compared both ways: what is added to the contract is added
 here too, in the same change, and nothing ever disappears. A field reads `number name type mark`:

@@ -1,4 +1,4 @@
-"""Decides that every block of code in the documentation has a fate that somebody looks after.
+"""Every code block in the documentation is marked with how it is tested.
 
 ``tools/doc_blocks.py`` says how a page marks its blocks; ``tests/docs`` runs them.
 """

@@ -1,4 +1,4 @@
-"""Decides that the documentation can be trusted: links lead somewhere, what it names is there."""
+"""The documentation's links resolve, and what it names exists."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Decides that generated code is recognisable, equal in its copies, and watched.
+"""Generated code is marked as such, identical in its copies, and checked.
 
 Whether it is what the contract says is for `just gen-check` to find out, with the generators; the
 tests here hold that check to what it promises, and need no generator.

@@ -1,4 +1,4 @@
-"""Decides that the tree keeps its layers: the import contracts, and what no contract can say.
+"""The code keeps its layers: the import contracts, and rules that they cannot express.
 
 The contracts stand in the root pyproject. They list what is forbidden; the tests here add what is
 allowed, so that a new package or a new library cannot slip through unlisted.

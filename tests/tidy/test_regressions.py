@@ -1,4 +1,4 @@
-"""Decides that every known kind of fault has a test, and that marks say so where they are read."""
+"""Every known failure mode has a test that is marked as covering it."""
 
 from __future__ import annotations
 

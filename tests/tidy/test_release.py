@@ -1,4 +1,4 @@
-"""Decides that what is released belongs together: one version, and licences that may be there.
+"""Released packages share one version and use only allowed licences.
 
 Building and trying the packages is `./justw release-check`; here is what takes no time.
 """

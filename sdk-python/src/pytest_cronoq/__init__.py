@@ -1,4 +1,4 @@
-"""Decides what pytest is given: the fixture `cronoq_server`, a real server on a clock of its own.
+"""The pytest plugin: the fixture `cronoq_server`, a real server with a manual clock.
 
 It is loaded into every pytest session of an environment that has cronoq, so it imports nothing of
 it before a test asks for a server.
