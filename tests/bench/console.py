@@ -34,6 +34,7 @@ from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
 from tests.bench.worker import WORKING
 from tests.console.conftest import SWITCHES, find_browser
 from tests.ports import free_port
+from tests.stores.pg import running_cluster
 
 FLOWING: Final = "flowing to "
 PORTION: Final = 20
@@ -165,9 +166,11 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             re.sub(r'http_addr = ".*"', f'http_addr = "127.0.0.1:{port}"', CONFIG) + RESOURCES
         )
         store = f"sqlite:{folder}/queue.db" if options.store == "sqlite" else options.store
+        if store == "postgres":
+            store = stack.enter_context(running_cluster(fsync=True)).url
         module = ("cronoq_server", "--config", str(config), "--store", store)
         pid, grpc = stack.enter_context(started(module, SERVING))
-        pages = asyncio.run(fill(grpc, options.backlog))
+        pages = asyncio.run(fill(grpc, options.backlog, mostly_ended=options.mostly_ended))
         worker = ("tests.bench.worker", grpc, "200", "default")
         stack.enter_context(started(worker, WORKING))
         rate = str(options.rate)
@@ -182,22 +185,30 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="./justw bench console", description=__doc__)
     parser.add_argument("--rate", type=int, default=1000, help="tasks a second that flow")
     parser.add_argument("--backlog", type=int, default=1_000_000, help="tasks held")
+    parser.add_argument("--mostly-ended", action="store_true", help="90 %% instead of 10, keyed")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=20.0, help="of each window")
-    parser.add_argument("--store", default="sqlite")
+    parser.add_argument("--store", default="sqlite", help="memory, sqlite, postgres or a URL")
     parser.add_argument("--save", action="store_true", help="for the documentation")
     parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     parser.add_argument("--flow", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.flow:
         asyncio.run(flow(options.flow, options.rate))
-    asked = {name: getattr(options, name) for name in ("store", "rate", "backlog", "seconds")}
+    names = ("store", "rate", "backlog", "mostly_ended", "seconds")
+    asked = {name: getattr(options, name) for name in names}
     result = {**describe("console"), **asked, **run(options)}
     if options.save:
-        save(result, "console" if options.rounds else "console-calls")
-    rows = [(name, str(value)) for name, value in result.items() if name != "call_ms"]
+        calls = "console-calls-ended" if options.mostly_ended else "console-calls"
+        save(result, "console" if options.rounds else calls)
+    rows = [
+        (name, str(value))
+        for name, value in result.items()
+        if not isinstance(value, dict) or "#/" not in value
+    ]
     for page, calls in result["call_ms"].items():
-        rows.append((page, ", ".join(f"{name} {ms} ms" for name, ms in calls.items())))
+        times = ", ".join(f"{name} {ms} ms" for name, ms in calls.items())
+        rows.append((page, f"{times}; complete after {result['complete_s'][page]} s"))
     print_result(result, rows, as_json=options.json)
     return 0
 

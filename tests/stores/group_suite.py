@@ -26,6 +26,8 @@ FILTERS = [
     TaskFilter(statuses=(Status.FAILED, Status.SHED)),
     TaskFilter(tags=(("n", "Word"),)),
     TaskFilter(text="word"),
+    TaskFilter(signature="a WORD"),
+    TaskFilter(signature="(no message)"),
     TaskFilter(keys=("key-1", "key-2", "key-1")),
     TaskFilter(ended_since=EPOCH_START + 15, ended_before=EPOCH_START + 28),
 ]
@@ -112,6 +114,16 @@ class TestGroups:
                 FinishedQuery(filter=TaskFilter(kinds=("rare",)), stop_at=stop)
             )
             assert (ids(page.tasks), page.next_after) == expected
+
+    async def test_the_database_narrows_by_signature_and_resource(self, place, monkeypatch):
+        """Otherwise each window would advance by only one page of tasks."""
+        monkeypatch.setattr(pages, "PAGE_S", -1)
+        rows = [*members(1, 19), inserted(20, resources=(("calls:a", 1),))]
+        rows += [changed(n, Status.FAILED, message="other") for n in range(1, 20)]
+        store, _ = await written(place, *rows, changed(20, Status.FAILED, message="no café 7 here"))
+        for wanted in (TaskFilter(signature="no café # here"), TaskFilter(resource="calls")):
+            page = await store.find_finished(FinishedQuery(filter=wanted, limit=2))
+            assert ids(page.tasks) == [20]
 
 
 class TestGroupsAgainstAModel:

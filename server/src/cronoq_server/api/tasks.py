@@ -41,7 +41,7 @@ from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchStream
 
 OTHER_LEASES_MAX = 100
-SEARCH_FOR_S = 0.03
+SEARCH_FOR_S = 0.02
 """How long a listing goes on past empty pages, which a rare filter gives many of."""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cronoq_server.engine.insight_signature import signature
+from cronoq_server.engine.insight_signature import NO_MESSAGE, signature
 from cronoq_server.engine.model import Instant, TaskFilter, TaskSpec
 
 SCHEDULE_TAG = "cronoq.schedule"
@@ -39,10 +39,18 @@ def fold_case(text: str) -> bytes:
     return text.encode(errors="replace").lower()
 
 
+def literal_part(wanted: TaskFilter) -> str:
+    """A text that every message with the filter's signature contains; it may be empty."""
+    return "" if wanted.signature == NO_MESSAGE else max(wanted.signature.split("#"), key=len)
+
+
 def _needs(spec: TaskSpec, resource: str) -> bool:
     return any(name == resource or name.startswith(f"{resource}:") for name, _ in spec.resources)
 
 
 def _mentions(spec: TaskSpec, message: str, part: bytes) -> bool:
-    texts = (spec.key, spec.kind, message, *(text for pair in spec.tags for text in pair))
-    return any(part in fold_case(text) for text in texts)
+    # One search instead of one per field. NUL separates them, so it matches nothing.
+    text = f"{spec.key}\0{spec.kind}\0{message}"
+    for name, value in spec.tags:
+        text += f"\0{name}\0{value}"
+    return fold_case(text).find(part) >= 0 and 0 not in part

@@ -5,7 +5,7 @@ own, so that other look-ups get their turn. A window is read in one of two ways:
 
 - along the ends, or the index of failures, looking up each one's spec;
 - where nearly all ids have ended, along the specs, looking up the ends of those that match. That is
-  a sequential read which decides on a whole group at once, so the window is much larger.
+  a sequential read which decides on a whole group at once, so the window is larger.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import Any, Self, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from cronoq_server.engine.filters import fold_case, passes
+from cronoq_server.engine.filters import fold_case, literal_part, passes
 from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.stores.base import LOOKED_AT_MAX, FinishedPage, FinishedQuery
-from cronoq_server.stores.codec import SLIM, id_spans, signed, unsigned
+from cronoq_server.stores.codec import SLIM, UNREADABLE, id_spans, signed, unsigned
 from cronoq_server.stores.groups import BLOCK_MASK
 from cronoq_server.stores.recovery import OUT_OF_ORDER
 
@@ -32,10 +32,10 @@ FAILURE = f"status > {int(Status.SUCCEEDED)}"
 SAMPLE = 2000
 """Ends that show how densely ids have ended."""
 
-SPEC_WINDOW = 100_000
-"""Ids in a window that is read along the specs."""
+SPEC_WINDOW = 15_000
+"""Ids in a window that is read along the specs; tasks with keys have a row each."""
 
-PAGE_S = 0.05
+PAGE_S = 0.02
 """How long further windows are read for a page that is not full."""
 
 _IDS_PER_END_MAX = 4
@@ -228,6 +228,10 @@ def _conditions(s: Statement, wanted: TaskFilter, *, in_messages: bool) -> list[
     ]
     found = [s.among(column, values) for column, values in parts if values]
     found += [s.contains("t.spec", _encode(pair)) for pair in wanted.tags]
+    if wanted.resource:
+        found.append(s.contains("t.spec", wanted.resource.encode()))
+    if (literal := literal_part(wanted)) not in UNREADABLE:  # that message is not always stored
+        found.append(s.contains("e.change", literal.encode()))
     if wanted.ended_since is not None:
         found.append(f"e.at >= {s.bind(wanted.ended_since)}")
     if wanted.ended_before is not None:
