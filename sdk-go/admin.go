@@ -51,7 +51,7 @@ func (c *Client) Workers(ctx context.Context) (Gathered[WorkerInfo], error) {
 			ID: worker.GetId(), Name: worker.GetName(), Pool: worker.GetPool(),
 			Labels: worker.GetLabels(), Slots: int(worker.GetSlots()), Busy: int(worker.GetBusy()),
 			ConnectedAt: instantOf(worker.GetConnectedUnixNs()), SDK: worker.GetSdk(),
-			Kinds: worker.GetKinds(),
+			Kinds: worker.GetKinds(), Unresponsive: worker.GetUnresponsive(),
 		}
 	})
 	return Gathered[WorkerInfo]{workers, answer.GetUnavailableShards()}, nil

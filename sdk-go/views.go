@@ -293,6 +293,8 @@ type WorkerInfo struct {
 	SDK         string
 	// Kinds is what it handles; empty means anything.
 	Kinds []string
+	// Unresponsive is whether its heartbeat is overdue.
+	Unresponsive bool
 }
 
 // ScheduleInfo is a schedule and when it is due next.

@@ -425,6 +425,7 @@ pub(crate) fn read_worker(message: proto::WorkerInfo) -> WorkerInfo {
         connected_at: instant_of(message.connected_unix_ns),
         sdk: message.sdk,
         kinds: message.kinds,
+        unresponsive: message.unresponsive,
     }
 }
 

@@ -454,6 +454,8 @@ pub struct WorkerInfo {
     pub sdk: String,
     /// What it handles; empty means anything.
     pub kinds: Vec<String>,
+    /// Whether its heartbeat is overdue.
+    pub unresponsive: bool,
 }
 
 /// A schedule and when it is due next.

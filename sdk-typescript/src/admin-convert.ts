@@ -114,6 +114,7 @@ export function readWorker(message: wire.WorkerInfo): WorkerInfo {
     connectedAt: instantOf(message.connectedUnixNs),
     sdk: message.sdk,
     kinds: message.kinds,
+    unresponsive: message.unresponsive,
   };
 }
 

@@ -119,6 +119,8 @@ export interface WorkerInfo {
   readonly sdk: string;
   /** What it handles; empty means anything. */
   readonly kinds: readonly string[];
+  /** Whether its heartbeat is overdue. */
+  readonly unresponsive?: boolean;
 }
 
 /** A schedule and when it is due next. */

@@ -125,3 +125,21 @@ def test_a_backlog_elsewhere_causes_no_empty_pages(monkeypatch) -> None:
 
     assert page(pools=("gpu",)) == ([rare], 0)
     assert page(statuses=(Status.FAILED,)) == page(ended_since=0) == ([], 0)
+
+
+@pytest.mark.parametrize("timeout", [None, SECOND])
+def test_a_worker_that_misses_a_heartbeat_shows_as_unresponsive(timeout) -> None:
+    """Long before its lease expires, also if its attempt timed out; being idle does not count."""
+    world = World(PoolSettings("default", lease_ttl=30 * SECOND))
+
+    def after(seconds: int) -> bool:
+        world.advance(seconds * SECOND)
+        return world.ask(events.ListWorkers(world.call()))[0].unresponsive
+
+    session = world.join()
+    assert not after(60)
+    world.add(spec(timeout=timeout))
+    lease = world.lease(session).lease
+    assert [after(11), after(2)] == [False, True]
+    world.step(events.HeartbeatsRead(session, [lease]))
+    assert [after(11), after(2), after(60)] == [False, True, True]

@@ -233,7 +233,8 @@ TriggerRecurringRequest: 1 name string, 3 pool string ?
 TriggerRecurringResponse: 1 task_id uint64
 WorkerGroup: 1 labels map<string,string>, 2 capacity uint32, 3 busy uint32
 WorkerInfo: 1 id uint64, 2 name string, 3 pool string, 4 labels map<string,string>,
-    5 slots uint32, 6 busy uint32, 7 connected_unix_ns int64, 8 sdk string, 9 kinds string *
+    5 slots uint32, 6 busy uint32, 7 connected_unix_ns int64, 8 sdk string, 9 kinds string *,
+    10 unresponsive bool
 """,
     "testing.proto": """
 AdvanceRequest: 1 seconds double

@@ -280,13 +280,13 @@ type PoolSnapshot struct {
 	Succeeded uint64 `protobuf:"varint,9,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
 	// Tasks that ended as failed or dead-lettered.
 	Failed uint64 `protobuf:"varint,10,opt,name=failed,proto3" json:"failed,omitempty"`
-	// Share of starts at which no task of a higher priority was ready, 0 to 1.
+	// Share of recent starts that overtook no task with a higher score, 0 to 1.
 	PriorityAdherence float64 `protobuf:"fixed64,11,opt,name=priority_adherence,json=priorityAdherence,proto3" json:"priority_adherence,omitempty"`
 	// Share of fixed starts that were on time, 0 to 1.
 	FixedStartHitRate float64 `protobuf:"fixed64,12,opt,name=fixed_start_hit_rate,json=fixedStartHitRate,proto3" json:"fixed_start_hit_rate,omitempty"`
-	// Share of slot time that was busy, 0 to 1.
+	// Share of slots that are busy now, 0 to 1.
 	Utilization float64 `protobuf:"fixed64,13,opt,name=utilization,proto3" json:"utilization,omitempty"`
-	// Share of busy slot time that went into attempts that succeeded, 0 to 1.
+	// Busy slots divided by those that could be busy, min(capacity, busy + ready); 0 to 1.
 	ScheduleEfficiency float64 `protobuf:"fixed64,14,opt,name=schedule_efficiency,json=scheduleEfficiency,proto3" json:"schedule_efficiency,omitempty"`
 	// Median time from ready to start of recent attempts, in seconds.
 	WaitP50S float64 `protobuf:"fixed64,15,opt,name=wait_p50_s,json=waitP50S,proto3" json:"wait_p50_s,omitempty"`
@@ -294,7 +294,7 @@ type PoolSnapshot struct {
 	WaitP90S float64 `protobuf:"fixed64,16,opt,name=wait_p90_s,json=waitP90S,proto3" json:"wait_p90_s,omitempty"`
 	// 99th percentile of the same, in seconds.
 	WaitP99S float64 `protobuf:"fixed64,17,opt,name=wait_p99_s,json=waitP99S,proto3" json:"wait_p99_s,omitempty"`
-	// Slot seconds provided.
+	// Slot seconds used by attempts.
 	Cost float64 `protobuf:"fixed64,18,opt,name=cost,proto3" json:"cost,omitempty"`
 	// Worker sessions.
 	WorkersConnected uint64 `protobuf:"varint,19,opt,name=workers_connected,json=workersConnected,proto3" json:"workers_connected,omitempty"`
@@ -2080,7 +2080,9 @@ type WorkerInfo struct {
 	// Name and version of its SDK. Empty: unknown.
 	Sdk string `protobuf:"bytes,8,opt,name=sdk,proto3" json:"sdk,omitempty"`
 	// The kinds it takes. Empty: any.
-	Kinds         []string `protobuf:"bytes,9,rep,name=kinds,proto3" json:"kinds,omitempty"`
+	Kinds []string `protobuf:"bytes,9,rep,name=kinds,proto3" json:"kinds,omitempty"`
+	// Whether its heartbeat is overdue. An idle worker owes none.
+	Unresponsive  bool `protobuf:"varint,10,opt,name=unresponsive,proto3" json:"unresponsive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2176,6 +2178,13 @@ func (x *WorkerInfo) GetKinds() []string {
 		return x.Kinds
 	}
 	return nil
+}
+
+func (x *WorkerInfo) GetUnresponsive() bool {
+	if x != nil {
+		return x.Unresponsive
+	}
+	return false
 }
 
 // The workers that are connected.
@@ -3586,7 +3595,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"y\n" +
 	"\x15ListResourcesResponse\x121\n" +
 	"\tresources\x18\x01 \x03(\v2\x13.cronoq.v1.ResourceR\tresources\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xb8\x02\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xdc\x02\n" +
 	"\n" +
 	"WorkerInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
@@ -3597,7 +3606,9 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x04busy\x18\x06 \x01(\rR\x04busy\x12*\n" +
 	"\x11connected_unix_ns\x18\a \x01(\x03R\x0fconnectedUnixNs\x12\x10\n" +
 	"\x03sdk\x18\b \x01(\tR\x03sdk\x12\x14\n" +
-	"\x05kinds\x18\t \x03(\tR\x05kinds\x1a9\n" +
+	"\x05kinds\x18\t \x03(\tR\x05kinds\x12\"\n" +
+	"\funresponsive\x18\n" +
+	" \x01(\bR\funresponsive\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"u\n" +

@@ -102,6 +102,7 @@ class AdminCalls:
                 connected_at=instant_of(worker.connected_unix_ns),
                 sdk=worker.sdk,
                 kinds=tuple(worker.kinds),
+                unresponsive=worker.unresponsive,
             )
             for worker in answer.workers
         ]

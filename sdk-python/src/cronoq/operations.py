@@ -131,6 +131,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         kinds: What it handles; empty means anything.
+        unresponsive: Whether its heartbeat is overdue.
     """
 
     id: int
@@ -142,6 +143,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, kw_only=True):
     connected_at: datetime
     sdk: str
     kinds: Sequence[str]
+    unresponsive: bool = False
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):

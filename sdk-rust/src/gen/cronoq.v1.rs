@@ -837,16 +837,16 @@ pub struct PoolSnapshot {
     /// Tasks that ended as failed or dead-lettered.
     #[prost(uint64, tag="10")]
     pub failed: u64,
-    /// Share of starts at which no task of a higher priority was ready, 0 to 1.
+    /// Share of recent starts that overtook no task with a higher score, 0 to 1.
     #[prost(double, tag="11")]
     pub priority_adherence: f64,
     /// Share of fixed starts that were on time, 0 to 1.
     #[prost(double, tag="12")]
     pub fixed_start_hit_rate: f64,
-    /// Share of slot time that was busy, 0 to 1.
+    /// Share of slots that are busy now, 0 to 1.
     #[prost(double, tag="13")]
     pub utilization: f64,
-    /// Share of busy slot time that went into attempts that succeeded, 0 to 1.
+    /// Busy slots divided by those that could be busy, min(capacity, busy + ready); 0 to 1.
     #[prost(double, tag="14")]
     pub schedule_efficiency: f64,
     /// Median time from ready to start of recent attempts, in seconds.
@@ -858,7 +858,7 @@ pub struct PoolSnapshot {
     /// 99th percentile of the same, in seconds.
     #[prost(double, tag="17")]
     pub wait_p99_s: f64,
-    /// Slot seconds provided.
+    /// Slot seconds used by attempts.
     #[prost(double, tag="18")]
     pub cost: f64,
     /// Worker sessions.
@@ -1253,6 +1253,9 @@ pub struct WorkerInfo {
     /// The kinds it takes. Empty: any.
     #[prost(string, repeated, tag="9")]
     pub kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether its heartbeat is overdue. An idle worker owes none.
+    #[prost(bool, tag="10")]
+    pub unresponsive: bool,
 }
 /// The workers that are connected.
 #[derive(Clone, PartialEq, ::prost::Message)]

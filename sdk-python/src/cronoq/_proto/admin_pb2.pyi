@@ -191,13 +191,13 @@ class PoolSnapshot(_message.Message):
     failed: _builtins.int
     """Tasks that ended as failed or dead-lettered."""
     priority_adherence: _builtins.float
-    """Share of starts at which no task of a higher priority was ready, 0 to 1."""
+    """Share of recent starts that overtook no task with a higher score, 0 to 1."""
     fixed_start_hit_rate: _builtins.float
     """Share of fixed starts that were on time, 0 to 1."""
     utilization: _builtins.float
-    """Share of slot time that was busy, 0 to 1."""
+    """Share of slots that are busy now, 0 to 1."""
     schedule_efficiency: _builtins.float
-    """Share of busy slot time that went into attempts that succeeded, 0 to 1."""
+    """Busy slots divided by those that could be busy, min(capacity, busy + ready); 0 to 1."""
     wait_p50_s: _builtins.float
     """Median time from ready to start of recent attempts, in seconds."""
     wait_p90_s: _builtins.float
@@ -205,7 +205,7 @@ class PoolSnapshot(_message.Message):
     wait_p99_s: _builtins.float
     """99th percentile of the same, in seconds."""
     cost: _builtins.float
-    """Slot seconds provided."""
+    """Slot seconds used by attempts."""
     workers_connected: _builtins.int
     """Worker sessions."""
     paused: _builtins.bool
@@ -1086,6 +1086,7 @@ class WorkerInfo(_message.Message):
     CONNECTED_UNIX_NS_FIELD_NUMBER: _builtins.int
     SDK_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
+    UNRESPONSIVE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Session id."""
     name: _builtins.str
@@ -1100,6 +1101,8 @@ class WorkerInfo(_message.Message):
     """When it registered, in Unix nanoseconds."""
     sdk: _builtins.str
     """Name and version of its SDK. Empty: unknown."""
+    unresponsive: _builtins.bool
+    """Whether its heartbeat is overdue. An idle worker owes none."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its labels. Empty: none."""
@@ -1120,10 +1123,11 @@ class WorkerInfo(_message.Message):
         connected_unix_ns: _builtins.int = ...,
         sdk: _builtins.str = ...,
         kinds: _abc.Iterable[_builtins.str] | None = ...,
+        unresponsive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "connected_unix_ns", b"connected_unix_ns", "id", b"id", "kinds", b"kinds", "labels", b"labels", "name", b"name", "pool", b"pool", "sdk", b"sdk", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "connected_unix_ns", b"connected_unix_ns", "id", b"id", "kinds", b"kinds", "labels", b"labels", "name", b"name", "pool", b"pool", "sdk", b"sdk", "slots", b"slots", "unresponsive", b"unresponsive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

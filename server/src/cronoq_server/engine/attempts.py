@@ -281,6 +281,9 @@ def end_from_outside(
     session = unit.state.sessions[attempt.task.session]
     lease, task = attempt.lease, attempt.task
     if session.protocol >= RESUMABLE_PROTOCOL:
+        if not session.stuck:
+            ttl = unit.state.pools[session.pool].leases.length
+            session.heard_at = attempt.at - ttl if attempt.released else unit.lease_now
         if outcome in (Outcome.LEASE_EXPIRED, Outcome.LEADER_LOST):
             session.stuck[lease] = None
             session.unresponsive = True
@@ -315,6 +318,7 @@ def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
         session.unresponsive = False
         unit.touched[session.number] = session
     leases, pools, now = session.leases, unit.state.pools, unit.lease_now
+    session.heard_at = now
     for lease in event.leases:
         attempt = leases.get(lease)
         if attempt is None:

@@ -244,6 +244,7 @@ class WorkerView(msgspec.Struct, frozen=True, gc=False):
     busy: int
     connected_at: Instant
     sdk: str
+    unresponsive: bool = False
 
 
 class WorkerGroupView(msgspec.Struct, frozen=True, gc=False):

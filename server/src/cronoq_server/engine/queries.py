@@ -224,8 +224,8 @@ def list_workers(unit: UnitOfWork, event: ListWorkers) -> None:
     """The connected sessions, in order of joining."""
     scope = event.scope
     sessions = unit.state.sessions.values()
-    views = [worker_view(s) for s in sessions if s.connected and (scope is None or s.pool in scope)]
-    unit.reply(event.call, tuple(views))
+    shown = [s for s in sessions if s.connected and (scope is None or s.pool in scope)]
+    unit.reply(event.call, tuple(worker_view(unit.state, s, unit.lease_now) for s in shown))
 
 
 def get_output(unit: UnitOfWork, event: GetOutput) -> None:

@@ -184,6 +184,7 @@ class Session:
         holder: Digest of its token, pool and credential; empty if it can't be resumed.
         last_lease: Highest lease that its worker is known to have read.
         unresponsive: Whether it let a lease expire and has sent nothing since; it gets no work.
+        heard_at: While it has aborted handlers, when it was last heard of, on the lease clock.
         asked: Slots its worker asked for.
         granted: Slots it may use.
         connected: Whether its stream stands; without one it has no capacity.
@@ -197,6 +198,7 @@ class Session:
         "connected",
         "connected_at",
         "granted",
+        "heard_at",
         "holder",
         "kinds",
         "labels",
@@ -246,6 +248,7 @@ class Session:
         self.holder = b""
         self.last_lease = 0
         self.unresponsive = False
+        self.heard_at: Instant | None = None
 
     @property
     def is_recovered(self) -> bool:

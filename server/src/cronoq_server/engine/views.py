@@ -47,6 +47,8 @@ from cronoq_server.engine.state import State
 LOOKED_AT_MAX = 10_000
 """A page looks at no more than this many tasks; it may then be short."""
 
+HEARTBEAT_GRACE = 2 * SECOND
+
 _PLAIN_WORDS = {f"label {JOURNAL_LABEL}": f"a worker that reads journals ({JOURNAL_LABEL})"}
 
 
@@ -162,7 +164,7 @@ def finished_detail(state: State, stored: StoredTask) -> TaskDetail:
     )
 
 
-def worker_view(session: Session) -> WorkerView:
+def worker_view(state: State, session: Session, lease_now: int) -> WorkerView:
     """A connected session."""
     return WorkerView(
         session.number,
@@ -174,7 +176,18 @@ def worker_view(session: Session) -> WorkerView:
         session.busy,
         session.connected_at,
         session.sdk,
+        session.unresponsive or _is_overdue(state, session, lease_now),
     )
+
+
+def _is_overdue(state: State, session: Session, lease_now: int) -> bool:
+    """Whether it has missed a heartbeat; a busy worker sends one every third of the TTL."""
+    ttl = state.pools[session.pool].leases.length
+    heard_at = session.heard_at if session.stuck else None
+    oldest = next(iter(session.leases.values()), None)
+    if heard_at is None and oldest is not None and oldest.released:
+        heard_at = oldest.at - ttl
+    return heard_at is not None and lease_now - heard_at > ttl // 3 + HEARTBEAT_GRACE
 
 
 def snapshot(state: State, scope: Scope, now: Now) -> SnapshotView:

@@ -104,13 +104,13 @@ export interface PoolSnapshot {
   succeeded: bigint;
   /** Tasks that ended as failed or dead-lettered. */
   failed: bigint;
-  /** Share of starts at which no task of a higher priority was ready, 0 to 1. */
+  /** Share of recent starts that overtook no task with a higher score, 0 to 1. */
   priorityAdherence: number;
   /** Share of fixed starts that were on time, 0 to 1. */
   fixedStartHitRate: number;
-  /** Share of slot time that was busy, 0 to 1. */
+  /** Share of slots that are busy now, 0 to 1. */
   utilization: number;
-  /** Share of busy slot time that went into attempts that succeeded, 0 to 1. */
+  /** Busy slots divided by those that could be busy, min(capacity, busy + ready); 0 to 1. */
   scheduleEfficiency: number;
   /** Median time from ready to start of recent attempts, in seconds. */
   waitP50S: number;
@@ -118,7 +118,7 @@ export interface PoolSnapshot {
   waitP90S: number;
   /** 99th percentile of the same, in seconds. */
   waitP99S: number;
-  /** Slot seconds provided. */
+  /** Slot seconds used by attempts. */
   cost: number;
   /** Worker sessions. */
   workersConnected: bigint;
@@ -437,6 +437,8 @@ export interface WorkerInfo {
   sdk: string;
   /** The kinds it takes. Empty: any. */
   kinds: string[];
+  /** Whether its heartbeat is overdue. An idle worker owes none. */
+  unresponsive: boolean;
 }
 
 export interface WorkerInfo_LabelsEntry {
@@ -3188,7 +3190,18 @@ export const ListResourcesResponse: MessageFns<ListResourcesResponse> = {
 };
 
 function createBaseWorkerInfo(): WorkerInfo {
-  return { id: 0n, name: "", pool: "", labels: new Map(), slots: 0, busy: 0, connectedUnixNs: 0n, sdk: "", kinds: [] };
+  return {
+    id: 0n,
+    name: "",
+    pool: "",
+    labels: new Map(),
+    slots: 0,
+    busy: 0,
+    connectedUnixNs: 0n,
+    sdk: "",
+    kinds: [],
+    unresponsive: false,
+  };
 }
 
 export const WorkerInfo: MessageFns<WorkerInfo> = {
@@ -3225,6 +3238,9 @@ export const WorkerInfo: MessageFns<WorkerInfo> = {
     }
     for (const v of message.kinds) {
       writer.uint32(74).string(v!);
+    }
+    if (message.unresponsive !== false) {
+      writer.uint32(80).bool(message.unresponsive);
     }
     return writer;
   },
@@ -3317,6 +3333,14 @@ export const WorkerInfo: MessageFns<WorkerInfo> = {
             message.kinds.push(reader.string());
             continue;
           }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.unresponsive = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3353,6 +3377,7 @@ export const WorkerInfo: MessageFns<WorkerInfo> = {
       : 0n;
     message.sdk = object.sdk ?? "";
     message.kinds = object.kinds?.map((e) => e) || [];
+    message.unresponsive = object.unresponsive ?? false;
     return message;
   },
 };

@@ -478,6 +478,7 @@ class Worker(Answer, kw_only=True):
     busy: Counted
     connected_unix_ns: Digits
     sdk: str
+    unresponsive: Annotated[bool, Meta(description="Its heartbeat is overdue.")] = False
 
 
 class Workers(Answer, kw_only=True):

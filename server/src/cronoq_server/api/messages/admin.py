@@ -262,5 +262,6 @@ def workers_response(workers: Sequence[WorkerView]) -> admin_pb2.ListWorkersResp
         entry.busy = worker.busy
         entry.connected_unix_ns = worker.connected_at
         entry.sdk = worker.sdk
+        entry.unresponsive = worker.unresponsive
         entry.kinds.extend(worker.kinds)
     return response
