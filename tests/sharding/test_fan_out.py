@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
+from cronoq.cli.app import run
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.engine.ids import shard_of
 from tests.sharding.conftest import POOLS, SHARDS, Cluster, by_id, by_key, get
@@ -233,3 +234,17 @@ async def test_changes_that_need_a_missing_shard_are_refused(cluster: Cluster) -
     assert (await refused(edge.tasks.Submit(submit)))[:2] == unavailable
     by_number = tasks_pb2.CancelRequest(task=by_id(mine))
     assert (await edge.tasks.Cancel(by_number)).cancelled
+
+
+async def test_the_command_fails_when_a_shard_is_left_out(cluster: Cluster, capsys) -> None:
+    """It still does its work in the others; a filter that avoids the shard succeeds."""
+    edge = cluster.edges["cpu"]
+    await edge.submit(pool="site")
+    await cluster.stop("gpu")
+    await cluster.agree("gpu")
+    for line, code in (("list", 5), ("list --pool site", 0), ("cancel --status ready -y", 5)):
+        words = ["--endpoint", str(edge.server.address), *line.split()]
+        assert await asyncio.to_thread(run, words) == code
+        out, errors = capsys.readouterr()
+        assert ("answer: gpu" in errors) == bool(code)
+    assert "1 of 1 cancelled" in out

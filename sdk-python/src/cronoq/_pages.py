@@ -12,6 +12,8 @@ from .errors import CronoqError, UnsupportedError
 from .views import BulkOutcome, TaskInfo
 
 _CANNOT_SEARCH = "this server cannot filter by text, time, signature or resource"
+_ID_JUMP = 1 << 32
+"""Ids are consecutive, except for larger jumps between leaders and between shards."""
 
 
 class TaskPages:
@@ -19,6 +21,7 @@ class TaskPages:
 
     Attributes:
         unavailable_shards: Shards that the pages read so far lack.
+        scanned: About how many tasks the iteration has passed, matching or not; for progress.
     """
 
     def __init__(
@@ -28,6 +31,7 @@ class TaskPages:
         self._request = request
         self._deadline = deadline
         self.unavailable_shards: set[str] = set()
+        self.scanned = 0
 
     async def first(self) -> list[TaskInfo]:
         """Reads the first page alone.
@@ -55,6 +59,8 @@ class TaskPages:
             # Pages may be short or empty; only 0 is the end.
             if not page.next_after:
                 return
+            step = abs(page.next_after - request.after)
+            self.scanned += step if step < _ID_JUMP else len(page.tasks)
             request.after = page.next_after
 
 

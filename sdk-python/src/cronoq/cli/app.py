@@ -114,7 +114,9 @@ def everywhere(
 ) -> None:
     """Work with a cronoq task queue from a terminal."""
     given = {"endpoint": endpoint, "token": token, "ca": tls_ca, "cert": tls_cert, "key": tls_key}
-    context.obj = Session(choose(given, profile), Output(as_json=as_json), deadline)
+    output = context.obj or Output(as_json=as_json)
+    output.as_json = as_json
+    context.obj = Session(choose(given, profile), output, deadline)
 
 
 def session(context: typer.Context) -> Session:
@@ -144,8 +146,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
     """Runs the command line; the exit codes are those of the package's docstring."""
     command = typer.main.get_command(app)
     given = hoisted(sys.argv[1:] if arguments is None else arguments)
+    output = Output(as_json=False)
     try:
-        code: Any = command.main(args=given, prog_name="cronoq", standalone_mode=False)
+        code: Any = command.main(args=given, prog_name="cronoq", standalone_mode=False, obj=output)
     except typer.Exit as ended:
         return ended.exit_code
     except UsageProblem as error:
@@ -159,7 +162,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return 0
     except (CronoqError, Misconfigured, OSError) as error:
         return _told(error)
-    return code if isinstance(code, int) else 0
+    if isinstance(code, int) and code:
+        return code
+    return UNAVAILABLE if output.missing_shards else 0
 
 
 def _told(error: Exception) -> int:

@@ -8,6 +8,7 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
+from cronoq.client import Client
 from cronoq.insight import FailureGroup, ServerInfo, TenantLoad
 from cronoq.operations import Gathered
 from cronoq.spec import TaskFilter
@@ -41,8 +42,12 @@ def failures(context: typer.Context, chosen: TaskFilter) -> None:
             named.append(f"{len(group.tenants) - TENANTS_NAMED} more")
         return group.count, group.kind, group.first_at, group.last_at, named, group.signature
 
+    async def work(client: Client) -> Gathered[FailureGroup]:
+        with here.output.working(lambda: "counting failures"):
+            return await client.failures(chosen)
+
     here = session(context)
-    found = here.run(lambda client: client.failures(chosen))
+    found = here.run(work)
     _show(here.output, found, ("tasks", "kind", "first", "last", "tenants", "signature"), row)
 
 

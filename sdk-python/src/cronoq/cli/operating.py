@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from cronoq.client import Client
-from cronoq.operations import PoolSnapshot, ResourceInfo
+from cronoq.operations import PoolSnapshot, ResourceInfo, WorkerInfo
 from cronoq.spec import NO_PAYLOAD, CatchUp, Fold, Gap, Overlap, ScheduleSpec, TaskSpec
 
 from .app import FAILED, app, session
@@ -277,6 +277,11 @@ def set_resource(
         here.output.table(RESOURCE_HEAD, [resource_row(found)])
 
 
+def worker_state(worker: WorkerInfo) -> str:
+    """A worker's condition in one word."""
+    return "unresponsive" if worker.unresponsive else "working" if worker.busy else "idle"
+
+
 @app.command()
 def workers(context: typer.Context) -> None:
     """List the connected workers."""
@@ -285,11 +290,12 @@ def workers(context: typer.Context) -> None:
     if here.output.as_json:
         here.output.value(list(found))
     else:
-        head = ("name", "pool", "busy", "slots", "labels", "kinds", "sdk", "connected")
+        head = ("name", "pool", "busy", "slots", "labels", "kinds", "sdk", "connected", "state")
         rows = [
-            (w.name, w.pool, w.busy, w.slots, w.labels, w.kinds or "any", w.sdk, w.connected_at)
+            (w.name, w.pool, w.busy, w.slots, w.labels, w.kinds or "any", w.sdk, w.connected_at,
+             worker_state(w))
             for w in found
-        ]
+        ]  # fmt: skip
         here.output.table(head, rows)
     here.output.missing(found.unavailable_shards)
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import enum
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
@@ -20,6 +22,7 @@ from cronoq.views import EntryKind, EntryState, JournalEntry, TaskInfo
 
 PAD_MAX = 40
 """In a file or a pipe, a longer cell is written whole but does not widen its column."""
+PROGRESS_EVERY_S = 0.3
 CONTENT_MAX = 200
 """Characters of a journal entry that a table shows."""
 
@@ -47,16 +50,20 @@ class Output:
         as_json: Whether they are for programs.
         console: Standard output.
         errors: Standard error.
+        missing_shards: Shards that an answer lacked.
     """
 
     def __init__(self, *, as_json: bool) -> None:
         self.as_json = as_json
+        self.missing_shards: set[str] = set()
+        self._has_progress = False
         # Texts of users are never read as markup, and no output is cut for a file or a pipe.
         self.console = Console(markup=False, highlight=False, soft_wrap=True)
         self.errors = Console(stderr=True, markup=False, highlight=False, soft_wrap=True)
 
     def value(self, value: Any) -> None:
         """One value as JSON, on one line."""
+        self.progress("")
         self.console.out(dumped(value), highlight=False)
 
     def say(self, text: str) -> None:
@@ -69,8 +76,27 @@ class Output:
 
     def progress(self, text: str) -> None:
         """Replaces the progress line of a terminal; an empty text removes it."""
-        if sys.stderr.isatty():
+        if (text or self._has_progress) and sys.stderr.isatty():
             print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+            self._has_progress = bool(text)
+
+    @contextmanager
+    def working(self, text: Callable[[], str]) -> Iterator[None]:
+        """Keeps the progress line current while a block awaits the server."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+
+        def show() -> None:
+            nonlocal timer
+            self.progress(f"{text()} ({loop.time() - began:.0f} s)")
+            timer = loop.call_later(PROGRESS_EVERY_S, show)
+
+        timer = loop.call_later(PROGRESS_EVERY_S, show)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self.progress("")
 
     def warn(self, text: str) -> None:
         """A line beside the answer."""
@@ -79,6 +105,7 @@ class Output:
     def missing(self, shards: Iterable[str]) -> None:
         """Names shards that an answer lacks."""
         names = sorted(shards)
+        self.missing_shards.update(names)
         if names:
             self.warn(f"not included, because they don't answer: {', '.join(names)}")
 
@@ -215,13 +242,18 @@ def content(raw: bytes) -> Any:
         return text
 
 
+def attempt(task: TaskInfo, separator: str) -> str:
+    """The attempt number and its limit; a task with steps has no fixed one, as waits renew it."""
+    return str(task.attempt) if task.journal else f"{task.attempt}{separator}{task.max_attempts}"
+
+
 def task_rows(tasks: Iterable[TaskInfo]) -> Iterable[Sequence[Any]]:
     """Tasks as rows of a table."""
     for task in tasks:
         note = task.message or "; ".join(task.waiting_for)
         yield (
             str(task.id), status(task.status), task.kind, task.pool, task.key,
-            f"{task.attempt}/{task.max_attempts}", task.created_at, note,
+            attempt(task, "/"), task.created_at, note,
         )  # fmt: skip
 
 

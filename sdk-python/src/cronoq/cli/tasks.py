@@ -33,6 +33,7 @@ from .show import (
     JOURNAL_HEAD,
     TASK_HEAD,
     Output,
+    attempt,
     content,
     dumped,
     duration,
@@ -205,11 +206,13 @@ def _detail(output: Output, known: TaskDetail) -> None:
 
 
 def _about(output: Output, task: TaskInfo, outlook: Sequence[str] = ()) -> None:
+    left = task.max_attempts - task.attempt if task.journal and task.status < GOOD else None
     output.fields(
         (
             ("id", task.id), ("status", status(task.status)), ("kind", task.kind),
             ("pool", task.pool), ("key", task.key), ("priority", task.priority),
-            ("attempt", f"{task.attempt} of {task.max_attempts}"), ("created", task.created_at),
+            ("attempt", attempt(task, " of ")), ("attempts left", left),
+            ("created", task.created_at),
             ("started", task.started_at), ("ended", task.finished_at),
             ("next run", task.next_run_at), ("message", task.message), ("tenant", task.tenant),
             ("schedule", task.schedule), ("tags", task.tags), ("labels", task.labels),
@@ -281,14 +284,15 @@ def list_tasks(
         pages = client.list(chosen, page_size=size, newest_first=not oldest)
         found: list[TaskInfo] = []
         count = 0
-        async for task in pages:
-            count += 1
-            if here.output.as_json:
-                here.output.value(task)
-            else:
-                found.append(task)
-            if count == limit:
-                break
+        with here.output.working(lambda: f"{count} found in about {pages.scanned} tasks"):
+            async for task in pages:
+                count += 1
+                if here.output.as_json:
+                    here.output.value(task)
+                else:
+                    found.append(task)
+                if count == limit:
+                    break
         if not here.output.as_json:
             here.output.table(TASK_HEAD, task_rows(found))
         here.output.missing(pages.unavailable_shards)
@@ -358,15 +362,21 @@ async def _bulk(
 ) -> tuple[int, int]:
     matched = changed = after = 0
     missing: set[str] = set()
-    while True:
-        step = await client.bulk(action, chosen, after=after, dry_run=dry_run)
-        matched, changed = matched + step.matched, changed + step.changed
-        missing.update(step.unavailable_shards)
-        after = step.next_after
-        output.progress(f"{matched} tasks so far" if after else "")
-        if not after:
-            output.missing(missing)
-            return matched, changed
+    try:
+        with output.working(lambda: f"{matched} found" if dry_run else f"{changed} {DONE[action]}"):
+            while True:
+                step = await client.bulk(
+                    action, chosen, after=after, limit=PAGE_SIZE, dry_run=dry_run
+                )
+                matched, changed = matched + step.matched, changed + step.changed
+                missing.update(step.unavailable_shards)
+                if not (after := step.next_after):
+                    break
+    finally:
+        if after and changed:
+            output.warn(f"stopped early: at least {changed} tasks were {DONE[action]}")
+    output.missing(missing)
+    return matched, changed
 
 
 @app.command()

@@ -19,7 +19,7 @@ from cronoq.spec import TaskFilter, TaskStatus
 from cronoq.views import TaskInfo
 
 from .app import Session, app, session
-from .operating import POOL_HEAD, pool_rows
+from .operating import POOL_HEAD, pool_rows, worker_state
 
 KEPT = 120
 FAILURES = 12
@@ -113,7 +113,7 @@ class Top(App[int]):
                 yield Sparkline(list(self._rates.failed), id="failed-line")
         for name, head in (
             ("pools", POOL_HEAD),
-            ("workers", ("worker", "pool", "busy", "slots", "sdk")),
+            ("workers", ("worker", "pool", "busy", "slots", "sdk", "state")),
             ("failures", ("failed lately", "kind", "pool", "message")),
         ):
             table: DataTable[str] = DataTable(id=name, show_cursor=False, zebra_stripes=True)
@@ -153,7 +153,10 @@ class Top(App[int]):
         self._show(view)
         self._fill(
             "workers",
-            [(w.name, w.pool, str(w.busy), str(w.slots), w.sdk) for w in self._sessions[:200]],
+            [
+                (w.name, w.pool, str(w.busy), str(w.slots), w.sdk, worker_state(w))
+                for w in self._sessions[:200]
+            ],
         )
         self._fill("failures", [(str(t.id), t.kind, t.pool, t.message) for t in failures])
 
