@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Locator, Route, expect
 
-from cronoq import TaskFilter, TaskStatus
+from cronoq import RetryPolicy, TaskFilter, TaskSpec, TaskStatus
+from cronoq_server.api import tasks
+from cronoq_server.engine import views
 from tests.console.conftest import Visit
 from tests.console.incident import CONFIG, incident, working
 
@@ -84,7 +86,7 @@ async def the_gpu_pool_is_stuck(me: Operator) -> None:
     """The label that tasks want, beside the one that workers have."""
     item = me.main.get_by_role("listitem").filter(has_text="Pool gpu has no suitable worker")
     await me.click(item.get_by_role("link", name="Show the pool"))
-    await me.sees("pool", "label card=h100", "card=t4", "train")
+    await me.sees("pool", "label card=h100", "card=t4", "train", "restart or failover")
 
 
 async def the_schedule_did_not_run(me: Operator) -> None:
@@ -141,7 +143,7 @@ async def test_a_signal_wakes_a_task_and_its_log_goes_on(visit, axe: str) -> Non
         log = page.get_by_role("log", name="Log")
         await page.get_by_label("Payload (JSON").fill("{by")
         await page.get_by_role("button", name="Send signal approved").click()
-        await me.sees("journal", "step charge", "is not JSON", "<b>began</b>")
+        await me.sees("journal", "step charge", "is not JSON", "<b>began</b>", "Attempts left3,")
         assert not await tab.barriers(axe)
 
         await page.get_by_label("Payload (JSON").fill('{"by": 9007199254740993}')
@@ -198,4 +200,25 @@ async def test_search_and_delete_below_a_prefix_in_the_readers_zone(visit) -> No
         await page.get_by_role("button", name="Delete 1 task").click()
         await expect(page.get_by_role("status")).to_have_text("1 of 1 task deleted.")
         assert [task.key async for task in client.list()] == ["other"]
+    assert not tab.complaints
+
+
+async def test_a_rare_search_goes_on_by_itself_and_shows_progress(visit, monkeypatch) -> None:
+    """The task that it finds shows the options that it was given."""
+    monkeypatch.setattr(views, "LOOKED_AT_MAX", 10)
+    monkeypatch.setattr(tasks, "SEARCH_FOR_S", -1)
+    tab, held = await visit(), asyncio.Queue()
+    me = Operator(tab, "desktop")
+    async with working(tab.edge, asyncio.Event()) as client:
+        retry = RetryPolicy(max_attempts=7, max_backoff=9)
+        await client.submit(TaskSpec("needle", delay=3600, duration_hint=4, retry=retry))
+        await client.submit_batch([TaskSpec("hay")] * 35)
+        await tab.page.route("**/v1/tasks?*", lambda route: held.put_nowait(route))
+        await tab.go("tasks?text=needle", "Tasks")
+        for _ in range(3):
+            await (await held.get()).continue_()
+        await me.sees("searching", "0 found in about 20 tasks so far")
+        await (await held.get()).continue_()
+        await me.open_first_task()
+        await me.sees("options", "7 attempts", "longest backoff 9 s", "Not before", "run time4 s")
     assert not tab.complaints

@@ -63,6 +63,11 @@ function poolItems({ name, ready, retrying, paused, capacity, oldest_ready_s: ol
   ];
 }
 
+function workerItem(one) {
+  return html`<${Item} level="bad" label="worker" href=${to.worker(one.name, one.pool)} title=${`Worker ${one.name} does not respond`}>
+    It holds ${counted(one.busy, "slot")} of pool ${one.pool}, and its heartbeat is overdue. Its attempts fail when their leases expire.<//>`;
+}
+
 // A resource with a counter per value shows their sums and is no limit itself.
 export const isSum = (one, all) => one.per_value && !all.some((other) => other.per_value && one.name.startsWith(`${other.name}:`));
 
@@ -109,6 +114,7 @@ export function Attention({ who, values, pools, resources = [], pool }) {
   const [failures, failuresError] = useFailures(isAdmin && hours, pool);
   const [schedules, schedulesError] = usePoll("/v1/schedules", 10_000);
   const [servers, serversError] = usePoll(!pool && "/v1/servers", 15_000);
+  const [workers] = usePoll("/v1/workers", 5000);
   const [outboxes] = usePoll(!pool && isAdmin && !who.pools && "/v1/outboxes", 15_000);
   const scheduleItem = (one) => {
     const why = (!pool || one.pool === pool) && missed(one, Date.now() - hours * 3_600_000);
@@ -117,6 +123,7 @@ export function Attention({ who, values, pools, resources = [], pool }) {
   const sections = Object.entries({
     "failure group": failures?.groups.map((group) => html`<${Failure} key=${group.key} group=${group} since=${failures.since} pool=${pool}/>`),
     "pool problem": pools?.flatMap(poolItems),
+    worker: workers?.workers.filter((one) => one.unresponsive && (!pool || one.pool === pool)).map(workerItem),
     limit: resources.map(limitItem),
     schedule: schedules?.schedules.map(scheduleItem),
     "server problem": servers?.servers.flatMap(serverItems),
@@ -129,7 +136,7 @@ export function Attention({ who, values, pools, resources = [], pool }) {
     <div class="head"><h2>Needs attention</h2><${Choice} label="Last" value=${hours} options=${PERIODS} onChange=${choose}/></div>
     <${Trouble} error=${error}/>
     ${sections.map((one) => html`<${Items} key=${one.noun} ...${one}/>`)}
-    ${failures?.more && html`<p class="dim">Counted the newest ${counted(failures.total, "failure")}; there may be more.</p>`}
+    ${failures?.more && html`<p class="dim">${failures.total < FAILURES_MAX ? `Counting… ${counted(failures.total, "failure")} so far.` : `Counted the newest ${counted(failures.total, "failure")}; there may be more.`}</p>`}
     ${!error && sections.every((one) => !one.items.length) && (isKnown ? html`<p class="note good">Nothing needs attention.</p>` : html`<p class="dim">Checking…</p>`)}
     ${!isAdmin && html`<p class="dim">Your role cannot list tasks, so failures are not shown.</p>`}
   </section>`;

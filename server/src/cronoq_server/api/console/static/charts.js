@@ -1,8 +1,8 @@
 // The last hours as charts, from the samples that the server keeps.
 import { html, useEffect, useMemo, useRef, useState } from "./lib/preact.js";
-import { count, millis, rate, seconds, words } from "./format.js";
+import { count, millis, nanos, rate, seconds, words } from "./format.js";
 import { usePoll } from "./hooks.js";
-import { Choice, Trouble } from "./parts.js";
+import { Choice, Time, Trouble } from "./parts.js";
 
 const COLORS = ["#3d6fe0", "#d9822b", "#2a9d6f", "#b04fc4", "#c94f4f", "#5a8a9e", "#8a7a2b", "#6b6bd6"];
 const STATUS_COLORS = { succeeded: 2, failed: 4, dead_lettered: 3, cancelled: 5, skipped: 6, missed: 1, shed: 7 };
@@ -35,6 +35,8 @@ export function Charts({ pool }) {
   return html`
     <div class="head"><h2>History</h2><${Choice} label="Period" value=${span} options=${SPANS} onChange=${setSpan}/></div>
     <${Trouble} error=${error}/>
+    ${view && !(data.at.at(-1) - data.at[0] > 0.95 * span) && html`<p class="dim">
+      ${data.at.length ? html`Recorded since about <${Time} ns=${nanos(data.at[0] * 1000)}/>.` : "Nothing is recorded yet."} Charts and totals start again after a restart or failover.</p>`}
     <div class="grid">
       <${Chart} title="Attempts started" at=${data.at} series=${data.started} format=${rate}/>
       <${Chart} title="Tasks ended" at=${data.at} series=${data.ended} format=${rate}/>

@@ -60,3 +60,6 @@ export function pairs(map) {
 export function lacks(reasons = []) {
   return reasons.map((one) => one.replace(/^label /, "no worker has $&").replace(/^(?:signal |subtask |sleep |dependency |resource \S+$)/, "waits for $&")).join("; ");
 }
+
+// A task with steps has no fixed limit: each wait ends an attempt and renews the budget.
+export const attemptOf = (task, separator) => (task.journal ? `${task.attempt}` : `${task.attempt}${separator}${task.max_attempts}`);

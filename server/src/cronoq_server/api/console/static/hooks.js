@@ -36,8 +36,9 @@ export function useLoad(key, load, everyMs) {
     }
     again.current = run;
     run();
-    document.addEventListener("visibilitychange", run);
-    return () => { stop(); document.removeEventListener("visibilitychange", run); };
+    const refresh = () => { if (loaded) run(); }; // a long first load goes on in the background
+    document.addEventListener("visibilitychange", refresh);
+    return () => { stop(); document.removeEventListener("visibilitychange", refresh); };
   }, [key, everyMs]);
   const { value = null, error = null } = state.key === key ? state : {};
   return [value, error, useCallback(() => again.current(), [])];
@@ -47,16 +48,23 @@ export function usePoll(path, everyMs) {
   return useLoad(path, (signal) => call(path, { signal }), everyMs);
 }
 
+// Ids are consecutive, except for large jumps between leaders and between shards.
+function idsBetween(from, to) {
+  const step = from && to ? Math.abs(Number(BigInt(to) - BigInt(from))) : 0;
+  return step < 2 ** 32 ? step : 0;
+}
+
 // Up to `limit` tasks. Pages may be short or empty, so their cursors are followed until it is full.
 export function useTasks(filter, limit, everyMs) {
   return useLoad(filter && `tasks${query(filter)}`, async (signal, showPartial) => {
-    let found = { tasks: [], next_after: filter.after, unavailable_shards: [] };
+    let found = { tasks: [], next_after: filter.after, unavailable_shards: [], scanned: 0 };
     do {
       showPartial({ ...found, searching: true });
       const page = await call(`/v1/tasks${query({ ...filter, after: found.next_after, limit: limit - found.tasks.length })}`, { signal });
       found = {
         tasks: [...found.tasks, ...page.tasks],
         next_after: page.next_after,
+        scanned: found.scanned + idsBetween(found.next_after, page.next_after),
         unavailable_shards: [...new Set([...found.unavailable_shards, ...page.unavailable_shards])],
       };
     } while (found.next_after && found.tasks.length < limit);

@@ -1,6 +1,6 @@
 // The tables that several pages show. On a phone, each row becomes a block with labelled cells.
 import { html } from "./lib/preact.js";
-import { count, lacks, pairs, seconds } from "./format.js";
+import { attemptOf, count, lacks, pairs, seconds } from "./format.js";
 import { headline } from "./frames.js";
 import { Link, Named, PENDING, to } from "./links.js";
 import { Act, Meter, Status, Time } from "./parts.js";
@@ -37,14 +37,17 @@ function note(task) {
 
 export function TaskTable({ page, label = "Tasks" }) {
   const any = (field) => page?.tasks.some((task) => task[field]);
-  return html`<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty=${page?.searching ? "Searching…" : "No tasks."} columns=${[
+  const progress = page?.searching && html`<p class="dim" role="progressbar" aria-label="Search">Searching…
+    ${page.scanned > 0 && ` ${count(page.tasks.length)} found in about ${count(Number(page.scanned.toPrecision(2)))} tasks so far.`}</p>`;
+  if (progress && !page.tasks.length) return progress;
+  return html`${progress}<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty="No tasks." columns=${[
     ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id}>${task.id.length > 8 ? `…${task.id.slice(-7)}` : task.id}</a>`, "mono short bare"],
     ["Status", (task) => html`<${Status} of=${task.status}/>`, "bare"],
     ["Kind", (task) => html`<${Named} of="kind" name=${task.kind}/>`, "text bare"],
     ["Pool", (task) => html`<${Named} of="pool" name=${task.pool}/>`],
     any("tenant") && ["Tenant", (task) => html`<${Named} of="tenant" name=${task.tenant}/>`, "text"],
     (any("key") || any("tags")) && ["Key and tags", (task) => html`${task.key}<${Tags} tags=${task.tags} pool=${task.pool}/>`, "text bare"],
-    ["Attempt", (task) => `${task.attempt}/${task.max_attempts}`, "number hide-small"],
+    ["Attempt", (task) => attemptOf(task, "/"), "number hide-small"],
     ["Created", (task) => html`<${Time} ns=${task.created_unix_ns}/>`, "short"],
     any("finished_unix_ns") && ["Ended", (task) => html`<${Time} ns=${task.finished_unix_ns}/>`, "short"],
     ["Message", note, "text bare whole"],
@@ -90,6 +93,7 @@ const WORKERS_SHOWN = 500;
 export function WorkerTable({ workers }) {
   return html`<${Table} label="Workers" rows=${workers?.slice(0, WORKERS_SHOWN)} id=${(one) => `${one.pool}/${one.id}`} empty="No such worker is connected." columns=${[
     ["Name", (one) => html`<${Named} of="worker" name=${one.name} pool=${one.pool}/>`, "text bare"],
+    ["State", (one) => html`<span class=${`badge ${one.unresponsive ? "bad" : one.busy ? "good" : ""}`}>${one.unresponsive ? "unresponsive" : one.busy ? "working" : "idle"}</span>`, "bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
     ["Slots", (one) => html`<${Slots} busy=${one.busy} of=${one.slots}/>`],
     ["Labels", (one) => pairs(one.labels).join(", ") || null, "text"],

@@ -1,7 +1,7 @@
 // Everything about one task.
 import { html, useState } from "../lib/preact.js";
 import { Content, Copy, Traceback, textOf } from "../content.js";
-import { between, counted, lacks, nanos, pairs, seconds, words } from "../format.js";
+import { attemptOf, between, counted, lacks, nanos, pairs, seconds, words } from "../format.js";
 import { exceptions } from "../frames.js";
 import { usePoll, useTitle } from "../hooks.js";
 import { Journal } from "../journal.js";
@@ -71,9 +71,23 @@ function Failure({ task, signature, attempts }) {
   </section>`;
 }
 
+// What is 0 is left to the pool.
+function retryPolicy(retry) {
+  return [
+    retry.max_attempts && counted(retry.max_attempts, "attempt"),
+    retry.initial_backoff_s && `first backoff ${seconds(retry.initial_backoff_s)}`,
+    retry.multiplier && `multiplier ${retry.multiplier}`,
+    retry.max_backoff_s && `longest backoff ${seconds(retry.max_backoff_s)}`,
+    !retry.inherit_jitter && (retry.jitter ? "jitter" : "no jitter"),
+  ].filter(Boolean).join(", ");
+}
+
 function About({ task, spec }) {
   const named = (of, name = task[of]) => name && html`<${Named} of=${of} name=${name} pool=${task.pool}/>`;
   const time = (ns) => ns && html`<${Time} ns=${ns}/> <span class="dim"><${Time} ns=${ns} relative/></span>`;
+  const length = (value) => value !== undefined && seconds(value);
+  const moment = (ns, afterS) => time(ns) || (length(afterS) && `${seconds(afterS)} after submission`);
+  const start = moment(spec.start_unix_ns, spec.start_in_s);
   const { progress } = task;
   const facts = {
     Kind: named("kind"),
@@ -84,14 +98,23 @@ function About({ task, spec }) {
     "Subtask of": named("task", task.starter),
     Key: task.key,
     Priority: task.priority,
-    Attempt: `${task.attempt} of ${task.max_attempts}`,
+    Attempt: attemptOf(task, " of "),
+    "Attempts left": task.journal && !ENDED.includes(task.status) && `${task.max_attempts - task.attempt}, renewed by each wait`,
     Created: time(task.created_unix_ns),
     Started: time(task.started_unix_ns),
     Ended: time(task.finished_unix_ns),
     Tags: pairs(task.tags).length && html`<${Tags} tags=${task.tags}/>`,
     Labels: pairs(task.labels).join(", "),
     Resources: pairs(spec.resources).length && Object.entries(spec.resources).map(([name, amount]) => html`<div>${amount} of ${named("resource", name)}</div>`),
-    Timeout: spec.timeout_s !== undefined && seconds(spec.timeout_s),
+    Timeout: length(spec.timeout_s),
+    Retries: spec.retry && retryPolicy(spec.retry),
+    "Not before": moment(spec.not_before_unix_ns, spec.delay_s),
+    "Fixed start": start,
+    Tolerance: length(spec.tolerance_s),
+    "If late": (start || spec.on_miss !== "run_late") && words(spec.on_miss ?? "run_late"),
+    Deadline: moment(spec.deadline_unix_ns, spec.deadline_in_s),
+    "Must start by": moment(null, spec.expires_in_s),
+    "Expected run time": length(spec.duration_hint_s),
     Trace: spec.trace_context?.traceparent?.split("-")[1],
     Progress: progress && `${progress.fraction === undefined ? "" : `${Math.round(progress.fraction * 100)} % `}${textOf(progress, "data")}`,
   };

@@ -51,8 +51,7 @@ export function Tasks({ who, values }) {
       <${TaskTable} page=${page}/>
       <div class="pager">
         ${after && html`<a href=${to.tasks(given)}>Newest</a>`}
-        ${page?.searching ? page.tasks.length > 0 && html`<span class="dim">Searching on…</span>`
-          : page?.next_after && html`<a href=${to.tasks({ ...given, after: page.next_after })}>Older</a>`}
+        ${!page?.searching && page?.next_after && html`<a href=${to.tasks({ ...given, after: page.next_after })}>Older</a>`}
       </div>
     </section>`}`;
 }
