@@ -80,7 +80,7 @@ func (c *Client) writeSchedule(spec *ScheduleSpec) (*pb.RecurringRequest, error)
 	}, nil
 }
 
-// RemoveSchedule removes a schedule; its tasks stay. True if it was there.
+// RemoveSchedule removes a schedule; its tasks stay. True if it existed.
 func (c *Client) RemoveSchedule(ctx context.Context, target ScheduleRef) (bool, error) {
 	request := &pb.RemoveRecurringRequest{Name: target.Name, Pool: optional(target.Pool)}
 	answer, err := call(ctx, c.caller, "remove schedule", c.caller.admin.RemoveRecurring, request, true)
@@ -116,12 +116,12 @@ func (c *Client) Schedule(ctx context.Context, target ScheduleRef) (ScheduleDeta
 	}, nil
 }
 
-// PauseSchedule lets a schedule rest; pausing twice is pausing once.
+// PauseSchedule pauses a schedule; it is idempotent.
 func (c *Client) PauseSchedule(ctx context.Context, target ScheduleRef) error {
 	return c.setPaused(ctx, target, true)
 }
 
-// ResumeSchedule lets a schedule go on.
+// ResumeSchedule resumes a paused schedule.
 func (c *Client) ResumeSchedule(ctx context.Context, target ScheduleRef) error {
 	return c.setPaused(ctx, target, false)
 }
@@ -134,7 +134,8 @@ func (c *Client) setPaused(ctx context.Context, target ScheduleRef, paused bool)
 	return err
 }
 
-// TriggerSchedule makes an occurrence now and returns its task's id; never repeated by itself.
+// TriggerSchedule makes an occurrence now and returns its task's id. Not retried if its outcome is
+// unknown.
 func (c *Client) TriggerSchedule(ctx context.Context, target ScheduleRef) (uint64, error) {
 	request := &pb.TriggerRecurringRequest{Name: target.Name, Pool: optional(target.Pool)}
 	answer, err := call(ctx, c.caller, "trigger schedule", c.caller.admin.TriggerRecurring, request, false)
@@ -142,7 +143,7 @@ func (c *Client) TriggerSchedule(ctx context.Context, target ScheduleRef) (uint6
 }
 
 // BackfillSchedule makes the occurrences of a past range that have no task, or with dryRun only
-// counts them; never repeated by itself.
+// counts them. Not retried if its outcome is unknown.
 func (c *Client) BackfillSchedule(
 	ctx context.Context, target ScheduleRef, start, end time.Time, dryRun bool,
 ) (Backfill, error) {
@@ -210,7 +211,7 @@ func (c *Client) Pools(ctx context.Context) (Gathered[PoolSnapshot], error) {
 	return Gathered[PoolSnapshot]{each(answer.GetPools(), readPool), answer.GetUnavailableShards()}, nil
 }
 
-// PausePool starts no more attempts in a pool; running ones go on.
+// PausePool starts no more attempts in a pool; running ones continue.
 func (c *Client) PausePool(ctx context.Context, pool string) error {
 	request := &pb.PausePoolRequest{Pool: pool}
 	_, err := call(ctx, c.caller, "pause pool", c.caller.admin.PausePool, request, true)

@@ -13,7 +13,7 @@ import (
 type Progress struct {
 	// Data is the handler's own, at most 1 KiB.
 	Data []byte
-	// Fraction is the done part, 0 to 1; nil if unknown.
+	// Fraction is the completed share, 0 to 1; nil if unknown.
 	Fraction *float64
 }
 
@@ -73,7 +73,7 @@ type AttemptRecord struct {
 	Message   string
 }
 
-// ParentRecord is one dependency of a task and where it stands.
+// ParentRecord is one dependency of a task and its status.
 type ParentRecord struct {
 	Target TaskRef
 	Cond   EdgeCond
@@ -178,7 +178,7 @@ type BulkOutcome struct {
 	Matched uint64
 	// Changed counts those that were changed.
 	Changed uint64
-	// NextAfter is passed as After to go on; 0 when there is no more.
+	// NextAfter is passed as After to continue; 0 when there is no more.
 	NextAfter uint64
 	// UnavailableShards names shards that did not answer.
 	UnavailableShards []string
@@ -221,7 +221,7 @@ type PoolSnapshot struct {
 	WaitP50            time.Duration
 	WaitP90            time.Duration
 	WaitP99            time.Duration
-	// Cost counts slot seconds provided.
+	// Cost counts slot seconds used by attempts.
 	Cost             float64
 	WorkersConnected uint64
 	Groups           []WorkerGroup
@@ -332,6 +332,6 @@ type ScheduleDetail struct {
 type Backfill struct {
 	// Created counts tasks made (or that would be made).
 	Created uint64
-	// NextAt is where to go on if the bound was reached; else zero.
+	// NextAt is where to continue if the bound was reached; else zero.
 	NextAt time.Time
 }

@@ -1,4 +1,4 @@
-//! Decides how the SDK's values stand on the wire, in both directions.
+//! Converts between the SDK's values and protobuf messages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,4 @@
-//! Decides what a caller is told: tasks, results, events, pools, schedules, as plain values.
+//! Result types: tasks, results, events, pools, schedules, as plain values.
 //!
 //! `None` means not there (yet). Ids are 64 bits.
 
@@ -12,12 +12,12 @@ use crate::spec::{
     TaskStatus, wire_enum,
 };
 
-/// What a running handler said last.
+/// The latest progress that a handler reported.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Progress {
-    /// Bytes of the handler's own, at most 1 KiB.
+    /// Arbitrary bytes, at most 1 KiB.
     pub data: Vec<u8>,
-    /// Done part, 0 to 1.
+    /// Fraction completed, 0 to 1.
     pub fraction: Option<f64>,
 }
 
@@ -109,7 +109,7 @@ pub struct AttemptRecord {
     pub message: String,
 }
 
-/// One dependency of a task and where it stands.
+/// One dependency of a task and its status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ParentRecord {
@@ -251,7 +251,7 @@ pub struct BulkOutcome {
     pub matched: u64,
     /// Tasks that were changed.
     pub changed: u64,
-    /// Pass it as `after` to go on; 0 when there is no more.
+    /// Pass it as `after` to continue; 0 when there is no more.
     pub next_after: u64,
     /// Shards that did not answer.
     pub unavailable_shards: Vec<String>,
@@ -472,13 +472,13 @@ pub struct ScheduleInfo {
     pub pool: String,
     /// Kind of its tasks.
     pub kind: String,
-    /// What happens while the occurrence before is alive.
+    /// What happens if the previous occurrence has not ended.
     pub overlap: Overlap,
     /// When it is due next.
     pub next_at: Option<SystemTime>,
     /// The task of its last occurrence.
     pub last_task_id: Option<u64>,
-    /// Whether it rests.
+    /// Whether it is paused.
     pub paused: bool,
     /// Local times that do not exist.
     pub gap: Gap,
@@ -512,6 +512,6 @@ pub struct ScheduleDetail {
 pub struct BackfillOutcome {
     /// Tasks made (or that would be made).
     pub created: u64,
-    /// Where to go on if the bound was reached.
+    /// Where to continue if the bound was reached.
     pub next_at: Option<SystemTime>,
 }

@@ -1,5 +1,5 @@
 /**
- * Decides what those are told who run the queue: pools, workers, schedules, resources.
+ * Result types of the operator calls: pools, workers, schedules, resources.
  *
  * Plain values like those of `views`. Durations are milliseconds, instants dates; counters are
  * numbers, since none of them grows beyond what a number holds exactly.
@@ -47,7 +47,7 @@ export interface PoolSnapshot {
   readonly waitP50Ms: number;
   readonly waitP90Ms: number;
   readonly waitP99Ms: number;
-  /** Slot seconds provided. */
+  /** Slot seconds used by attempts. */
   readonly cost: number;
   readonly workersConnected: number;
   readonly groups: readonly WorkerGroup[];
@@ -156,6 +156,6 @@ export interface ScheduleDetail {
 export interface Backfill {
   /** Tasks made (or that would be made). */
   readonly created: number;
-  /** Where to go on if the bound was reached. */
+  /** Where to continue if the bound was reached. */
   readonly nextAt: Date | undefined;
 }

@@ -1,4 +1,4 @@
-"""Decides how the calls of those who run the queue are made: the `Admin` service."""
+"""The client's calls for operators: the `Admin` service."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 class AdminCalls:
-    """The part of a client that operators use. A pool tells apart schedules of one name."""
+    """The operator calls of a client. `pool` disambiguates schedules with the same name."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -69,7 +69,7 @@ class AdminCalls:
         return asyncio.get_running_loop().time() + length
 
     async def snapshot(self, *, call_deadline: Seconds | None = None) -> Snapshot:
-        """Returns pools, totals and resources at one moment."""
+        """Returns pools, totals and resources at a point in time."""
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(
             SNAPSHOT, task_pb2.Empty(), idempotent=True, ends_at=ends_at
@@ -114,8 +114,8 @@ class AdminCalls:
         """Creates a schedule, or replaces the one of its name.
 
         Raises:
-            CronInvalidError: The expression cannot be read.
-            CronNeverFiresError: It names no instant that ever comes.
+            CronInvalidError: The expression is malformed.
+            CronNeverFiresError: It has no occurrences.
             ZoneUnknownError: The time zone is not known.
         """
         request = self._schedule_request(spec)
@@ -136,7 +136,7 @@ class AdminCalls:
     async def remove_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> bool:
-        """Removes a schedule; its tasks stay. True if it was there."""
+        """Removes a schedule and keeps its tasks. True if it existed."""
         request = admin_pb2.RemoveRecurringRequest(name=name, pool=pool)
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(
@@ -173,13 +173,13 @@ class AdminCalls:
     async def pause_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> None:
-        """Lets a schedule rest; pausing twice is pausing once."""
+        """Pauses a schedule; idempotent."""
         await self._set_paused(name, pool, True, call_deadline)
 
     async def resume_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> None:
-        """Lets a schedule go on."""
+        """Resumes a paused schedule."""
         await self._set_paused(name, pool, False, call_deadline)
 
     async def _set_paused(
@@ -192,7 +192,10 @@ class AdminCalls:
     async def trigger_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> int:
-        """Makes an occurrence now and returns its task's id; never repeated by itself."""
+        """Creates an occurrence now and returns its task's id.
+
+        Not retried if its outcome is unknown.
+        """
         request = admin_pb2.TriggerRecurringRequest(name=name, pool=pool)
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(
@@ -210,7 +213,10 @@ class AdminCalls:
         dry_run: bool = False,
         call_deadline: Seconds | None = None,
     ) -> Backfill:
-        """Makes the occurrences of a past range that have no task; never repeated by itself."""
+        """Creates the missing occurrences of a past range.
+
+        Not retried if its outcome is unknown.
+        """
         request = admin_pb2.BackfillRecurringRequest(
             name=name,
             from_unix_ns=unix_ns(start),
@@ -234,13 +240,13 @@ class AdminCalls:
         pool: str | None = None,
         call_deadline: Seconds | None = None,
     ) -> Sequence[datetime]:
-        """Returns the next instants of a schedule, by name or as it might be put.
+        """Returns the next occurrences of a stored or proposed schedule.
 
         Args:
-            schedule: Name of one that is there, or a spec.
+            schedule: Name of a stored schedule, or a spec.
             count: How many, at most 100.
-            pool: Tells apart schedules of one name.
-            call_deadline: Time for this call, seconds.
+            pool: Disambiguates schedules with the same name.
+            call_deadline: Deadline for this call, seconds.
         """
         request = admin_pb2.PreviewRecurringRequest(count=count, pool=pool)
         if isinstance(schedule, str):
@@ -254,7 +260,7 @@ class AdminCalls:
         return [instant_of(at) for at in answer.at_unix_ns]
 
     async def pools(self, *, call_deadline: Seconds | None = None) -> Gathered[PoolSnapshot]:
-        """Returns the pools at one moment."""
+        """Returns the pools at a point in time."""
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(
             LIST_POOLS, task_pb2.Empty(), idempotent=True, ends_at=ends_at
@@ -262,7 +268,7 @@ class AdminCalls:
         return Gathered(map(_read_pool, answer.pools), answer.unavailable_shards)
 
     async def pause_pool(self, pool: str, *, call_deadline: Seconds | None = None) -> None:
-        """Starts no more attempts in a pool; running ones go on."""
+        """Stops a pool from starting attempts; running ones continue."""
         request = admin_pb2.PausePoolRequest(pool=pool)
         ends_at = self._ends_at(call_deadline)
         await self._caller.call(PAUSE_POOL, request, idempotent=True, ends_at=ends_at)
@@ -274,7 +280,7 @@ class AdminCalls:
         await self._caller.call(RESUME_POOL, request, idempotent=True, ends_at=ends_at)
 
     async def resources(self, *, call_deadline: Seconds | None = None) -> Gathered[ResourceInfo]:
-        """Returns the resources at one moment."""
+        """Returns the resources at a point in time."""
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(
             LIST_RESOURCES, task_pb2.Empty(), idempotent=True, ends_at=ends_at
@@ -300,7 +306,7 @@ class AdminCalls:
             rate: Of a token bucket, per second.
             burst: Of a token bucket.
             restore: Go back to the configured size instead.
-            call_deadline: Time for this call, seconds.
+            call_deadline: Deadline for this call, seconds.
         """
         request = admin_pb2.SetResourceRequest(
             name=name, permits=permits, rate=rate, burst=burst, restore=restore
@@ -319,7 +325,7 @@ class AdminCalls:
     async def retry_outbox(
         self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
     ) -> int:
-        """Puts back an outbox's refused rows with these keys (None = all); returns how many."""
+        """Requeues an outbox's refused rows with these keys (None = all); returns how many."""
         request, ends_at = _refused_rows(name, keys), self._ends_at(call_deadline)
         answer = await self._caller.call(RETRY_OUTBOX, request, idempotent=False, ends_at=ends_at)
         return answer.changed

@@ -1,4 +1,4 @@
-"""Decides how listings and bulk calls go from page to page."""
+"""Pagination of listings and bulk calls."""
 
 from __future__ import annotations
 

@@ -439,7 +439,7 @@ class Client:
         )
 
     def snapshot(self, *, call_deadline: Seconds | None = None) -> Snapshot:
-        """Returns pools, totals and resources at one moment."""
+        """Returns pools, totals and resources at a point in time."""
         return self._thread.run(self._client.snapshot(call_deadline=call_deadline))
 
     def workers(self, *, call_deadline: Seconds | None = None) -> Gathered[WorkerInfo]:
@@ -450,8 +450,8 @@ class Client:
         """Creates a schedule, or replaces the one of its name.
 
         Raises:
-            CronInvalidError: The expression cannot be read.
-            CronNeverFiresError: It names no instant that ever comes.
+            CronInvalidError: The expression is malformed.
+            CronNeverFiresError: It has no occurrences.
             ZoneUnknownError: The time zone is not known.
         """
         return self._thread.run(self._client.put_schedule(spec, call_deadline=call_deadline))
@@ -459,7 +459,7 @@ class Client:
     def remove_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> bool:
-        """Removes a schedule; its tasks stay. True if it was there."""
+        """Removes a schedule and keeps its tasks. True if it existed."""
         return self._thread.run(
             self._client.remove_schedule(name, pool=pool, call_deadline=call_deadline)
         )
@@ -481,7 +481,7 @@ class Client:
     def pause_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> None:
-        """Lets a schedule rest; pausing twice is pausing once."""
+        """Pauses a schedule; idempotent."""
         return self._thread.run(
             self._client.pause_schedule(name, pool=pool, call_deadline=call_deadline)
         )
@@ -489,7 +489,7 @@ class Client:
     def resume_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> None:
-        """Lets a schedule go on."""
+        """Resumes a paused schedule."""
         return self._thread.run(
             self._client.resume_schedule(name, pool=pool, call_deadline=call_deadline)
         )
@@ -497,7 +497,10 @@ class Client:
     def trigger_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> int:
-        """Makes an occurrence now and returns its task's id; never repeated by itself."""
+        """Creates an occurrence now and returns its task's id.
+
+        Not retried if its outcome is unknown.
+        """
         return self._thread.run(
             self._client.trigger_schedule(name, pool=pool, call_deadline=call_deadline)
         )
@@ -512,7 +515,10 @@ class Client:
         dry_run: bool = False,
         call_deadline: Seconds | None = None,
     ) -> Backfill:
-        """Makes the occurrences of a past range that have no task; never repeated by itself."""
+        """Creates the missing occurrences of a past range.
+
+        Not retried if its outcome is unknown.
+        """
         return self._thread.run(
             self._client.backfill_schedule(
                 name, start, end, pool=pool, dry_run=dry_run, call_deadline=call_deadline
@@ -527,13 +533,13 @@ class Client:
         pool: str | None = None,
         call_deadline: Seconds | None = None,
     ) -> Sequence[datetime]:
-        """Returns the next instants of a schedule, by name or as it might be put.
+        """Returns the next occurrences of a stored or proposed schedule.
 
         Args:
-            schedule: Name of one that is there, or a spec.
+            schedule: Name of a stored schedule, or a spec.
             count: How many, at most 100.
-            pool: Tells apart schedules of one name.
-            call_deadline: Time for this call, seconds.
+            pool: Disambiguates schedules with the same name.
+            call_deadline: Deadline for this call, seconds.
         """
         return self._thread.run(
             self._client.preview_schedule(
@@ -542,11 +548,11 @@ class Client:
         )
 
     def pools(self, *, call_deadline: Seconds | None = None) -> Gathered[PoolSnapshot]:
-        """Returns the pools at one moment."""
+        """Returns the pools at a point in time."""
         return self._thread.run(self._client.pools(call_deadline=call_deadline))
 
     def pause_pool(self, pool: str, *, call_deadline: Seconds | None = None) -> None:
-        """Starts no more attempts in a pool; running ones go on."""
+        """Stops a pool from starting attempts; running ones continue."""
         return self._thread.run(self._client.pause_pool(pool, call_deadline=call_deadline))
 
     def resume_pool(self, pool: str, *, call_deadline: Seconds | None = None) -> None:
@@ -554,7 +560,7 @@ class Client:
         return self._thread.run(self._client.resume_pool(pool, call_deadline=call_deadline))
 
     def resources(self, *, call_deadline: Seconds | None = None) -> Gathered[ResourceInfo]:
-        """Returns the resources at one moment."""
+        """Returns the resources at a point in time."""
         return self._thread.run(self._client.resources(call_deadline=call_deadline))
 
     def set_resource(
@@ -575,7 +581,7 @@ class Client:
             rate: Of a token bucket, per second.
             burst: Of a token bucket.
             restore: Go back to the configured size instead.
-            call_deadline: Time for this call, seconds.
+            call_deadline: Deadline for this call, seconds.
         """
         return self._thread.run(
             self._client.set_resource(
@@ -595,7 +601,7 @@ class Client:
     def retry_outbox(
         self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
     ) -> int:
-        """Puts back an outbox's refused rows with these keys (None = all); returns how many."""
+        """Requeues an outbox's refused rows with these keys (None = all); returns how many."""
         return self._thread.run(self._client.retry_outbox(name, keys, call_deadline=call_deadline))
 
     def drop_outbox(

@@ -1,4 +1,4 @@
-"""Decides what those are told who run the queue: pools, workers, schedules, resources.
+"""Result types of the operator calls: pools, workers, schedules and resources.
 
 Plain values like those of `cronoq.views`. Durations are seconds, instants aware UTC datetimes.
 """
@@ -37,7 +37,7 @@ class WorkerGroup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PoolSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A pool at one moment.
+    """A pool at a point in time.
 
     Attributes:
         held: Slots kept free for fixed starts.
@@ -75,7 +75,7 @@ class PoolSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
-    """What has happened since the leader began."""
+    """Counters since the leader took over."""
 
     submitted: int
     dispatched: int
@@ -93,7 +93,7 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A resource at one moment.
+    """A resource at a point in time.
 
     Attributes:
         kind: `semaphore` or `token_bucket`.
@@ -114,7 +114,7 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything at one moment."""
+    """The state of all pools and resources at a point in time."""
 
     pools: Sequence[PoolSnapshot]
     live_tasks: int
@@ -184,7 +184,7 @@ class Backfill(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         created: Tasks made (or that would be made).
-        next_at: Where to go on if the bound was reached.
+        next_at: Where to continue if the limit was reached.
     """
 
     created: int

@@ -1,4 +1,4 @@
-"""Decides what the command line looks like as a whole, and what its exit code says."""
+"""The root command, and the mapping of errors to exit codes."""
 
 from __future__ import annotations
 
@@ -101,12 +101,12 @@ def everywhere(
     ] = None,
     token: Annotated[str | None, typer.Option(help="Bearer token [CRONOQ_TOKEN].")] = None,
     tls_ca: Annotated[str | None, typer.Option(help="Certificates to trust [CRONOQ_CA].")] = None,
-    tls_cert: Annotated[str | None, typer.Option(help="Own certificate [CRONOQ_CERT].")] = None,
+    tls_cert: Annotated[str | None, typer.Option(help="Client certificate [CRONOQ_CERT].")] = None,
     tls_key: Annotated[str | None, typer.Option(help="Its key [CRONOQ_KEY].")] = None,
     profile: Annotated[
-        str | None, typer.Option(help="Table of the configuration file [CRONOQ_PROFILE].")
+        str | None, typer.Option(help="Profile in the config file [CRONOQ_PROFILE].")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Answer in JSON, for programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     deadline: Annotated[float, typer.Option(help="Seconds that a call may take.")] = 10.0,
     _version_wanted: Annotated[
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version.")

@@ -1,4 +1,4 @@
-"""Decides which server a command talks to, and how it shows who is asking.
+"""Resolves a command's endpoint and credentials.
 
 The command line comes first, then the environment, then the profile, then the default. A profile is
 a table of the configuration file, chosen by `--profile` or `CRONOQ_PROFILE`:

@@ -78,12 +78,12 @@ def dev(
     worker: Annotated[str, typer.Argument(help="module:name of a Worker; name is `worker`.")],
     store: Annotated[str, typer.Option(help="memory or sqlite:PATH.")] = "sqlite:cronoq-dev.db",
     server: Annotated[bool, typer.Option(help="Start a server as well.")] = True,
-    reload: Annotated[bool, typer.Option(help="Start the worker again when code changes.")] = True,
+    reload: Annotated[bool, typer.Option(help="Restart the worker when code changes.")] = True,
 ) -> None:
     """Run a server and a worker from a module, for developing handlers.
 
     With an endpoint of your own the server listens there, and the worker finds it in
-    CRONOQ_ENDPOINT, as an `App` does; a `Worker` goes where its module says.
+    CRONOQ_ENDPOINT, as an `App` does; a `Worker` uses the endpoint that its module sets.
     """
     here = session(context)
     children = Children()

@@ -55,7 +55,7 @@ def failures(context: typer.Context, chosen: TaskFilter) -> None:
 def tenants(
     context: typer.Context,
     text: Annotated[str, typer.Argument(help="Part of a tenant's name.")] = "",
-    limit: Annotated[int, typer.Option(min=1, max=1000, help="Most rows.")] = 20,
+    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum rows.")] = 20,
 ) -> None:
     """Show which tenants cause the load, the busiest first."""
 

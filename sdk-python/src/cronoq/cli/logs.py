@@ -61,7 +61,7 @@ def logs(
     task: Annotated[str, typer.Argument(help="Id, or key:KEY, of the task.")],
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Until the task ends.")] = False,
     attempt: Annotated[int | None, typer.Option(min=1, help="Only this attempt.")] = None,
-    last: Annotated[int | None, typer.Option(min=1, help="Start with the last so many.")] = None,
+    last: Annotated[int | None, typer.Option(min=1, help="Start with the last N entries.")] = None,
     level: Annotated[str, typer.Option(help="At least debug, info, warning or error.")] = "debug",
     live: Annotated[bool, typer.Option("--live", help="Live output instead of the log.")] = False,
 ) -> None:

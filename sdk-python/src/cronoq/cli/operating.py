@@ -24,7 +24,7 @@ app.add_typer(resources, name="resources")
 
 Name = Annotated[str, typer.Argument(help="Its name.")]
 InPool = Annotated[
-    str | None, typer.Option("--pool", help="Tells apart schedules of one name in two shards.")
+    str | None, typer.Option("--pool", help="Needed if several shards have this name.")
 ]
 
 
@@ -71,18 +71,18 @@ def put_schedule(
     name: Name,
     cron: Annotated[str, typer.Argument(help="5 fields, 6 with seconds first, or @hourly.")],
     kind: Annotated[str, typer.Argument(help="Handler of each occurrence.")],
-    payload: Annotated[str | None, typer.Argument(help="JSON, or else a text.")] = None,
+    payload: Annotated[str | None, typer.Argument(help="JSON or plain text.")] = None,
     file: Annotated[Path | None, typer.Option(help="File with the payload.")] = None,
     encoding: Encoding = None,
     tz: Annotated[str, typer.Option(help="IANA time zone.")] = "UTC",
-    pool: Annotated[str, typer.Option()] = "",
+    pool: Annotated[str, typer.Option(help="Pool to run in.")] = "",
     overlap: Annotated[str, typer.Option(help="skip, allow, queue, queue_on_success.")] = "skip",
     gap: Annotated[str, typer.Option(help="Times the clock skips: run_after, skip.")] = "run_after",
     fold: Annotated[str, typer.Option(help="Times that come twice: first, last, both.")] = "first",
     catch_up: Annotated[str, typer.Option(help="Missed ones: latest, none, all.")] = "latest",
-    paused: Annotated[bool, typer.Option()] = False,
+    paused: Annotated[bool, typer.Option(help="Save it as paused.")] = False,
 ) -> None:
-    """Put a schedule, new or in place of the one of its name."""
+    """Create or replace a schedule."""
     here = session(context)
     value, content_type = payload_of(payload, file, encoding=encoding)
     template = TaskSpec(
@@ -118,7 +118,7 @@ def pause_schedule(context: typer.Context, name: Name, pool: InPool = None) -> N
 
 @schedules.command("resume")
 def resume_schedule(context: typer.Context, name: Name, pool: InPool = None) -> None:
-    """Let a schedule go on."""
+    """Resume a paused schedule."""
     here = session(context)
     here.run(lambda client: client.resume_schedule(name, pool=pool))
     here.output.value({"paused": False}) if here.output.as_json else here.output.say("resumed")
@@ -213,7 +213,7 @@ def pool_rows(found: Any) -> list[tuple[Any, ...]]:
 
 @pools.command("pause")
 def pause_pool(context: typer.Context, name: Name) -> None:
-    """Start no attempts of a pool any more."""
+    """Stop a pool from starting attempts."""
     here = session(context)
     here.run(lambda client: client.pause_pool(name))
     here.output.value({"paused": True}) if here.output.as_json else here.output.say("paused")
@@ -259,7 +259,7 @@ def set_resource(
     name: Name,
     permits: Annotated[int | None, typer.Option(min=0, help="Of a semaphore.")] = None,
     rate: Annotated[float | None, typer.Option(help="Tokens per second of a bucket.")] = None,
-    burst: Annotated[int | None, typer.Option(min=0, help="Most tokens of a bucket.")] = None,
+    burst: Annotated[int | None, typer.Option(min=0, help="Capacity of a token bucket.")] = None,
     restore: Annotated[bool, typer.Option(help="Go back to the default size.")] = False,
 ) -> None:
     """Resize a resource, or one value of it: `customer_calls:acme`."""
@@ -302,7 +302,7 @@ def workers(context: typer.Context) -> None:
 
 @app.command()
 def snapshot(context: typer.Context) -> None:
-    """Show counts and figures of all pools."""
+    """Show statistics of all pools."""
     here = session(context)
     view = here.run(lambda client: client.snapshot())
     if here.output.as_json:

@@ -42,7 +42,7 @@ def show(context: typer.Context) -> None:
 
 @outbox.command()
 def again(context: typer.Context, name: Name, keys: Keys = None, every: All = False) -> None:
-    """Put refused rows back, to be tried again."""
+    """Requeue refused rows."""
     chosen = _chosen(keys, every)
     _report(context, session(context).run(lambda c: c.retry_outbox(name, chosen)), "put back")
 

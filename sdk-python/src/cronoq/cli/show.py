@@ -1,4 +1,4 @@
-"""Decides how answers look: tables for people, JSON for programs."""
+"""Renders output as tables or JSON."""
 
 from __future__ import annotations
 

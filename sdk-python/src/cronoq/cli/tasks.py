@@ -49,7 +49,7 @@ GOOD = TaskStatus.SUCCEEDED
 
 TaskName = Annotated[str, typer.Argument(help="Id, or key:KEY, of the task.")]
 TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
 Pairs = Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE")]
 
 
@@ -58,24 +58,26 @@ def submit(
     context: typer.Context,
     kind: Annotated[str, typer.Argument(help="Handler of the task; '-' reads tasks as NDJSON.")],
     payload: Annotated[
-        str | None, typer.Argument(help="JSON, or else a text; '-' reads standard input.")
+        str | None, typer.Argument(help="JSON or plain text; '-' reads standard input.")
     ] = None,
     file: Annotated[
         Path | None, typer.Option(help="File with the payload, or with the NDJSON.")
     ] = None,
     encoding: Encoding = None,
     raw: Annotated[bool, typer.Option(help="Send the bytes as they are.")] = False,
-    pool: Annotated[str, typer.Option()] = "",
+    pool: Annotated[str, typer.Option(help="Pool to run in.")] = "",
     key: Annotated[str, typer.Option(help="Idempotency key.")] = "",
     priority: Annotated[str, typer.Option(help="critical, high, normal or low.")] = "normal",
     tag: Pairs = None,
     label: Pairs = None,
-    resource: Annotated[list[str] | None, typer.Option(metavar="NAME[=AMOUNT]")] = None,
+    resource: Annotated[
+        list[str] | None, typer.Option(metavar="NAME[=AMOUNT]", help="Resource that it needs.")
+    ] = None,
     after: Annotated[list[str] | None, typer.Option(help="Task that must succeed first.")] = None,
-    tenant: Annotated[str, typer.Option()] = "",
+    tenant: Annotated[str, typer.Option(help="Tenant that the task belongs to.")] = "",
     delay: Annotated[float | None, typer.Option(help="Seconds before it may run.")] = None,
     timeout: Annotated[float | None, typer.Option(help="Seconds for one attempt.")] = None,
-    attempts: Annotated[int | None, typer.Option(help="Attempts in all.")] = None,
+    attempts: Annotated[int | None, typer.Option(help="Total attempts.")] = None,
     wait: Annotated[bool, typer.Option(help="Wait for its end and show the output.")] = False,
 ) -> None:
     """Submit a task, or many: `cronoq submit - < tasks.ndjson`.
@@ -227,7 +229,7 @@ def wait(
     context: typer.Context,
     task: TaskName,
     timeout: Annotated[
-        float | None, typer.Option(help="Seconds to wait; for ever if not given.")
+        float | None, typer.Option(help="Seconds to wait; no limit by default.")
     ] = None,
 ) -> None:
     """Wait for a task's end; the exit code says whether it succeeded."""
@@ -273,7 +275,7 @@ def output(context: typer.Context, task: TaskName) -> None:
 def list_tasks(
     context: typer.Context,
     chosen: TaskFilter,
-    limit: Annotated[int, typer.Option(min=0, help="Most tasks; 0 = all.")] = 50,
+    limit: Annotated[int, typer.Option(min=0, help="Maximum tasks; 0 = all.")] = 50,
     oldest: Annotated[bool, typer.Option(help="Oldest first.")] = False,
 ) -> None:
     """List tasks, newest first."""
@@ -308,7 +310,7 @@ def cancel(
     task: TaskOrFilter = None,
     yes: Yes = False,
 ) -> None:
-    """Cancel a task, or all that a filter finds."""
+    """Cancel a task, or all that match a filter."""
     _change(session(context), BulkAction.CANCEL, task, chosen, yes=yes)
 
 
@@ -320,7 +322,7 @@ def retry(
     task: TaskOrFilter = None,
     yes: Yes = False,
 ) -> None:
-    """Put an ended task back, or all that a filter finds."""
+    """Requeue a finished task, or all that match a filter."""
     _change(session(context), BulkAction.RETRY, task, chosen, yes=yes)
 
 
@@ -385,12 +387,12 @@ def signal(
     task: TaskName,
     name: Annotated[str, typer.Argument(help="The name that the handler receives it by.")],
     payload: Annotated[
-        str | None, typer.Argument(help="JSON, or else a text; '-' reads standard input.")
+        str | None, typer.Argument(help="JSON or plain text; '-' reads standard input.")
     ] = None,
     file: Annotated[Path | None, typer.Option(help="File with the payload.")] = None,
     encoding: Encoding = None,
     raw: Annotated[bool, typer.Option(help="Send the bytes as they are.")] = False,
-    signal_id: Annotated[str, typer.Option("--id", help="Makes a repeat harmless.")] = "",
+    signal_id: Annotated[str, typer.Option("--id", help="Idempotency id.")] = "",
 ) -> None:
     """Send a signal to a task."""
     here, named = session(context), target(task)
@@ -409,7 +411,7 @@ def signal(
 def delete(
     context: typer.Context, chosen: TaskFilter, task: TaskOrFilter = None, yes: Yes = False
 ) -> None:
-    """Delete a task that has ended, or all ended ones that a filter finds."""
+    """Delete a task that has ended, or all ended ones that match a filter."""
     if task is None or chosen != task_filter():
         _change(session(context), BulkAction.DELETE, task, chosen, yes=yes)
         return
@@ -425,10 +427,12 @@ def watch(
     context: typer.Context,
     task: Annotated[list[str] | None, typer.Argument(help="Tasks; all if none is named.")] = None,
     pool: Pool = None,
-    every: Annotated[bool, typer.Option("--all", help="Every transition, not only ends.")] = False,
-    count: Annotated[int, typer.Option(help="Stop after so many events; 0 = never.")] = 0,
+    every: Annotated[
+        bool, typer.Option("--all", help="Every transition, not only terminal ones.")
+    ] = False,
+    count: Annotated[int, typer.Option(help="Stop after N events; 0 = never.")] = 0,
 ) -> None:
-    """Watch tasks change, until interrupted."""
+    """Watch status changes, until interrupted."""
     here = session(context)
     named = [target(one) for one in task or ()]
     ids = [one for one in named if isinstance(one, int)]

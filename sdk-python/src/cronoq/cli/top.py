@@ -1,4 +1,4 @@
-"""The command `top`: how the queue goes, live in a terminal."""
+"""The command `top`: a live dashboard in the terminal."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ from cronoq_server.engine.records import (
 )
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
-AVOID_AFTER_ABORT = SECOND
+EXCLUDE_AFTER_ABORT = SECOND
 """How long a retry is kept for other workers than the one that may be frozen."""
 
 LEADER_LOST = "the server that led this attempt was lost"
@@ -191,7 +191,7 @@ def fail_retryable(
         session: Who held it.
         attempt: What ended.
         outcome: How, for the history.
-        message: Why, for people.
+        message: Human-readable reason.
         retry_after: Wait asked for by the worker; replaces the backoff, up to 24 h.
     """
     end_attempt(unit, session, attempt)
@@ -240,7 +240,7 @@ def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
 
 
 def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
-    """The way out of a lease: slot, resources and clocks go back."""
+    """Ends a lease, and releases its slot, resources and timers."""
     state = unit.state
     task = attempt.task
     del session.leases[attempt.lease]
@@ -304,13 +304,13 @@ def end_from_outside(
 def _prefer_other_workers(unit: UnitOfWork, session: Session, task: Task) -> None:
     """Offers a retry to other workers first, if there are any: this one may be frozen."""
     if unit.state.pools[session.pool].granted > session.granted:
-        until = task.since + AVOID_AFTER_ABORT
+        until = task.since + EXCLUDE_AFTER_ABORT
         task.refused(session.number, until)
         unit.state.mono_timers.arm(until, TimerKind.FORGIVE, task)
 
 
 def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
-    """A sign of life: renews what it names, and finds out what never arrived."""
+    """Renews the leases that a heartbeat names, and detects those that never arrived."""
     session = unit.state.sessions.get(event.session)
     if session is None:
         return
@@ -349,7 +349,7 @@ def _find_lost(unit: UnitOfWork, session: Session, event: HeartbeatsRead) -> Non
 
 
 def expire(unit: UnitOfWork) -> None:
-    """Ends leases and attempts whose time is up, after everything that was heard in this step."""
+    """Ends expired leases and timed-out attempts; runs after the step's events."""
     state = unit.state
     for leases in state.lease_lists.values():
         while (node := leases.first_due(unit.lease_now)) is not None:

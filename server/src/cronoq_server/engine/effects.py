@@ -1,4 +1,4 @@
-"""What may be done once a step's mutations are durable.
+"""The engine's outputs: effects to perform once a step's mutations are durable.
 
 The driver hands effects on in step order. An effect never carries state that a crash
 could undo, because nothing leaves before its commit.
@@ -40,7 +40,7 @@ class Admitted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Done(msgspec.Struct, frozen=True, gc=False):
-    """Answer to a change: whether the thing is so now."""
+    """The answer to a change: whether the requested state now holds."""
 
     changed: bool
 
@@ -74,7 +74,7 @@ class QueuePosition(msgspec.Struct, frozen=True, gc=False):
 
 
 class ParentView(msgspec.Struct, frozen=True, gc=False):
-    """A dependency and how its parent stands; status 0 = no longer known."""
+    """A dependency and its parent's status; status 0 = no longer known."""
 
     target: TaskRef
     condition: int
@@ -117,7 +117,7 @@ class Bulked(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):
-    """How a schedule stands."""
+    """The current state of a schedule."""
 
     stored: StoredSchedule
 
@@ -378,7 +378,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
 
 
 class Results(msgspec.Struct, frozen=True, gc=False):
-    """Ends told to a waiting call.
+    """Task results for a waiting call.
 
     Attributes:
         call: The call that waits.
@@ -428,7 +428,7 @@ class Dispatch(msgspec.Struct, frozen=True, gc=False):
 
 
 class CancelAttempt(msgspec.Struct, frozen=True, gc=False):
-    """Handlers of one session that shall stop: (lease, reason)."""
+    """Handlers of one session that must stop: (lease, reason)."""
 
     session: int
     aborts: tuple[tuple[int, str], ...]
@@ -443,7 +443,7 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
 
 
 class Joined(msgspec.Struct, frozen=True, gc=False):
-    """A session stands: what its worker is told first."""
+    """A session was opened; its worker's first message."""
 
     session: int
     slots: int
@@ -495,13 +495,13 @@ class JournalNearlyFull(msgspec.Struct, frozen=True, gc=False):
 
 
 class Publish(msgspec.Struct, frozen=True, gc=False):
-    """Transitions of this step in order, for whoever watches."""
+    """This step's transitions in order, for watchers."""
 
     events: list[StatusEvent]
 
 
 class Watching(msgspec.Struct, frozen=True, gc=False):
-    """A watch stands.
+    """A watch was opened.
 
     Attributes:
         call: The call that opened it.

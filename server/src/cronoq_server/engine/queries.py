@@ -126,7 +126,7 @@ def cancel_task(unit: UnitOfWork, task: Task, message: str = "cancelled by a cli
 
 
 def wait(unit: UnitOfWork, event: Wait) -> None:
-    """Tells the ends of tasks: at once where they are past, later where not."""
+    """Reports each task's result: at once if it has ended, otherwise when it does."""
     state, call = unit.state, event.call
     live: dict[int, None] = {}
     ended: dict[int, Finished] = {}
@@ -170,7 +170,7 @@ def _result_of(ended: Finished) -> Result:
 
 
 def watch(unit: UnitOfWork, event: Watch) -> None:
-    """From now on transitions are published; named tasks that ended before are told at once."""
+    """From now on transitions are published; named tasks that ended before are reported at once."""
     state = unit.state
     state.watches += 1
     ended: list[StatusEvent] = []

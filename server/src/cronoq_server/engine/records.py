@@ -53,7 +53,7 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     While it is retrying, `since` is the end of its backoff. A further field costs 16 bytes a task.
 
     Attributes:
-        spec: What was asked for.
+        spec: The submitted spec.
         created_at: When it arrived.
         status: What it is doing.
         attempt: Number of the last attempt started; 0 = none.
@@ -64,21 +64,21 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
         expires_at: When it is missed if it has not started.
         started_at: When its last attempt started.
         retry_at: When its next attempt may start, while it is retrying.
-        message: Why it is as it is.
+        message: The reason for its status.
         lease: The lease it runs under; 0 = none.
         session: The session that holds the lease.
         same_attempt: Its next start goes on with the attempt number it has.
         nacks: How often this attempt was refused.
-        refusals: Sessions that are passed over since they refused it, the last one last, each with
-            the mono instant up to which it is.
+        refusals: Sessions excluded after a nack, most recent last, each with the monotonic instant
+            at which the exclusion ends.
         unmet: Edges that do not hold yet.
         awaiting: How many of them name a key that nobody has submitted yet.
         progress: The last progress a heartbeat brought.
         history: The last attempts that did not succeed.
         expected: Expected duration in nanoseconds, fixed when it becomes ready.
         schedule: The schedule whose occurrence it is; empty = none.
-        put_back: The id drawn when it was last put back; 0 = never.
-        booked: The stretch of wall time booked for its fixed start, if any.
+        put_back: The id allocated when it was last redriven; 0 = never.
+        booked: The interval of wall time booked for its fixed start, if any.
         held: Whether a slot is asked to be kept free for its fixed start.
     """
 
@@ -110,12 +110,12 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     held: bool = False
 
     def refused(self, session: int, until: Instant) -> None:
-        """Notes that a session refused it, and is to be passed over until a mono instant."""
+        """Excludes a session that refused it, until a monotonic instant."""
         others = [each for each in self.refusals if each[0] != session]
         self.refusals = (*others, (session, until))
 
     def avoids(self, mono: Instant) -> tuple[int, ...]:
-        """The sessions that are passed over at this mono instant, the last that refused last."""
+        """The sessions excluded at this monotonic instant, most recent last."""
         if self.refusals:
             self.refusals = tuple(each for each in self.refusals if each[1] > mono)
         return tuple(session for session, _ in self.refusals)
@@ -290,7 +290,7 @@ class Pool:
         counts: Tasks by status; of terminal ones, those that ended under this leadership.
         granted: Slots granted to connected sessions.
         mean: Learned mean run time over all kinds, nanoseconds; None = nothing learned.
-        quality: How well it has been doing.
+        quality: Its scheduling metrics.
         parked: Calls that wait for room, in order of arrival.
         means: Learned mean run time by kind, nanoseconds.
     """
@@ -358,7 +358,7 @@ class Schedule:
 
     @property
     def due_at(self) -> Instant | None:
-        """When it creates its next occurrence; None = not as things are."""
+        """When it creates its next occurrence; None = none is planned."""
         stored = self.stored
         return None if stored.paused or self.calendar is None else stored.next_at
 

@@ -1,4 +1,4 @@
-"""What tasks, sessions and pools look like from outside: read-only values, made on demand.
+"""Read-only views of tasks, sessions and pools, built on demand.
 
 Half of these functions look at live state, the other half at what a store gave back; both give
 the same values, so that no caller can tell where a task was found. Pages put both together.
@@ -129,7 +129,7 @@ def orphans(state: State) -> list[Orphan]:
 
 
 def parent_views(state: State, spec: TaskSpec) -> tuple[ParentView, ...]:
-    """How the parents that a spec names stand; status 0 = nobody knows (any more)."""
+    """The statuses of a spec's parents; 0 = unknown."""
     found = []
     for edge in spec.dependencies:
         found.append(ParentView(edge.target, edge.condition, _status_of(state, edge.target)))
@@ -257,7 +257,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
 
 
 def _totals(state: State, pools: Sequence[Pool], scope: Scope) -> TotalsView:
-    """What happened in the pools that the caller may see; what is counted over all alone is 0."""
+    """Totals of the pools that the caller may see; server-wide counters are 0 for a subset."""
 
     def ended(status: Status) -> int:
         return sum(pool.counts[status] for pool in pools)
@@ -360,10 +360,10 @@ def live_page(
 def scan(
     state: State, wanted: TaskFilter, after: int, limit: int, newest_first: bool
 ) -> tuple[list[Task], int]:
-    """Live tasks that a filter lets through, from a cursor on.
+    """Live tasks that match a filter, from a cursor on.
 
     Returns:
-        At most `limit` of them, and the cursor behind what was looked at; 0 = all was.
+        At most `limit` of them, and the cursor after what was looked at; 0 = all was.
     """
     found: list[Task] = []
     looked_at = last = 0
@@ -382,7 +382,7 @@ def scan(
 
 
 def _candidates(state: State, wanted: TaskFilter, after: int, newest_first: bool) -> Iterable[int]:
-    """Ids, from a cursor on and in the page's order, among which is all that a filter wants."""
+    """Candidate ids for a filter, from a cursor on, in the page's order."""
     pools = [name for name in state.pools if not wanted.pools or name in wanted.pools]
     live = [s for s in range(1, FIRST_TERMINAL) if not wanted.statuses or s in wanted.statuses]
     count = sum(state.pools[name].counts[status] for name in pools for status in live)

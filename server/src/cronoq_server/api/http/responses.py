@@ -1,6 +1,6 @@
-"""What the server says in JSON: the shapes of answers.
+"""Schemas of HTTP responses.
 
-A field that has nothing to say is absent. Fields that a reader builds on are always there.
+Optional fields are omitted when empty. Required fields are always present.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from cronoq_server.api.http.requests import TaskOptions
 
 Counted: TypeAlias = Annotated[int, Meta(ge=0)]
 Shards: TypeAlias = Annotated[
-    list[str], Meta(description="Shards that could not be asked. Empty: all were.")
+    list[str], Meta(description="Shards that could not be reached. Empty: all were.")
 ]
 
 
 class Answer(msgspec.Struct, omit_defaults=True, gc=False):
-    """Base of all shapes that the server sends."""
+    """Base class of response schemas."""
 
 
 class ErrorBody(Answer, kw_only=True):
     """Why a call was refused.
 
-    `code` is the status of the answer. `reason` is one of the words in the reference of errors;
-    a reader that does not know it goes by the code.
+    `code` is the HTTP status. `reason` is listed in the error reference; clients fall back to
+    `code` for reasons they do not know.
     """
 
     code: int
     reason: str
-    message: Annotated[str, Meta(description="For people; names the field and the limit.")]
+    message: Annotated[str, Meta(description="Human-readable; names the field and the limit.")]
     field: Annotated[str | None, Meta(description="The field that is wrong.")] = None
     details: Annotated[dict[str, str], Meta(description="Further facts.")]
 
@@ -56,7 +56,7 @@ class Error(Answer, kw_only=True):
 
 
 class Progress(Answer, kw_only=True):
-    """How far an attempt is, in the handler's own words."""
+    """Progress reported by a handler."""
 
     fraction: Annotated[float | None, Meta(description="0 to 1.")] = None
     data: Annotated[Raw | UnsetType, Meta(description="If its bytes are JSON.")] = UNSET
@@ -65,7 +65,7 @@ class Progress(Answer, kw_only=True):
 
 
 class Task(Answer, kw_only=True):
-    """What a task looks like."""
+    """The current state of a task."""
 
     id: Digits
     status: StatusName
@@ -86,7 +86,7 @@ class Task(Answer, kw_only=True):
     tags: dict[str, str] = {}
     labels: dict[str, str] = {}
     progress: Progress | None = None
-    waiting_for: Annotated[list[str], Meta(description="What it lacks, in words.")] = []
+    waiting_for: Annotated[list[str], Meta(description="Why it has not started.")] = []
     worker: Annotated[str | None, Meta(description="The worker that runs it.")] = None
     starter: Annotated[Digits | None, Meta(description="The task whose subtask it is.")] = None
     journal: Annotated[Counted, Meta(description="Rows in its journal.")] = 0
@@ -126,7 +126,7 @@ class Submitted(Answer, kw_only=True):
 
 
 class Outcome(Answer, kw_only=True):
-    """What became of one of many: an id, or an error."""
+    """The outcome for one task of a batch: an id or an error."""
 
     id: Digits | None = None
     duplicate: bool | None = None
@@ -134,7 +134,7 @@ class Outcome(Answer, kw_only=True):
 
 
 class SubmittedBatch(Answer, kw_only=True):
-    """What became of the members of a batch, in order."""
+    """The outcomes of a batch, in request order."""
 
     tasks: list[Outcome]
 
@@ -148,13 +148,13 @@ class Cancelled(Answer, kw_only=True):
 class Retried(Answer, kw_only=True):
     """Outcome of a redrive."""
 
-    retried: Annotated[bool, Meta(description="Whether the task was put back.")]
+    retried: Annotated[bool, Meta(description="Whether the task was requeued.")]
 
 
 class Deleted(Answer, kw_only=True):
     """Outcome of a deletion."""
 
-    deleted: Annotated[bool, Meta(description="Whether there was a task to forget.")]
+    deleted: Annotated[bool, Meta(description="Whether there was a task to delete.")]
 
 
 class Bulked(Answer, kw_only=True):
@@ -163,7 +163,7 @@ class Bulked(Answer, kw_only=True):
     matched: Counted
     changed: Counted
     next_after: Annotated[
-        Digits | None, Meta(description="Pass as `after` to go on. null: there is nothing left.")
+        Digits | None, Meta(description="Pass as `after` to continue. null: there is nothing left.")
     ]
     unavailable_shards: Shards
 
@@ -189,7 +189,7 @@ class Parent(Answer, kw_only=True):
 
 
 class Dep(Answer, kw_only=True):
-    """A dependency as it was asked for."""
+    """A dependency as submitted."""
 
     id: Digits | None = None
     key: str | None = None
@@ -208,7 +208,7 @@ class RetryPolicy(Answer, kw_only=True):
 
 
 class Spec(TaskOptions):
-    """What was asked for, as it was said. Its payload has one of three forms, by its type."""
+    """The spec as submitted. Its payload has one of three forms, by its type."""
 
     kind: str
     pool: str
@@ -297,7 +297,7 @@ class WaitLine(Answer, kw_only=True):
 
 
 class Schedule(Answer, kw_only=True):
-    """How a schedule stands."""
+    """The current state of a schedule."""
 
     name: str
     cron: str
@@ -320,7 +320,7 @@ class ScheduleDetail(Answer, kw_only=True):
 
     schedule: Schedule
     template: Spec
-    skipped: Annotated[Counted, Meta(description="Occurrences passed over.")]
+    skipped: Annotated[Counted, Meta(description="Occurrences skipped.")]
     chain_broken: bool
     unavailable_shards: Shards = []
 
@@ -349,7 +349,7 @@ class Backfilled(Answer, kw_only=True):
 
     created: Counted
     next_unix_ns: Annotated[
-        Digits | None, Meta(description="Where to go on. null: the range is done.")
+        Digits | None, Meta(description="Where to continue. null: the range is done.")
     ]
 
 
@@ -360,7 +360,7 @@ class Occurrences(Answer, kw_only=True):
 
 
 class Classes(Answer, kw_only=True):
-    """Pending tasks by class."""
+    """Pending tasks by priority."""
 
     critical: Counted
     high: Counted
@@ -377,7 +377,7 @@ class WorkerGroup(Answer, kw_only=True):
 
 
 class Pool(Answer, kw_only=True):
-    """Figures of one pool; counters run since the leader took over."""
+    """Statistics of one pool; counters run since the leader took over."""
 
     name: str
     paused: bool
@@ -403,7 +403,7 @@ class Pool(Answer, kw_only=True):
     oldest_ready_s: float
     ready: Counted
     retrying: Counted
-    waiting_for: Annotated[list[str], Meta(description="What its oldest ready task lacks.")]
+    waiting_for: Annotated[list[str], Meta(description="Why its oldest ready task waits.")]
 
 
 class Pools(Answer, kw_only=True):
@@ -454,7 +454,7 @@ class Resources(Answer, kw_only=True):
 
 
 class Snapshot(Answer, kw_only=True):
-    """Figures of the whole server or cluster."""
+    """Statistics of the whole server or cluster."""
 
     pools: list[Pool]
     live_tasks: Counted

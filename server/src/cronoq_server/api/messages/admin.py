@@ -1,4 +1,4 @@
-"""How pools, workers, resources and schedules look on the wire, and which schedules get in."""
+"""Wire conversion of pools, workers, resources and schedules, and validation of schedules."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ RATE_MAX = 1e9
 def read_schedule(
     message: admin_pb2.RecurringRequest, reader: SpecReader, key_max: int, field: str = ""
 ) -> tuple[ScheduleSpec, Calendar]:
-    """What a schedule is to be, and when it is due.
+    """Validates a schedule, and returns its spec and calendar.
 
     Args:
         message: The schedule as it is put.
@@ -52,7 +52,7 @@ def read_schedule(
         field: What messages put before the field's name, with a dot.
 
     Raises:
-        Refused: A field breaks its rule, or the expression or zone can't be read.
+        Refused: A field is invalid, or the expression or zone can't be read.
     """
     name = validators.name(message.name, f"{field}name")
     template = read_template(message, reader, key_max - OCCURRENCE_MARK, field)
@@ -75,7 +75,7 @@ def read_template(
     """What each occurrence asks for.
 
     Raises:
-        Refused: It has dependencies or a start, or a field breaks its rule.
+        Refused: It has dependencies or a start, or a field is invalid.
     """
     if not message.HasField("template"):
         raise validators.invalid(f"{field}template", "must be given")
@@ -107,7 +107,7 @@ def calendar_of(spec: ScheduleSpec) -> Calendar:
 
 
 def fill_schedule(target: admin_pb2.RecurringInfo, stored: StoredSchedule) -> None:
-    """Copies how a schedule stands."""
+    """Copies a schedule's current state."""
     spec = stored.spec
     target.name = spec.name
     target.cron = spec.cron
