@@ -320,13 +320,13 @@ pub struct PoolSnapshot {
     pub succeeded: u64,
     /// Tasks that failed since then.
     pub failed: u64,
-    /// Part of the starts that kept to the order of classes.
+    /// Share of recent starts that overtook no task with a higher score.
     pub priority_adherence: f64,
     /// Part of the fixed starts that were met.
     pub fixed_start_hit_rate: f64,
     /// Part of the slots in use.
     pub utilization: f64,
-    /// Part of the time that slots spent on work.
+    /// Busy slots divided by those that could be busy.
     pub schedule_efficiency: f64,
     /// Wait for a slot, median.
     pub wait_p50: Duration,
@@ -334,7 +334,7 @@ pub struct PoolSnapshot {
     pub wait_p90: Duration,
     /// Wait for a slot, 99th percentile.
     pub wait_p99: Duration,
-    /// The autoscaler's measure.
+    /// Slot seconds used by attempts.
     pub cost: f64,
     /// Workers that are connected.
     pub workers_connected: u64,

@@ -50,7 +50,10 @@ GOOD = TaskStatus.SUCCEEDED
 TaskName = Annotated[str, typer.Argument(help="Id, or key:KEY, of the task.")]
 TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
-Pairs = Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE")]
+Tags = Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help="Tag for filters.")]
+Labels = Annotated[
+    list[str] | None, typer.Option(metavar="NAME=VALUE", help="Label that its worker must have.")
+]
 
 
 @app.command()
@@ -68,8 +71,8 @@ def submit(
     pool: Annotated[str, typer.Option(help="Pool to run in.")] = "",
     key: Annotated[str, typer.Option(help="Idempotency key.")] = "",
     priority: Annotated[str, typer.Option(help="critical, high, normal or low.")] = "normal",
-    tag: Pairs = None,
-    label: Pairs = None,
+    tag: Tags = None,
+    label: Labels = None,
     resource: Annotated[
         list[str] | None, typer.Option(metavar="NAME[=AMOUNT]", help="Resource that it needs.")
     ] = None,

@@ -236,7 +236,7 @@ def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     if deadline is not None:
         latest = deadline - task.expected + unit.now.mono - unit.now.wall
     mono = unit.now.mono
-    unit.state.placement.push_back(task, mono, latest, task.expected, task.avoids(mono))
+    unit.state.placement.push_back(task, mono, latest, task.expected, task.excluded(mono))
 
 
 def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:

@@ -98,7 +98,7 @@ def line_up(unit: UnitOfWork) -> None:
         deadline = task.deadline_at
         latest = None if deadline is None else deadline - expected + to_mono
         if task.refusals:
-            placement.push_back(task, mono, latest, expected, task.avoids(mono))
+            placement.push_back(task, mono, latest, expected, task.excluded(mono))
         else:
             placement.push(task, mono, latest, expected)
     if run:
@@ -158,7 +158,7 @@ def wake(unit: UnitOfWork) -> bool:
             message = f"no task with key {missing!r} was submitted in time"
             finish(unit, owner, Cause.PARENT_IMPOSSIBLE, message)
         elif owner.status == Status.READY:
-            state.placement.forgive(owner, owner.avoids(now.mono))
+            state.placement.forgive(owner, owner.excluded(now.mono))
     return state.wall_timers.next() > now.wall
 
 

@@ -114,7 +114,7 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
         others = [each for each in self.refusals if each[0] != session]
         self.refusals = (*others, (session, until))
 
-    def avoids(self, mono: Instant) -> tuple[int, ...]:
+    def excluded(self, mono: Instant) -> tuple[int, ...]:
         """The sessions excluded at this monotonic instant, most recent last."""
         if self.refusals:
             self.refusals = tuple(each for each in self.refusals if each[1] > mono)
