@@ -262,6 +262,10 @@ class Driver:
         try:
             while not self._is_done():
                 await self._rest()
+                self._settle(self._read_clock())
+                # One turn of the loop: what was released goes out, and more calls join the step.
+                await asyncio.sleep(0)
+                self._wakeup.clear()
                 self._turn()
             ending = Ending.STOPPED
         except Fenced as error:
@@ -324,12 +328,10 @@ class Driver:
         return self._hopeless or not (waiting or self._writer.busy)
 
     async def _rest(self) -> None:
-        """Waits for something to do, and then one turn more, so that what comes with it joins."""
+        """Waits for something to do."""
         if not self._wakeup.is_set():
             self._arm()
             await self._wakeup.wait()
-        await asyncio.sleep(0)
-        self._wakeup.clear()
 
     def _arm(self) -> None:
         """Sees to it that the wakeup is set when the engine wants to be woken."""
@@ -351,13 +353,17 @@ class Driver:
         self._alarm = None
         self._wakeup.set()
 
-    def _turn(self) -> None:
+    def _settle(self, now: Now) -> None:
+        """Starts the next commit if the last one has ended, and releases what is durable."""
         if self._lost is not None:
             raise self._lost
-        now = self._read_clock()
         durable = self._take_durable()
         self._write_on(now)
         self._release(durable)
+
+    def _turn(self) -> None:
+        now = self._read_clock()
+        self._settle(now)
         self._judge_store(now)
         self._step(now)
         self._write_on(now)

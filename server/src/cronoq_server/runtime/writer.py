@@ -60,8 +60,7 @@ class Writer:
         assert self._work is None
         self.begun = now
         self._batch = batch
-        self._work = asyncio.get_running_loop().create_task(self._until_decided(batch))
-        self._work.add_done_callback(lambda _: self._wakeup.set())
+        self._work = asyncio.get_running_loop().create_task(self._decide(batch))
 
     def is_decided(self) -> bool:
         """Whether `take` may be called."""
@@ -97,6 +96,12 @@ class Writer:
             if not self._work.cancelled():
                 self._work.exception()
             self._work = self._batch = None
+
+    async def _decide(self, batch: Batch | None) -> None:
+        try:
+            await self._until_decided(batch)
+        finally:
+            self._wakeup.set()  # a done callback would come a turn of the loop later
 
     async def _until_decided(self, batch: Batch | None) -> None:
         backoff = BACKOFF_MIN

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from itertools import chain, takewhile
 from operator import itemgetter
 from typing import Any, assert_never
@@ -48,22 +49,30 @@ from cronoq_server.stores.journals import begun, journal_rows
 from cronoq_server.stores.sqlite.sql import IDS, IN_SPANS, groups, id_list, span_list, task_of
 from cronoq_server.stores.timebase import shift_change, shift_inserted, shift_schedule
 
-ROWS_MAX = 512
+ROWS_MAX = 1024
 """Rows written by one statement."""
 
-# Columns are named: a newer build may add some while this one leads.
+_RUN_MIN = 64
+"""So many like ends are worth a statement of their own, which binds what they share once."""
+
+# Columns are named: a newer build may add some while this one leads. OR FAIL spares SQLite a
+# statement journal; any error rolls the whole transaction back anyway.
 _INTO_TASKS = (
-    f"INSERT INTO cronoq_tasks ({', '.join(SPEC_COLUMNS)}, payload) "
+    f"INSERT OR FAIL INTO cronoq_tasks ({', '.join(SPEC_COLUMNS)}, payload) "
     "SELECT column1, column2, nullif(column3, 0), column4, column5, nullif(column6, 0), "
     "nullif(column7, 0), column8, nullif(column9, 0)"
 )
-_INTO_GROUPS = f"INSERT INTO cronoq_tasks ({', '.join(GROUP_COLUMNS)}) SELECT *"
+_INTO_GROUPS = f"INSERT OR FAIL INTO cronoq_tasks ({', '.join(GROUP_COLUMNS)}) SELECT *"
 _INTO_LIVE = "INSERT OR REPLACE INTO cronoq_live (id, change) SELECT *"
 _INTO_JOURNALS = "INSERT OR REPLACE INTO cronoq_journals (id, number, entry) SELECT *"
 _DROP_JOURNALS = f"DELETE FROM cronoq_journals WHERE id IN {IDS}"
 _INTO_ENDS = (
-    "INSERT INTO cronoq_ends (id, position, at, status, change, content_type, output) "
+    "INSERT OR FAIL INTO cronoq_ends (id, position, at, status, change, content_type, output) "
     "SELECT column1, column2, column3, column4, column5, nullif(column6, ''), nullif(column7, 0)"
+)
+_INTO_LIKE_ENDS = (
+    "INSERT OR FAIL INTO cronoq_ends (id, position, at, status, change, content_type, output) "
+    "SELECT column1, ?, ?, ?, ?, ?, column2"
 )
 
 
@@ -127,13 +136,13 @@ def _write_changes(
     ends = [change for change in changed.values() if change.status >= FIRST_TERMINAL]
     if waiting := sorted(new.difference(changed)):
         db.execute(
-            "INSERT INTO cronoq_live (id) SELECT value FROM json_each(?)",
+            "INSERT OR FAIL INTO cronoq_live (id) SELECT value FROM json_each(?)",
             (id_list(signed_list(waiting)),),
         )
     living.sort()
-    _bring_back(db, signed_list([i for i in living if i not in new]))
-    _take_leave(db, signed_list([end.task_id for end in ends if end.task_id not in new]))
-    _insert(db, _INTO_LIVE, [(signed(i), bytearray(encode_change(changed[i]))) for i in living])
+    _reopen(db, signed_list([i for i in living if i not in new]))
+    _drop_live(db, signed_list([end.task_id for end in ends if end.task_id not in new]))
+    _insert_blobs(db, _INTO_LIVE, living, [encode_change(changed[i]) for i in living])
     _write_ends(db, ends, outputs, position)
 
 
@@ -146,8 +155,15 @@ def _write_ends(
     rows: list[tuple[int, int, Instant, int, bytearray, str, bytearray | int]] = []
     for end, ids in like_changes(ends):
         at, status, blob = end.at, int(end.status), bytearray(encode_change(end))
-        for task_id in ids:
-            output = outputs.pop(task_id, None)
+        found = [outputs.pop(task_id, None) for task_id in ids]
+        if len(ids) >= _RUN_MIN:
+            stored = [output for output in found if output is not None]
+            types = {output.content_type for output in stored}
+            if len(stored) == len(ids) and len(types) == 1:
+                shared = (position, at, status, blob, types.pop() or None)
+                _insert_blobs(db, _INTO_LIKE_ENDS, ids, [each.output for each in stored], shared)
+                continue
+        for task_id, output in zip(ids, found, strict=True):
             if output is None:
                 rows.append((signed(task_id), position, at, status, blob, "", 0))
             else:
@@ -157,30 +173,34 @@ def _write_ends(
     _insert(db, _INTO_ENDS, rows)
 
 
-def _bring_back(db: sqlite3.Connection, moved: list[int]) -> None:
-    """Sees to it that none of these, which live, has an end: some may have been put back."""
+def _reopen(db: sqlite3.Connection, moved: list[int]) -> None:
+    """Removes the old end rows of live tasks that were redriven."""
     if not moved:
         return
-    ids = id_list(moved)
-    count = f"SELECT count(*) FROM cronoq_live WHERE id IN {IDS}"
-    missing = len(moved) - int(db.execute(count, (ids,)).fetchone()[0])
-    if missing and _drop_ends(db, ids) != missing:
+    missing = len(moved) - _by_ids(db, "SELECT count(*) FROM cronoq_live", moved).fetchone()[0]
+    if missing and _drop_ends(db, moved) != missing:
         raise _unknown(db, moved)
 
 
-def _take_leave(db: sqlite3.Connection, ended: list[int]) -> None:
-    """Takes these from among the live; one that was put back and ended anew has an end so far."""
+def _drop_live(db: sqlite3.Connection, ended: list[int]) -> None:
+    """Removes the live rows of ended tasks; one redriven in this batch has an end row instead."""
     if not ended:
         return
-    ids = id_list(ended)
-    live = db.execute(f"DELETE FROM cronoq_live WHERE id IN {IDS}", (ids,)).rowcount
-    missing = len(ended) - live
-    if missing and _drop_ends(db, ids) != missing:
+    missing = len(ended) - _by_ids(db, "DELETE FROM cronoq_live", ended).rowcount
+    if missing and _drop_ends(db, ended) != missing:
         raise _unknown(db, ended)
 
 
-def _drop_ends(db: sqlite3.Connection, ids: str) -> int:
-    return db.execute(f"DELETE FROM cronoq_ends WHERE id IN {IDS}", (ids,)).rowcount
+def _drop_ends(db: sqlite3.Connection, numbers: list[int]) -> int:
+    return _by_ids(db, "DELETE FROM cronoq_ends", numbers).rowcount
+
+
+def _by_ids(db: sqlite3.Connection, statement: str, numbers: list[int]) -> sqlite3.Cursor:
+    """Runs a statement on distinct (signed) ids; consecutive ones need no search each."""
+    low, high = min(numbers), max(numbers)
+    if high - low + 1 == len(numbers):
+        return db.execute(f"{statement} WHERE id BETWEEN ? AND ?", (low, high))
+    return db.execute(f"{statement} WHERE id IN {IDS}", (id_list(numbers),))
 
 
 def _stored(db: sqlite3.Connection, numbers: Iterable[int]) -> set[int]:
@@ -196,22 +216,43 @@ def _unknown(db: sqlite3.Connection, ids: list[int]) -> Rejected:
 
 
 def _insert(db: sqlite3.Connection, into: str, rows: Sequence[tuple[Any, ...]]) -> None:
-    """Inserts rows, so many by one statement.
+    if rows:
+        _insert_values(db, into, list(chain.from_iterable(rows)), len(rows[0]))
 
-    Statements come in few sizes, so that they stay prepared: what is missing to the next one is
-    filled with rows of empty texts, which are passed over.
+
+def _insert_blobs(
+    db: sqlite3.Connection,
+    into: str,
+    ids: list[int],
+    blobs: list[bytes],
+    shared: tuple[Any, ...] = (),
+) -> None:
+    """Inserts rows of an id and a blob."""
+    values: list[Any] = [None] * (2 * len(ids))
+    values[::2] = signed_list(ids)
+    values[1::2] = map(bytearray, blobs)
+    _insert_values(db, into, values, 2, shared)
+
+
+def _insert_values(
+    db: sqlite3.Connection, into: str, values: list[Any], width: int, shared: tuple[Any, ...] = ()
+) -> None:
+    """Inserts rows of `width` values each; `shared` are the parameters of `into` itself.
+
+    Statements come in few sizes, so that they stay prepared. Rows of empty texts pad a statement
+    to its size, and are skipped.
     """
-    for start in range(0, len(rows), ROWS_MAX):
-        part = rows[start : start + ROWS_MAX]
-        size = _size(len(part))
-        width = len(part[0])
-        row = f"({','.join('?' * width)})"
-        parameters = list(chain.from_iterable(part))
-        parameters += [""] * (width * (size - len(part)))
-        db.execute(
-            f"{into} FROM (VALUES {','.join([row] * size)}) WHERE column1 <> ''",
-            parameters,
-        )
+    for start in range(0, len(values), ROWS_MAX * width):
+        part = values[start : start + ROWS_MAX * width]
+        size = _size(len(part) // width)
+        part += [""] * (size * width - len(part))
+        db.execute(_statement(into, width, size), (*shared, *part))
+
+
+@lru_cache(maxsize=256)
+def _statement(into: str, width: int, size: int) -> str:
+    row = f"({','.join('?' * width)})"
+    return f"{into} FROM (VALUES {','.join([row] * size)}) WHERE column1 <> ''"
 
 
 def _size(count: int) -> int:

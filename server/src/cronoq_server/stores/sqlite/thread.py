@@ -14,9 +14,10 @@ import asyncio
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from typing import TypeVar
+from contextlib import contextmanager, suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Generic, TypeVar
 
 from cronoq_server.stores.base import Unavailable
 
@@ -25,63 +26,104 @@ T = TypeVar("T")
 Work = Callable[[sqlite3.Connection], T]
 
 
+class _Job(Generic[T]):
+    """One piece of work, and the future of its caller."""
+
+    __slots__ = ("future", "is_dropped", "work")
+
+    def __init__(self, work: Callable[[], T]) -> None:
+        self.work = work
+        self.future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self.is_dropped = False
+
+
 class DbThread:
-    """A thread and its connection."""
+    """A thread and its connection.
+
+    Not an executor: its three chained futures take two more turns of the loop per commit.
+    """
 
     def __init__(self, name: str, connect: Callable[[], sqlite3.Connection]) -> None:
-        """Creates the thread; the connection is opened by the first work."""
+        """The thread and its connection are started by the first work."""
         self._connect = connect
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix=name)
+        self._jobs: SimpleQueue[_Job[Any] | None] = SimpleQueue()
+        self._name = name
+        self._is_started = False
         self._lock = threading.Lock()
-        self._running: object | None = None
+        self._running: _Job[Any] | None = None
         self._db: sqlite3.Connection | None = None
         self._closed = False
 
     async def run(self, work: Work[T]) -> T:
-        """Runs an operation on the thread.
+        """Runs work on the thread.
 
         Raises:
             Unavailable: The database could not do it now, or the thread was closed.
         """
         if self._closed:
             raise Unavailable("this store was closed")
-        token = object()
-        future = self._executor.submit(self._do, work, token)
-        waited_for = asyncio.wrap_future(future)
+        job = self._submit(partial(self._do, work))
         try:
-            return await asyncio.shield(waited_for)
+            return await job.future
         except asyncio.CancelledError:
-            if not future.cancel():
-                self._interrupt(token)
-                await _ended(waited_for)
+            if self._interrupt(job):
+                job.future = job.future.get_loop().create_future()
+                await _ended(job.future)
             raise
 
     async def close(self) -> None:
-        """Ends the thread after what it is doing, and closes the connection."""
+        """Ends the thread after its queued work, and closes the connection."""
         if self._closed:
             return
         self._closed = True
-        await _ended(asyncio.wrap_future(self._executor.submit(self._disconnect)))
-        self._executor.shutdown(wait=False)
+        job = self._submit(self._disconnect)
+        self._jobs.put(None)
+        await _ended(job.future)
 
-    def _do(self, work: Work[T], token: object) -> T:
+    def _submit(self, work: Callable[[], T]) -> _Job[T]:
+        if not self._is_started:
+            threading.Thread(target=self._serve, name=self._name, daemon=True).start()
+            self._is_started = True
+        job = _Job(work)
+        self._jobs.put(job)
+        return job
+
+    def _serve(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            self._execute(job)
+            del job  # or an idle thread would hold on to its last batch
+
+    def _execute(self, job: _Job[Any]) -> None:
+        with self._lock:
+            if job.is_dropped:
+                return
+            self._running = job
+        result = failure = None
+        try:
+            result = job.work()
+        except BaseException as error:  # noqa: BLE001 - raised in the caller
+            failure = error
+        with self._lock:
+            self._running = None
+        with suppress(RuntimeError):  # the caller's loop is closed
+            job.future.get_loop().call_soon_threadsafe(_resolve, job, result, failure)
+
+    def _do(self, work: Work[T]) -> T:
         try:
             if self._db is None:
                 self._db = self._connect()
-            with self._lock:
-                self._running = token
             return work(self._db)
         except sqlite3.Error as error:
             self._tidy(error)
             raise Unavailable(f"SQLite: {error}") from error
-        finally:
-            with self._lock:
-                self._running = None
 
-    def _interrupt(self, token: object) -> None:
+    def _interrupt(self, job: _Job[Any]) -> bool:
+        """Drops a job; returns whether it is running, so that its end has to be awaited."""
         with self._lock:
-            if self._running is token and self._db is not None:
+            job.is_dropped = True
+            if self._running is job and self._db is not None:
                 self._db.interrupt()
+            return self._running is job
 
     def _tidy(self, error: sqlite3.Error) -> None:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the primary code
@@ -89,9 +131,19 @@ class DbThread:
             self._disconnect()
 
     def _disconnect(self) -> None:
-        if self._db is not None:
-            self._db.close()
-            self._db = None
+        with self._lock:
+            db, self._db = self._db, None
+        if db is not None:
+            db.close()
+
+
+def _resolve(job: _Job[Any], result: object, failure: BaseException | None) -> None:
+    if job.future.done():
+        return
+    if failure is None:
+        job.future.set_result(result)
+    else:
+        job.future.set_exception(failure)
 
 
 @contextmanager
