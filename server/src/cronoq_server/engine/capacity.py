@@ -206,14 +206,11 @@ def sample_pools(unit: UnitOfWork) -> None:
 
 def next_sample(state: State) -> int:
     """When a sample may change something (mono), or never."""
-    return min(
-        (
-            pool.autoscaler.due_at()
-            for pool in state.pools.values()
-            if not pool.autoscaler.is_quiet or pool.counts[Status.READY] or pool.bookings.total
-        ),
-        default=NEVER,
-    )
+    first = NEVER
+    for pool in state.pools.values():
+        if pool.counts[Status.READY] or pool.bookings.total or not pool.autoscaler.is_quiet:
+            first = min(first, pool.autoscaler.due_at())
+    return first
 
 
 def list_resources(unit: UnitOfWork, event: ListResources) -> None:

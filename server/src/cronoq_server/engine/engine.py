@@ -162,7 +162,8 @@ class Engine:
         self._keep_time(now)
         unit = UnitOfWork(state, now)
         unit.may_dispatch = readiness.wake(unit)
-        schedules.fire_due(unit)
+        if unit.due_schedules or state.due_schedules or state.late_schedules:
+            schedules.fire_due(unit)
         handlers = self._handlers
         for event in happened:
             handlers[type(event)](unit, event)
@@ -211,11 +212,14 @@ class Engine:
     def _finish(self, unit: UnitOfWork) -> Step:
         """Settles what the events left open, dispatches, and puts the step together."""
         state = self._state
-        workers.top_up(unit)
+        if unit.regrant:
+            workers.top_up(unit)
         while True:
-            admission.unpark(unit)
+            if state.parked:
+                admission.unpark(unit)
             suspension.settle_waits(unit)
-            readiness.settle_unblocked(unit)
+            if unit.unblocked:
+                readiness.settle_unblocked(unit)
             readiness.line_up(unit)
             attempts.dispatch(unit)
             # Dispatch makes room in the queue, and tasks admitted then may start at once.

@@ -65,6 +65,9 @@ class Histogram:
 
     def count_all(self, values: list[int]) -> None:
         """Adds values, of which neighbours are often equal."""
+        if len(values) == 1:
+            self.count(values[0])
+            return
         for value, equal in groupby(values):
             self.count(value, len(list(equal)))
 

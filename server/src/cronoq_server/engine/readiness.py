@@ -127,6 +127,8 @@ def wake(unit: UnitOfWork) -> bool:
         False if wall timers are left over. Nothing may start then: it might have expired.
     """
     now, state = unit.now, unit.state
+    if not (state.wall_timers.has_due(now.wall) or state.mono_timers.has_due(now.mono)):
+        return True
     for at, kind, task in islice(state.wall_timers.due(now.wall), STEP_TIMERS_MAX):
         if isinstance(task, str):
             unit.due_schedules.append(task)

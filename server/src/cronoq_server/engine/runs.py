@@ -7,7 +7,7 @@ dependencies, a journal, a schedule) is never part of one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -30,11 +30,15 @@ _RETRY_AFTER: Final = 16
 """Items handled singly after a failed search, so that mixed work does not pay for searches."""
 
 
-def outside_runs(count: int, take_run: Callable[[int], int], first: int = 0) -> Iterator[int]:
+def outside_runs(count: int, take_run: Callable[[int], int], first: int = 0) -> Iterable[int]:
     """Yields the indexes below `count` that the caller has to handle singly.
 
     From `first` on, `take_run` is offered indexes and returns how many items it has handled.
     """
+    return range(count) if count < RUN_MIN else _between_runs(count, take_run, first)
+
+
+def _between_runs(count: int, take_run: Callable[[int], int], first: int) -> Iterator[int]:
     index, single_until = 0, first
     while index < count:
         if single_until <= index <= count - RUN_MIN:
@@ -123,7 +127,7 @@ def complete(unit: UnitOfWork, session: Session, reports: Sequence[Report], star
     first = leases.get(reports[start].lease)
     if first is None or state.pools[first.task.spec.pool].settings.fair_share:
         return 0
-    demand, model = first.task.demand, first.task.spec
+    demand, tenant, tags = first.task.demand, first.task.spec.tenant, first.task.spec.tags
     run: dict[int, Attempt] = {}
     outputs: list[OutputStored] = []
     for index in range(start, len(reports)):
@@ -133,7 +137,7 @@ def complete(unit: UnitOfWork, session: Session, reports: Sequence[Report], star
             break
         task = attempt.task
         spec = task.spec
-        if task.demand is not demand or spec.tenant != model.tenant or spec.tags != model.tags:
+        if task.demand is not demand or spec.tenant != tenant or spec.tags != tags:
             break
         if task.booked or task.schedule or spec.dependencies or spec.starter:
             break

@@ -52,6 +52,10 @@ class TimerHeap(Generic[T]):
             heapq.heapify(self._heap)
             self._dead = 0
 
+    def has_due(self, now: int) -> bool:
+        """Whether `due` would find an entry, valid or not."""
+        return bool(self._heap) and self._heap[0][0] <= now
+
     def due(self, now: int) -> Iterator[tuple[int, int, T]]:
         """Takes out everything up to `now` that is alive: (at, kind, owner)."""
         heap = self._heap

@@ -153,7 +153,7 @@ class UnitOfWork:
         """`transition` for tasks of one pool and status."""
         before, state = tasks[0].status, self.state
         pool = state.pools[tasks[0].spec.pool]
-        if state.watches or pool.by_class:
+        if len(tasks) == 1 or state.watches or pool.by_class:
             for task in tasks:
                 self.transition(task, cause)
             return
@@ -224,7 +224,8 @@ class UnitOfWork:
         """Everything this step must write: new tasks, then last changes, then outputs."""
         wall = self.now.wall
         rows = self.inserted
-        rows += [ScheduleSaved(schedule.stored) for schedule in self.saved.values()]
+        if self.saved:
+            rows += [ScheduleSaved(schedule.stored) for schedule in self.saved.values()]
         rows += self.others
         if not self.changed:
             return tuple(rows)

@@ -11,7 +11,7 @@ Rules a change must keep:
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -111,19 +111,34 @@ class Group(NamedTuple):
     priorities: str
     payloads: bytes
 
-    def members(self) -> Iterator[tuple[int, str, bytes | None]]:
-        """Id, priority digit and payload of each; nothing if the row is damaged."""
+    def members(self, wanted: Collection[int]) -> list[tuple[int, str, bytes | None]]:
+        """Id, priority digit and payload of the wanted members; nothing if the row is damaged."""
+        payloads, first = self._unpacked(), self.first_id
+        numbers = self._among(wanted) if payloads else ()
+        return [(n, self.priorities[n - first], payloads[n - first]) for n in numbers]
+
+    def payloads_without(self, deleted: Collection[int]) -> bytes:
+        """The `payloads` column once these members are deleted."""
+        payloads = self._unpacked()
+        for number in self._among(deleted) if payloads else ():
+            payloads[number - self.first_id] = None
+        return pack(payloads)
+
+    def _unpacked(self) -> list[bytes | None]:
         try:
             payloads = _decode_payloads(self.payloads)
-            numbers = range(self.first_id, self.id + 1)
-            is_whole = len(numbers) == len(self.priorities) == len(payloads)
+            is_whole = (
+                len(range(self.first_id, self.id + 1)) == len(self.priorities) == len(payloads)
+            )
         except (msgspec.DecodeError, TypeError, OverflowError):
-            is_whole = False
-        return zip(numbers, self.priorities, payloads, strict=True) if is_whole else iter(())
+            return []
+        return payloads if is_whole else []
 
-    def payloads_without(self, deleted: Container[int]) -> bytes:
-        """The `payloads` column once these members are deleted."""
-        return pack([None if n in deleted else payload for n, _, payload in self.members()])
+    def _among(self, wanted: Collection[int]) -> list[int]:
+        numbers = range(self.first_id, self.id + 1)
+        if len(wanted) < len(numbers):
+            return sorted([number for number in wanted if number in numbers])
+        return [number for number in numbers if number in wanted]
 
 
 def pack(payloads: list[bytes | None]) -> bytes:
@@ -141,8 +156,8 @@ def read_live_members(
         if model is None:
             continue
         wrap = unsigned(group.id) - group.id
-        for number, digit, payload in group.members():
-            if number not in changes or payload is None or digit not in PRIORITY_OF_DIGIT:
+        for number, digit, payload in group.members(changes):
+            if payload is None or digit not in PRIORITY_OF_DIGIT:
                 continue
             blob, change = changes[number], None
             if blob is not None:
@@ -158,7 +173,8 @@ def with_payloads(tasks: Sequence[StoredTask], groups: Iterable[Group]) -> list[
     """These tasks, of which the members of groups were read without their payloads."""
     found = {signed(task.task_id): task for task in tasks}
     for group in groups:
-        for number, _, payload in group.members():
-            if payload and (task := found.get(number)) is not None:
+        for number, _, payload in group.members(found):
+            if payload:
+                task = found[number]
                 found[number] = replace(task, spec=replace(task.spec, payload=payload))
     return list(found.values())

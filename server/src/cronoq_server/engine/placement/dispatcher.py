@@ -174,7 +174,10 @@ class Dispatcher:
     def _round(self, now: int, started: Started) -> None:
         self._wanted.clear()
         self._aside.clear()
-        self._start_starved_tasks(now, started)
+        for pool in self._pools:
+            if pool.has_waiters:
+                self._start_starved_tasks(now, started)
+                break
         heap, fair = self._candidates(now)
         while heap:
             negative_score, since, number, task, head = heap[0]
@@ -192,7 +195,8 @@ class Dispatcher:
                     demand.needs and self._claim(demand.needs, (negative_score, since, number), now)
                 )
             ):
-                if not pool.fair_queues and self._begins_run(task, head):
+                # The first start is never a run: often only one slot is free.
+                if started and not pool.fair_queues and self._begins_run(task, head):
                     self._start_run(heap, now, started)
                 else:
                     self._start(task, demand, pool, started)

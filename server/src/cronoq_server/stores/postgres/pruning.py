@@ -188,8 +188,7 @@ async def _move_to_stragglers(connection: Connection, segment: int, ids: list[in
         [
             (number, digit, pack([payload]), group.id)
             for group in await groups(connection, segment, numbers)
-            for number, digit, payload in group.members()
-            if number in wanted
+            for number, digit, payload in group.members(wanted)
         ],
     )
     changes = await last_changes(connection, segment, numbers)

@@ -160,6 +160,8 @@ def tasks(db: sqlite3.Connection, ids: Sequence[int], base: int) -> list[StoredT
     found = _tasks(ended, base)
     if members := [row.id for row in ended if row.priority is not None]:
         found = with_payloads(found, groups(db, members))
+    if len(found) == len(ids):
+        return found
     rows = db.execute(f"{LIVE} WHERE l.id IN {IDS}", (numbers,)).fetchall()
     return found + _live_tasks(db, rows, base)[0]
 
