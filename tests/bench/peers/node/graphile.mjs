@@ -41,14 +41,14 @@ class OverGraphile {
 }
 
 async function serve() {
-  const batched = process.argv[3] === "batched";
+  const size = Number(process.argv[3] ?? 0);
   await runWorker({
     connectionString: URL,
     concurrency: SLOTS,
     maxPoolSize: Math.min(SLOTS + 2, 40),
     taskList: { job: async (payload) => void work(payload.text) },
-    preset: batched
-      ? { worker: { localQueue: { size: 500 }, completeJobBatchDelay: 0, failJobBatchDelay: 0 } }
+    preset: size
+      ? { worker: { localQueue: { size }, completeJobBatchDelay: 0, failJobBatchDelay: 0 } }
       : undefined,
   });
 }
