@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from cronoq_server.engine.model import Status, TaskFilter
-from cronoq_server.engine.mutations import JournalAppended, TaskDeleted, TasksPruned
+from cronoq_server.engine.mutations import (
+    JournalAppended,
+    Output,
+    OutputStored,
+    TaskDeleted,
+    TasksPruned,
+)
 from cronoq_server.stores import groups, pages
 from cronoq_server.stores.base import LATEST, FinishedQuery, Rejected, Unreadable
 from cronoq_server.stores.codec import UNREADABLE
@@ -62,6 +69,24 @@ class TestGroups:
         await written(place, *members(100, 200), *large)
         rows = await place.select("SELECT first_id, id FROM cronoq_tasks ORDER BY id")
         assert rows == [(100, 127), (128, 200), (300, 303), (None, 304)]
+
+    @pytest.mark.parametrize("types", [("",), ("a/b",), ("a/b", ""), ("a/b", None)])
+    @pytest.mark.parametrize("stride", [1, 2])
+    async def test_tasks_that_end_together_keep_their_own_outputs(self, place, types, stride):
+        """Also across several statements, and with live tasks between them."""
+        store, term = await written(place, *members(1, 1100))
+        ended = range(1100, 0, -stride)
+        outputs = {
+            n: Output(b"%d" % n * (n % 3), media)
+            for n, media in zip(ended, itertools.cycle(types))
+            if media is not None
+        }
+        rows = [OutputStored(n, *astuple(each)) for n, each in outputs.items()]
+        await store.commit(term, batch(2, *map(changed, ended), *rows))
+        await store.release_leadership(term)
+        live = (await recovered(store, await lead(store))).live
+        assert [task.task_id for task in live] == [n for n in range(1, 1101) if n not in ended]
+        assert await store.load_outputs(range(1, 1101)) == outputs
 
     async def test_a_member_cannot_be_inserted_again(self, place):
         """In the same batch or a later one."""
