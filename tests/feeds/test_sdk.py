@@ -65,8 +65,10 @@ async def test_the_command(edge, capsys):
     """Its filters, its formats and its exit code."""
     terminal = Terminal(edge, capsys)
     task, writer = await running(edge, key="k")
-    assert await terminal.type("logs", "key:k") == ""
-    assert "LogHandler" in terminal.errors
+    hints = {"": "LogHandler", "--live": "cronoq output", "--attempt=2": "2 has not started"}
+    for option, hint in hints.items():
+        assert await terminal.type("logs", "key:k", *option.split()) == ""
+        assert hint in " ".join(terminal.errors.split())
     await writer.send(block(task, LOG, 3, ["a", "\x1b[2J\nb"]), block(task, LIVE, 1, "no"))
     await writer.retry()
     await writer.send(block(task, LOG, 1, "c", attempt=2, level=4))

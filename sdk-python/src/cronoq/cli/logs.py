@@ -24,6 +24,7 @@ from .show import Output, content
 
 STYLES = {"debug": "dim", "info": "", "warning": "yellow", "error": "red"}
 NO_LINES = "no log lines; workers capture them with cronoq.LogHandler() or write with attempt.log()"
+NO_CHUNKS = "no live output; it is kept in memory only, and `cronoq output` shows a task's result"
 
 _CONTROLS = {
     code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"
@@ -76,18 +77,24 @@ def logs(
         if live:
             lenient = dataclasses.replace(client.options, codec=_AnyContent())
             caller = Caller(lenient, client._caller.connection)
-            await _show_chunks(here.output, read_chunks(caller, task_id, Any, **options))
+            found = await _show_chunks(here.output, read_chunks(caller, task_id, Any, **options))
         else:
-            await _show_lines(here.output, client.logs(task_id, **options), lowest)
-        return (await client.get(task_id)).status
+            found = await _show_lines(here.output, client.logs(task_id, **options), lowest)
+        info = await client.get(task_id)
+        if not found and not here.output.as_json:
+            if info.attempt < (attempt or 1):
+                here.output.warn(f"attempt {attempt or 1} has not started")
+            else:
+                here.output.warn(NO_CHUNKS if live else NO_LINES)
+        return info.status
 
     raise typer.Exit(FAILED if here.run(work) > TaskStatus.SUCCEEDED else 0)
 
 
-async def _show_lines(output: Output, lines: AsyncIterator[LogLine], lowest: Level) -> None:
-    is_empty = True
+async def _show_lines(output: Output, lines: AsyncIterator[LogLine], lowest: Level) -> bool:
+    found = False
     async for line in lines:
-        is_empty = False
+        found = True
         if line.missed:
             output.warn(f"[{line.missed} lines missed]")
         level = line.level.upper()
@@ -103,14 +110,13 @@ async def _show_lines(output: Output, lines: AsyncIterator[LogLine], lowest: Lev
             output.console.print(Text.assemble(*parts))
         else:
             _write(output, f"{head}{level} {text}\n")
-    if is_empty and not output.as_json:
-        output.warn(NO_LINES)
+    return found
 
 
-async def _show_chunks(output: Output, chunks: AsyncIterator[Chunk]) -> None:
-    text = ""
+async def _show_chunks(output: Output, chunks: AsyncIterator[Chunk]) -> bool:
+    found, text = False, ""
     async for chunk in chunks:
-        value = chunk.value
+        found, value = True, chunk.value
         if output.as_json:
             _write(output, f"{_json(chunk)}\n")
             continue
@@ -123,6 +129,7 @@ async def _show_chunks(output: Output, chunks: AsyncIterator[Chunk]) -> None:
         text = shown or text
     if text and not text.endswith("\n"):
         _write(output, "\n")
+    return found
 
 
 def _json(value: Any) -> str:
