@@ -1,8 +1,14 @@
 """What logs and live output cost a server, and how soon a reader has a chunk.
 
-The worker speaks the wire protocol at the SDKs' pace, and the readers take server-sent events from
-plain sockets: SDKs would measure themselves. A chunk's delay includes the longest time that it can
-wait in a worker. Another process submits tasks throughout; `quiet` is what that costs alone.
+The worker speaks the wire protocol at the SDKs' pace. Readers run in a process of their own: `sdk`
+is `follow` of one Python client, `sse` is one plain socket each. A chunk's delay includes the
+longest time that it can wait in a worker. The warm-up, in which the readers connect, is not
+measured.
+
+Another process submits tasks throughout, in random order to this server and to a control: a second
+server without feeds. The control shares the processors and the disk with the load, so it shows what
+a submit takes on the busy machine; `quiet` shows the idle machine and the noise between the two.
+Processor time is the server's minus the control's.
 """
 
 from __future__ import annotations
@@ -10,23 +16,27 @@ from __future__ import annotations
 import argparse
 import asyncio
 import multiprocessing
+import random
 import re
 import socket
 import tempfile
 import time
-from collections.abc import Sequence
-from concurrent.futures import Executor, ProcessPoolExecutor
+from collections.abc import Iterable, Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor, wait
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
 
+import cronoq
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
 from tests.bench.environment import describe, print_result, save
 from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
 
 TICK_S = 0.1
-SUBMIT_EVERY_S = 0.01
+SUBMIT_PAUSE_MAX_S = 0.006
+LOG, SDK, SSE = "log", "sdk", "sse"
 LINE = task_pb2.FeedEntry(level=task_pb2.LOG_LEVEL_INFO, content=b"x" * 100)
 TOKEN = task_pb2.FeedEntry(content=b'" token"', content_type="application/json")
 WRITTEN_AT = re.compile(rb'"at_unix_ns":"(\d+)"')
@@ -42,36 +52,94 @@ class Load(NamedTuple):
     readers: int = 0
 
 
-class Reader(asyncio.Protocol):
-    """Notes the age of the oldest chunk in each piece that arrives."""
+class Server(NamedTuple):
+    """A running server."""
 
-    def __init__(self, delays: list[float]) -> None:
-        self.is_open = asyncio.Event()
+    pid: int
+    address: str
+    http_port: int
+
+
+class Delays:
+    """The delays of the chunks that were written from a time on."""
+
+    def __init__(self, since: float) -> None:
+        self.seconds: list[float] = []
+        self._since = since
+
+    def note(self, written_at: float) -> None:
+        """A chunk has arrived."""
+        if written_at >= self._since:
+            self.seconds.append(time.time() - written_at)
+
+
+class EventReader(asyncio.Protocol):
+    """Notes the oldest chunk in each piece that arrives."""
+
+    def __init__(self, delays: Delays) -> None:
+        self.closed = asyncio.Event()
         self._delays = delays
 
     def data_received(self, data: bytes) -> None:
         """See `asyncio.Protocol`."""
-        self.is_open.set()
         if found := WRITTEN_AT.search(data):
-            self._delays.append((time.time_ns() - int(found[1])) / 1e9)
+            self._delays.note(int(found[1]) / 1e9)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """See `asyncio.Protocol`."""
+        del exc
+        self.closed.set()
 
 
-def submit_times(address: str, seconds: float) -> list[float]:
-    """How long single submits take."""
-    times, until = [], time.perf_counter() + seconds
-    request = tasks_pb2.SubmitRequest(task=task_pb2.TaskSpec(pool="quiet"))
-    with grpc.insecure_channel(address) as channel:
-        stub: Any = tasks_pb2_grpc.TasksStub(channel)
-        stub.Submit(request)
-        while (begun := time.perf_counter()) < until:
+def chunk_delays(server: Server, load: Load, ids: Sequence[int], since: float) -> list[float]:
+    """Reads the tasks' live output to its end."""
+    delays = Delays(since)
+
+    async def read_events(task: int) -> None:
+        transport, reader = await asyncio.get_running_loop().create_connection(
+            lambda: EventReader(delays), "127.0.0.1", server.http_port
+        )
+        head = "host: 127.0.0.1\r\nconnection: close\r\n\r\n"
+        transport.write(f"GET /v1/tasks/{task}/live?format=sse HTTP/1.1\r\n{head}".encode())
+        await reader.closed.wait()
+
+    async def follow(client: cronoq.Client, task: int) -> None:
+        per_tick = round(load.rate * TICK_S)
+        async for chunk in client.follow(task, str):
+            if chunk.number % per_tick == 1:  # the chunks of a tick arrive together
+                delays.note(chunk.at.timestamp())
+
+    async def read_all() -> None:
+        async with cronoq.Client(server.address) as client, asyncio.TaskGroup() as group:
+            for task in ids:
+                group.create_task(read_events(task) if load.name == SSE else follow(client, task))
+                await asyncio.sleep(0.001)
+
+    asyncio.run(read_all())
+    return delays.seconds
+
+
+def submit_times(servers: Sequence[Server], seconds: float) -> list[list[float]]:
+    """How long single submits take at each server."""
+    times: list[list[float]] = [[] for _ in servers]
+    request, chance = tasks_pb2.SubmitRequest(task={"pool": "quiet"}), random.Random(0)
+    with ExitStack() as stack:
+        channels = [stack.enter_context(grpc.insecure_channel(one.address)) for one in servers]
+        stubs: list[Any] = [tasks_pb2_grpc.TasksStub(channel) for channel in channels]
+        for stub in stubs:
             stub.Submit(request)
-            times.append(time.perf_counter() - begun)
-            time.sleep(SUBMIT_EVERY_S)
+        until = time.perf_counter() + seconds
+        while time.perf_counter() < until:
+            for index in chance.sample(range(len(stubs)), len(stubs)):
+                time.sleep(chance.uniform(0, SUBMIT_PAUSE_MAX_S))
+                begun = time.perf_counter()
+                stubs[index].Submit(request)
+                times[index].append(time.perf_counter() - begun)
     return times
 
 
-async def _write(stream: Any, load: Load, ids: Sequence[int], seconds: float) -> int:
-    """Sends one message a tick, the next when the last was read; returns the entries sent."""
+async def _write(stream: Any, load: Load, ids: Sequence[int], seconds: float) -> float:
+    """Sends one message a tick, the next when the last was read; returns entries a second."""
     count, ticks, begun = round(load.rate * TICK_S), round(seconds / TICK_S), time.time()
     for tick in range(ticks):
         await asyncio.sleep(begun + (tick + 1) * TICK_S - time.time())
@@ -88,11 +156,11 @@ async def _write(stream: Any, load: Load, ids: Sequence[int], seconds: float) ->
             await stream.write(message)
             while (await stream.read()).receipt.feeds_read <= tick:
                 pass
-    return ticks * count * len(ids)
+    return ticks * count * len(ids) / (time.time() - begun)
 
 
-async def _lease(channel: grpc.aio.Channel, count: int) -> tuple[Any, list[int]]:
-    """A worker's stream, and the ids of the new tasks that it runs."""
+async def _lease(channel: grpc.aio.Channel, count: int) -> tuple[Any, dict[int, int]]:
+    """A worker's stream, and the leases of the new tasks that it runs, by task id."""
     tasks: Any = tasks_pb2_grpc.TasksStub(channel)
     workers: Any = workers_pb2_grpc.WorkersStub(channel)
     for start in range(0, count, 1000):
@@ -101,48 +169,64 @@ async def _lease(channel: grpc.aio.Channel, count: int) -> tuple[Any, list[int]]
     stream = workers.Work()
     register = workers_pb2.Register(pool="live", slots=max(1, count), protocol_version=4)
     await stream.write(workers_pb2.WorkerMessage(register=register))
-    ids: list[int] = []
-    while len(ids) < count:
-        ids += [lease.task_id for lease in (await stream.read()).leases.leases]
-    return stream, ids
+    leases: dict[int, int] = {}
+    while len(leases) < count:
+        leases |= {one.task_id: one.lease for one in (await stream.read()).leases.leases}
+    return stream, leases
+
+
+async def _complete(stream: Any, leases: Iterable[int]) -> None:
+    reports = workers_pb2.Reports(number=1, reports=[{"complete": {"lease": n}} for n in leases])
+    await stream.write(workers_pb2.WorkerMessage(reports=reports))
+    while not (await stream.read()).receipt.reports:
+        pass
 
 
 async def measure(
-    server: int, address: str, http_port: int, prober: Executor, load: Load, seconds: float
+    servers: Sequence[Server], processes: Executor, load: Load, warm_up_s: float, seconds: float
 ) -> dict[str, Any]:
-    """Runs one load."""
-    loop, transports = asyncio.get_running_loop(), []
-    delays: list[float] = []
-    async with grpc.aio.insecure_channel(address) as channel:
-        stream, ids = await _lease(channel, load.attempts)
-        for task in ids[: load.readers]:
-            transport, reader = await loop.create_connection(
-                lambda: Reader(delays), "127.0.0.1", http_port
-            )
-            transports.append(transport)
-            request = f"GET /v1/tasks/{task}/live?format=sse HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n"
-            transport.write(request.encode())
-            await reader.is_open.wait()
-        spent, begun = cpu_seconds(server), time.perf_counter()
-        submits = loop.run_in_executor(prober, submit_times, address, seconds)
-        entries = await _write(stream, load, ids, seconds)
-        spent, took = cpu_seconds(server) - spent, time.perf_counter() - begun
-        times = await submits
-        for transport in transports:
-            transport.close()
+    """Runs one load on the first server; the second is the control."""
+    run, server = asyncio.get_running_loop().run_in_executor, servers[0]
+    async with grpc.aio.insecure_channel(server.address) as channel:
+        stream, leases = await _lease(channel, load.attempts)
+        ids, since = list(leases), time.time() + warm_up_s
+        delays = run(processes, chunk_delays, server, load, ids[: load.readers], since)
+        writing = asyncio.create_task(_write(stream, load, ids, warm_up_s + seconds))
+        await asyncio.sleep(warm_up_s)
+        before, begun = [cpu_seconds(one.pid) for one in servers], time.perf_counter()
+        times, control_times = await run(processes, submit_times, servers, seconds)
+        spent = [cpu_seconds(one.pid) - was for one, was in zip(servers, before, strict=True)]
+        took, rate = time.perf_counter() - begun, await writing
+        await asyncio.sleep(3 * TICK_S)  # the last chunks don't compete with the tasks' ends
+        if leases:
+            await _complete(stream, leases.values())
     return {
         "load": load.name,
-        "attempts": load.attempts,
         "readers": load.readers,
-        "entries_per_s": round(entries / took),
-        "server_core_percent": round(100 * spent / took, 1),
-        "chunk_p99_ms": _p99_ms(delays),
-        "submit_p99_ms": _p99_ms(times),
+        "entries_per_s": round(rate),
+        "server_core_percent": round(100 * (spent[0] - spent[1]) / took, 1),
+        "chunk_p99_ms": _percentile_ms(await delays, 99),
+        "submit_p50_ms": _percentile_ms(times, 50),
+        "control_p50_ms": _percentile_ms(control_times, 50),
+        "submit_p99_ms": _percentile_ms(times, 99),
+        "control_p99_ms": _percentile_ms(control_times, 99),
+        "submits": len(times),
     }
 
 
-def _p99_ms(times: list[float]) -> float | None:
-    return round(sorted(times)[len(times) * 99 // 100] * 1000, 1) if times else None
+def _percentile_ms(times: list[float], percent: int) -> float | None:
+    return round(sorted(times)[len(times) * percent // 100] * 1000, 2) if times else None
+
+
+def _start(stack: ExitStack, store: str | None) -> Server:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="cronoq-bench-"))
+    config = Path(folder, "cronoq.toml")
+    config.write_text(_config(port))
+    store = store or f"sqlite:{folder}/store.sqlite3"
+    module = ("cronoq_server", "--config", str(config), "--store", store)
+    return Server(*stack.enter_context(started(module, SERVING)), port)
 
 
 def _config(http_port: int) -> str:
@@ -156,36 +240,40 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="./justw bench live", description=__doc__)
     parser.add_argument("--lines", type=int, default=10_000, help="a second, 100 per attempt")
     parser.add_argument("--streams", type=int, default=1000, help="of 50 tokens a second")
-    parser.add_argument("--seconds", type=float, default=8.0, help="for each of five loads")
-    parser.add_argument("--store", help="as the server's --store; a new SQLite file if not given")
+    parser.add_argument("--seconds", type=float, default=30.0, help="for each of five loads")
+    parser.add_argument("--warm-up", type=float, default=4.0, help="seconds before each")
+    parser.add_argument("--only", nargs="+", choices=("quiet", LOG, SDK, SSE), help="these loads")
+    parser.add_argument(
+        "--stores",
+        nargs=2,
+        default=(None, None),
+        help="of the server and the control, as their --store; new SQLite files if not given",
+    )
     parser.add_argument("--save", action="store_true", help="for the documentation")
     parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     streams = options.streams
     loads = [
         Load("quiet", task_pb2.FEED_LOG, 0, 0),
-        Load("log", task_pb2.FEED_LOG, options.lines // 100, 100),
-        *(Load("live", task_pb2.FEED_LIVE, streams, 50, n) for n in (1, streams // 10, streams)),
+        Load(LOG, task_pb2.FEED_LOG, options.lines // 100, 100),
+        Load(SDK, task_pb2.FEED_LIVE, streams, 50, 1),
+        *(Load(name, task_pb2.FEED_LIVE, streams, 50, streams) for name in (SDK, SSE)),
     ]
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
     result: dict[str, Any] = {**describe("live"), "seconds": options.seconds}
     with (
-        tempfile.TemporaryDirectory(prefix="cronoq-bench-") as folder,
-        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as prober,
+        ExitStack() as stack,
+        ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as processes,
         asyncio.Runner() as runner,
     ):
-        config = Path(folder, "cronoq.toml")
-        config.write_text(_config(port))
-        store = options.store or f"sqlite:{folder}/store.sqlite3"
-        module = ("cronoq_server", "--config", str(config), "--store", store)
-        with started(module, SERVING) as (server, address):
-            prober.submit(submit_times, address, 0).result()
-            rows = [
-                runner.run(measure(server, address, port, prober, load, options.seconds))
-                for load in loads
-            ]
-    result |= {"store": store.partition(":")[0], "rows": rows}
+        ready = [processes.submit(submit_times, (), 0) for _ in range(2)]
+        servers = [_start(stack, store) for store in options.stores]
+        wait(ready)
+        rows = [
+            runner.run(measure(servers, processes, load, options.warm_up, options.seconds))
+            for load in loads
+            if not options.only or load.name in options.only
+        ]
+    result |= {"store": (options.stores[0] or "sqlite").partition(":")[0], "rows": rows}
     if options.save:
         save(result, "live")
     table = [tuple(rows[0]), *(tuple(map(str, row.values())) for row in rows)]

@@ -298,14 +298,9 @@ def _live() -> str:
     if not (RESULTS / "live.json").exists():
         return "Nobody has measured it yet."
     result = _load("live")
-    head = (
-        "load",
-        "attempts",
-        "readers",
-        "entries/s",
-        "% of a core",
-        "chunk p99, ms",
-        "submit p99, ms",
+    titles = {"entries_per_s": "entries/s", "server_core_percent": "% of a core"}
+    head = tuple(
+        titles.get(key, key.replace("_ms", ", ms").replace("_", " ")) for key in result["rows"][0]
     )
     rows = [
         tuple("" if one is None else str(one) for one in row.values()) for row in result["rows"]

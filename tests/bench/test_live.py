@@ -5,6 +5,7 @@ from tests.bench.test_benchmarks import bench, result_of
 
 def test_chunks_reach_their_readers() -> None:
     """Only loads with readers have a delay."""
-    rows = result_of(bench("live", "--lines", "100", "--streams", "10", "--seconds", "0.3"))["rows"]
+    sizes = ("--lines", "100", "--streams", "10", "--seconds", "0.2", "--warm-up", "0")
+    rows = result_of(bench("live", *sizes))["rows"]
 
     assert [row["chunk_p99_ms"] is not None for row in rows] == [False, False, True, True, True]
