@@ -55,6 +55,7 @@ type caller struct {
 	admin      pb.AdminClient
 
 	lacksColumns atomic.Bool // The server has no SubmitColumns.
+	poller       feedPoller
 
 	// life ends when the client is closed.
 	life context.Context

@@ -96,6 +96,10 @@ func readFeed[T any](
 	return func(yield func(T, error) bool) {
 		request := &pb.ReadFeedRequest{Task: writeRef(task), Feed: feed, WaitS: new(0.0)}
 		reader := feedReader{caller: c, options: options, request: request}
+		if feed == pb.Feed_FEED_LIVE {
+			c.poller.followers.Add(1)
+			defer c.poller.followers.Add(-1)
+		}
 		err := reader.seek()
 		for err == nil && !reader.isOver {
 			var entries []Chunk[*pb.FeedEntry]
@@ -117,6 +121,7 @@ type feedReader struct {
 	caller  *caller
 	options LogOptions
 	request *pb.ReadFeedRequest
+	last    *pb.FeedPart
 	isOver  bool
 }
 
@@ -151,7 +156,7 @@ func (r *feedReader) next(ctx context.Context) ([]Chunk[*pb.FeedEntry], error) {
 		return nil, nil
 	}
 	r.isOver = part.GetEnded() != 0 || (len(list.Entries) == 0 && !r.options.Follow)
-	r.request.Last = 0
+	r.last, r.request.Last = part, 0
 	if part.GetTaskId() != 0 { // Keys can be reused.
 		r.request.Task = writeRef(ByID(part.GetTaskId()))
 	}
@@ -174,6 +179,11 @@ func (r *feedReader) fetch(ctx context.Context) (*pb.FeedPart, error) {
 	c := r.caller
 	if !r.options.Follow {
 		return call(ctx, c, "read feed", c.tasks.ReadFeed, r.request, true)
+	}
+	if r.request.GetFeed() == pb.Feed_FEED_LIVE {
+		if part := c.poller.next(ctx, c, r.last); part != nil {
+			return part, nil
+		}
 	}
 	r.request.WaitS = new(c.options.MaxWait.Seconds())
 	for series := c.newDelays(); ; {

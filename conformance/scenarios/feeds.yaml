@@ -141,3 +141,54 @@
           - {position: 1-1, text: grüße, level: warning}
           - {position: 1-2, text: {contains: boom}, level: error}
           - {position: 2-1, text: grüße}
+
+- name: follow-polls
+  title: One of eight followers polls for further chunks, and reads again when a poll is declined or fails
+  steps:
+    - client: {}
+    - for_each: [{id: "1"}, {id: "2"}, {id: "3"}, {id: "4"}, {id: "5"}, {id: "6"}, {id: "7"}]
+      steps:
+        - send: follow
+          with: {target: {id: "{id}"}}
+          as: "idle{id}"
+        - call: a
+          method: ReadFeed
+          as: "held{id}"
+    - send: follow
+      with: {target: {key: k}}
+      as: read
+    - call: a
+      method: ReadFeed
+      answer: {task_id: 8, attempt: 2, first: 2, count: 1, missed: 1, entries: {feed: [*one]}}
+    - for_each:
+        - {after: 2, polled: {}}
+        - {after: 2, polled: {indexes: [0], counts: [2], entries: [{feed: [*one, *one]}]}}
+        - {after: 4, polled: {declined: [0]}}
+      steps:
+        - call: a
+          method: PollLive
+          request: {task_ids: [8], attempts: [2], afters: ["{after}"]}
+          answer: "{polled}"
+    - call: a
+      method: ReadFeed
+      request: {task: {id: 8}, attempt: 2, after: 4}
+      answer: {task_id: 8, attempt: 3, first: 1, count: 1, entries: {feed: [*one]}}
+    - call: a
+      method: PollLive
+      refuse: {code: UNAVAILABLE}
+    - call: a
+      method: ReadFeed
+      request: {attempt: 3, after: 1}
+      answer: {task_id: 8, ended: succeeded}
+    - await: read
+      expect:
+        chunks:
+          - {position: 2-2, first: true, missed: 1}
+          - {value: 1, position: 2-3, first: false, missed: 0}
+          - {position: 2-4, first: false, missed: 0}
+          - {position: 3-1, first: true}
+    - for_each: [{id: "1"}, {id: "2"}, {id: "3"}, {id: "4"}, {id: "5"}, {id: "6"}, {id: "7"}]
+      steps:
+        - answer: "held{id}"
+          with: {ended: succeeded}
+        - await: "idle{id}"

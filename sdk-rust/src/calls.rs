@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
+use crate::feed_poller::Poller;
 use crate::options::{Backoff, ClientOptions, ConnectOptions};
 use crate::outage::if_slow;
 use crate::random::fraction;
@@ -119,6 +120,7 @@ pub(crate) struct Caller {
     closed: CancellationToken,
     /// The server has no `SubmitColumns`.
     pub(crate) lacks_columns: AtomicBool,
+    pub(crate) poller: Arc<Poller>,
 }
 
 impl Caller {
@@ -129,6 +131,7 @@ impl Caller {
             connection,
             closed: CancellationToken::new(),
             lacks_columns: false.into(),
+            poller: Arc::default(),
         })
     }
 

@@ -3,18 +3,21 @@
 use std::fmt;
 use std::pin::Pin;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::{FutureExt, Stream, StreamExt};
 use prost::Message as _;
 use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
 
 use crate::calls::{Delays, FOREVER, rpc};
 use crate::client::Client;
 use crate::convert::{instant_of, missing, write_ref};
 use crate::errors::{Error, Result};
+use crate::feed_poller::Poller;
 use crate::log::LogLevel;
 use crate::payload::{self, Codec};
 use crate::proto;
@@ -115,6 +118,7 @@ pub struct Feed<T> {
     request: proto::ReadFeedRequest,
     only_attempt: u32,
     follows: bool,
+    poller: Option<Arc<Poller>>,
     call: Option<BoxFuture<'static, Result<proto::FeedPart>>>,
     /// The last answer; `first` and `missed` are those of the next entry.
     part: proto::FeedPart,
@@ -160,6 +164,7 @@ impl<T> Feed<T> {
             },
             only_attempt: 0,
             follows: feed == proto::Feed::Live,
+            poller: (feed == proto::Feed::Live).then(|| Arc::clone(&client.caller.poller)),
             call: None,
             part: proto::FeedPart::default(),
             entries: Vec::new().into_iter(),
@@ -216,7 +221,11 @@ impl<T> Stream for Feed<T> {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         while this.entries.len() == 0 && !this.is_over {
-            let begin = || fetch(this.client.clone(), this.request.clone(), this.follows).boxed();
+            let begin = || {
+                let (caller, after) = (&this.client.caller, this.request.after);
+                let polled = this.poller.as_ref().and_then(|p| p.next(caller, &this.part, after));
+                fetch(this.client.clone(), this.request.clone(), this.follows, polled).boxed()
+            };
             let part = ready!(this.call.get_or_insert_with(begin).poll_unpin(context));
             this.call = None;
             if let Err(error) = part.and_then(|part| this.accept(part)) {
@@ -233,7 +242,11 @@ async fn fetch(
     mut client: Client,
     mut request: proto::ReadFeedRequest,
     follows: bool,
+    polled: Option<oneshot::Receiver<proto::FeedPart>>,
 ) -> Result<proto::FeedPart> {
+    if let Some(Ok(part)) = OptionFuture::from(polled).await {
+        return Ok(part);
+    }
     if follows {
         let slice = client.caller.options.max_wait.min(FOREVER);
         (request.wait_s, client.deadline) = (Some(slice.as_secs_f64()), slice + SLICE_ROOM);

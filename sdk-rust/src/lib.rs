@@ -44,6 +44,7 @@ mod columns;
 mod convert;
 mod endpoint;
 mod errors;
+mod feed_poller;
 mod feed_reader;
 mod feed_writer;
 #[cfg(test)]

@@ -392,6 +392,7 @@ play! {
     submit_columns(SubmitColumnsRequest) -> proto::SubmitColumnsResponse;
     signal(SignalRequest) -> proto::SignalResponse;
     read_feed(ReadFeedRequest) -> proto::FeedPart;
+    poll_live(PollLiveRequest) -> proto::PollLiveResponse;
     list_failures(ListTasksRequest) -> proto::ListFailuresResponse;
     cancel(CancelRequest) -> proto::CancelResponse;
     retry(RetryRequest) -> proto::RetryResponse;

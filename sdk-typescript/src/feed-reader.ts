@@ -9,6 +9,7 @@ import {
   TooManyRequestsError,
   UnavailableError,
 } from "./errors.js";
+import { type Poller, pollerOf } from "./feed-poller.js";
 import { checkFields, type Shape } from "./fields.js";
 import { Feed, FeedEntries, type FeedEntry, TaskStatus } from "./gen/cronoq/v1/task.js";
 import { type FeedPart, type ReadFeedRequest, TasksService } from "./gen/cronoq/v1/tasks.js";
@@ -98,9 +99,16 @@ export async function* readChunks<T>(
   checkFields(options, { ...READ, as: "any" });
   const { as, signal } = options;
   const request = requestOf(target, Feed.LIVE, options);
-  for await (const [position, entry, first] of entries(caller, request, { follow: true, signal })) {
-    const value = decodeWith(caller.settings.codec, entry.content, entry.contentType, as) as T;
-    yield { ...position, first, value };
+  const poller = pollerOf(caller);
+  poller.followers += 1;
+  try {
+    const all = entries(caller, request, { follow: true, signal }, poller);
+    for await (const [position, entry, first] of all) {
+      const value = decodeWith(caller.settings.codec, entry.content, entry.contentType, as) as T;
+      yield { ...position, first, value };
+    }
+  } finally {
+    poller.followers -= 1;
   }
 }
 
@@ -124,11 +132,14 @@ async function* entries(
   caller: Caller,
   request: ReadFeedRequest,
   options: LogsOptions,
+  poller?: Poller,
 ): AsyncGenerator<[FeedPosition, FeedEntry, boolean], void, undefined> {
   const follow = options.follow ?? false;
   const only = options.attempt ?? 0;
+  let part: FeedPart | undefined;
   for (;;) {
-    const part = await (follow ? waitForPart : readPart)(caller, request, options.signal);
+    part &&= await poller?.next(part, options.signal);
+    part ??= await (follow ? waitForPart : readPart)(caller, request, options.signal);
     if (part.taskId !== 0n) {
       request.task = writeRef(part.taskId); // A key may pass to another task.
     }

@@ -20,7 +20,7 @@ from tests.api.web import browsing
 OFFERED = tuple(
     method
     for method in methods()
-    if method not in ("Work", "GetOutput", "GetJournal", "SubmitColumns")
+    if method not in ("Work", "GetOutput", "GetJournal", "SubmitColumns", "PollLive")
 )
 """Workers and columns have no route."""
 

@@ -1,11 +1,13 @@
-"""Servers whose logs are stored without delay."""
+"""Servers whose logs are stored without delay, and whose feeds never count as idle."""
 
 import pytest
 
+from cronoq_server.api import feeds as feed_calls
 from cronoq_server.feeds import service
 from tests.api.conftest import edge, web  # noqa: F401 (fixtures)
 
 
 @pytest.fixture(autouse=True)
-def _store_at_once(monkeypatch):
+def _independent_of_time(monkeypatch):
     monkeypatch.setattr(service, "STORE_EVERY_S", 0.001)
+    monkeypatch.setattr(feed_calls, "POLL_IDLE_S", 3600)

@@ -11,7 +11,7 @@ from cronoq_server.api import feeds as feed_calls
 from cronoq_server.feeds.readers import Readers
 from tests.api.conftest import WireWorker, reason_of, serving
 from tests.api.web import browsing
-from tests.feeds.writer import LIVE, LOG, Writer, block, read, read_all, running, texts
+from tests.feeds.writer import LIVE, LOG, Writer, block, poll, read, read_all, running, texts
 from tests.sharding.conftest import sharded
 
 TWO_POOLS = "[[pools]]\nname = 'default'\n[[pools]]\nname = 'other'\n"
@@ -130,6 +130,8 @@ async def test_rights(wait_s):
         await Writer(worker).send(block(task, LOG, 1, "l"), block(task, LIVE, 1, "c"))
         assert texts(await read(edge, task, LOG, by["client"])) == ["l"]
         assert texts(await read(edge, task, LIVE, by["own"])) == ["c"]
+        for name, text in (("own", "c"), ("foreign", None), ("elsewhere", None)):
+            assert await poll(edge, [(task, 1, 0)], by[name]) == [text]
         assert await refusal(read(edge, task, LOG, by["own"])) == "tenant_not_allowed"
         assert await refusal(read(edge, task, LIVE, by["foreign"])) == "task_unknown"
         assert await refusal(read(edge, task, LOG, by["elsewhere"])) == "task_unknown"

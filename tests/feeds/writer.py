@@ -90,3 +90,16 @@ async def read_all(edge, task_id, feed=LOG, **fields):
         found += [part.missed] * bool(part.missed) + texts(part)
         fields |= {"attempt": part.attempt, "after": part.first + part.count - 1, "last": 0}
     return found
+
+
+async def poll(edge, positions, metadata=()):
+    """The new text after each task, attempt and number; None where the server declines."""
+    ids, attempts, afters = zip(*positions, strict=True)
+    request = tasks_pb2.PollLiveRequest(task_ids=ids, attempts=attempts, afters=afters)
+    answer = await edge.tasks.PollLive(request, metadata=metadata)
+    found = dict.fromkeys(answer.declined)
+    for index, count, entries in zip(answer.indexes, answer.counts, answer.entries, strict=True):
+        chunks = texts(tasks_pb2.FeedPart(entries=entries))
+        assert len(chunks) == count
+        found[index] = "".join(chunks)
+    return [found.get(index, "") for index in range(len(positions))]

@@ -2381,6 +2381,145 @@ func (x *FeedPart) GetTaskId() uint64 {
 	return 0
 }
 
+// Up to 1000 positions in live output, as columns of equal length.
+type PollLiveRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The tasks; one may appear more than once.
+	TaskIds []uint64 `protobuf:"varint,1,rep,packed,name=task_ids,json=taskIds,proto3" json:"task_ids,omitempty"`
+	// The attempt of each position.
+	Attempts []uint32 `protobuf:"varint,2,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
+	// The number of the last chunk that was read of each.
+	Afters        []uint64 `protobuf:"varint,3,rep,packed,name=afters,proto3" json:"afters,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PollLiveRequest) Reset() {
+	*x = PollLiveRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PollLiveRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PollLiveRequest) ProtoMessage() {}
+
+func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PollLiveRequest.ProtoReflect.Descriptor instead.
+func (*PollLiveRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *PollLiveRequest) GetTaskIds() []uint64 {
+	if x != nil {
+		return x.TaskIds
+	}
+	return nil
+}
+
+func (x *PollLiveRequest) GetAttempts() []uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return nil
+}
+
+func (x *PollLiveRequest) GetAfters() []uint64 {
+	if x != nil {
+		return x.Afters
+	}
+	return nil
+}
+
+// New chunks, as columns of equal length. Poll again for a position that is not mentioned: it has
+// nothing new, or earlier positions filled the response.
+type PollLiveResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Indexes in the request of the positions that have new chunks.
+	Indexes []uint32 `protobuf:"varint,1,rep,packed,name=indexes,proto3" json:"indexes,omitempty"`
+	// How many chunks each has. They follow the position in the same attempt, without a gap.
+	Counts []uint32 `protobuf:"varint,2,rep,packed,name=counts,proto3" json:"counts,omitempty"`
+	// A serialized FeedEntries for each.
+	Entries [][]byte `protobuf:"bytes,3,rep,name=entries,proto3" json:"entries,omitempty"`
+	// Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, the
+	// task's end, an error, a backlog of over 16 KiB or 5 s without chunks.
+	Declined      []uint32 `protobuf:"varint,4,rep,packed,name=declined,proto3" json:"declined,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PollLiveResponse) Reset() {
+	*x = PollLiveResponse{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PollLiveResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PollLiveResponse) ProtoMessage() {}
+
+func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PollLiveResponse.ProtoReflect.Descriptor instead.
+func (*PollLiveResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *PollLiveResponse) GetIndexes() []uint32 {
+	if x != nil {
+		return x.Indexes
+	}
+	return nil
+}
+
+func (x *PollLiveResponse) GetCounts() []uint32 {
+	if x != nil {
+		return x.Counts
+	}
+	return nil
+}
+
+func (x *PollLiveResponse) GetEntries() [][]byte {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *PollLiveResponse) GetDeclined() []uint32 {
+	if x != nil {
+		return x.Declined
+	}
+	return nil
+}
+
 // Tasks of one kind whose messages have the same signature.
 type FailureGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2404,7 +2543,7 @@ type FailureGroup struct {
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2416,7 +2555,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2429,7 +2568,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FailureGroup) GetKind() string {
@@ -2496,7 +2635,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2508,7 +2647,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2521,7 +2660,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -2720,7 +2859,16 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06missed\x18\x05 \x01(\x04R\x06missed\x12+\n" +
 	"\x05ended\x18\x06 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x05ended\x12\x1c\n" +
 	"\tcontinues\x18\a \x01(\bR\tcontinues\x12\x17\n" +
-	"\atask_id\x18\b \x01(\x04R\x06taskId\"\xb2\x02\n" +
+	"\atask_id\x18\b \x01(\x04R\x06taskId\"`\n" +
+	"\x0fPollLiveRequest\x12\x19\n" +
+	"\btask_ids\x18\x01 \x03(\x04R\ataskIds\x12\x1a\n" +
+	"\battempts\x18\x02 \x03(\rR\battempts\x12\x16\n" +
+	"\x06afters\x18\x03 \x03(\x04R\x06afters\"z\n" +
+	"\x10PollLiveResponse\x12\x18\n" +
+	"\aindexes\x18\x01 \x03(\rR\aindexes\x12\x16\n" +
+	"\x06counts\x18\x02 \x03(\rR\x06counts\x12\x18\n" +
+	"\aentries\x18\x03 \x03(\fR\aentries\x12\x1a\n" +
+	"\bdeclined\x18\x04 \x03(\rR\bdeclined\"\xb2\x02\n" +
 	"\fFailureGroup\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\tR\tsignature\x12\x18\n" +
@@ -2743,7 +2891,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12BULK_ACTION_CANCEL\x10\x01\x12\x15\n" +
 	"\x11BULK_ACTION_RETRY\x10\x02\x12\x16\n" +
-	"\x12BULK_ACTION_DELETE\x10\x032\x9e\t\n" +
+	"\x12BULK_ACTION_DELETE\x10\x032\xe3\t\n" +
 	"\x05Tasks\x12=\n" +
 	"\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n" +
 	"\vSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n" +
@@ -2762,7 +2910,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06Delete\x12\x18.cronoq.v1.DeleteRequest\x1a\x19.cronoq.v1.DeleteResponse\x12R\n" +
 	"\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12=\n" +
 	"\x06Signal\x12\x18.cronoq.v1.SignalRequest\x1a\x19.cronoq.v1.SignalResponse\x12;\n" +
-	"\bReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPart\x12L\n" +
+	"\bReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPart\x12C\n" +
+	"\bPollLive\x12\x1a.cronoq.v1.PollLiveRequest\x1a\x1b.cronoq.v1.PollLiveResponse\x12L\n" +
 	"\fListFailures\x12\x1b.cronoq.v1.ListTasksRequest\x1a\x1f.cronoq.v1.ListFailuresResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
@@ -2778,7 +2927,7 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(BulkAction)(0),               // 0: cronoq.v1.BulkAction
 	(*SubmitRequest)(nil),         // 1: cronoq.v1.SubmitRequest
@@ -2814,58 +2963,60 @@ var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(*SignalResponse)(nil),        // 31: cronoq.v1.SignalResponse
 	(*ReadFeedRequest)(nil),       // 32: cronoq.v1.ReadFeedRequest
 	(*FeedPart)(nil),              // 33: cronoq.v1.FeedPart
-	(*FailureGroup)(nil),          // 34: cronoq.v1.FailureGroup
-	(*ListFailuresResponse)(nil),  // 35: cronoq.v1.ListFailuresResponse
-	nil,                           // 36: cronoq.v1.TaskFilter.TagsEntry
-	nil,                           // 37: cronoq.v1.ListTasksRequest.TagsEntry
-	nil,                           // 38: cronoq.v1.FailureGroup.TenantsEntry
-	(*TaskSpec)(nil),              // 39: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),            // 40: cronoq.v1.TaskResult
-	(*status.Status)(nil),         // 41: google.rpc.Status
-	(*TaskRef)(nil),               // 42: cronoq.v1.TaskRef
-	(TaskStatus)(0),               // 43: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),              // 44: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),           // 45: cronoq.v1.StatusEvent
-	(Feed)(0),                     // 46: cronoq.v1.Feed
-	(*TaskDetail)(nil),            // 47: cronoq.v1.TaskDetail
+	(*PollLiveRequest)(nil),       // 34: cronoq.v1.PollLiveRequest
+	(*PollLiveResponse)(nil),      // 35: cronoq.v1.PollLiveResponse
+	(*FailureGroup)(nil),          // 36: cronoq.v1.FailureGroup
+	(*ListFailuresResponse)(nil),  // 37: cronoq.v1.ListFailuresResponse
+	nil,                           // 38: cronoq.v1.TaskFilter.TagsEntry
+	nil,                           // 39: cronoq.v1.ListTasksRequest.TagsEntry
+	nil,                           // 40: cronoq.v1.FailureGroup.TenantsEntry
+	(*TaskSpec)(nil),              // 41: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),            // 42: cronoq.v1.TaskResult
+	(*status.Status)(nil),         // 43: google.rpc.Status
+	(*TaskRef)(nil),               // 44: cronoq.v1.TaskRef
+	(TaskStatus)(0),               // 45: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),              // 46: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),           // 47: cronoq.v1.StatusEvent
+	(Feed)(0),                     // 48: cronoq.v1.Feed
+	(*TaskDetail)(nil),            // 49: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	39, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	40, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	39, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	41, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	42, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	41, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	2,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	39, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	41, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	7,  // 5: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
 	2,  // 6: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	41, // 7: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	42, // 8: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	42, // 9: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	43, // 10: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	36, // 11: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	43, // 7: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	44, // 8: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	44, // 9: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	45, // 10: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	38, // 11: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
 	12, // 12: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
 	0,  // 13: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
 	0,  // 14: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
-	42, // 15: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	42, // 16: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	43, // 17: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	37, // 18: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	44, // 19: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	42, // 20: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	40, // 21: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	44, // 15: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	44, // 16: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	45, // 17: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	39, // 18: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	46, // 19: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	44, // 20: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	42, // 21: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
 	23, // 22: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
 	29, // 23: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
-	42, // 24: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	41, // 25: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	45, // 26: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	39, // 27: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	44, // 24: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	43, // 25: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	47, // 26: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	41, // 27: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
 	28, // 28: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
-	41, // 29: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
-	42, // 30: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
-	42, // 31: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
-	46, // 32: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
-	43, // 33: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	38, // 34: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
-	34, // 35: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
+	43, // 29: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	44, // 30: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	44, // 31: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	48, // 32: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	45, // 33: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	40, // 34: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	36, // 35: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
 	1,  // 36: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
 	3,  // 37: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
 	8,  // 38: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
@@ -2883,27 +3034,29 @@ var file_cronoq_v1_tasks_proto_depIdxs = []int32{
 	26, // 50: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
 	30, // 51: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
 	32, // 52: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	18, // 53: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
-	2,  // 54: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	4,  // 55: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	9,  // 56: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	44, // 57: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	19, // 58: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	40, // 59: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	45, // 60: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	6,  // 61: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	22, // 62: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	25, // 63: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	11, // 64: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	14, // 65: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	47, // 66: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	16, // 67: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	27, // 68: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	31, // 69: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	33, // 70: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	35, // 71: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
-	54, // [54:72] is the sub-list for method output_type
-	36, // [36:54] is the sub-list for method input_type
+	34, // 53: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
+	18, // 54: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	2,  // 55: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	4,  // 56: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	9,  // 57: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	46, // 58: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	19, // 59: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	42, // 60: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	47, // 61: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	6,  // 62: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	22, // 63: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	25, // 64: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	11, // 65: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	14, // 66: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	49, // 67: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	16, // 68: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	27, // 69: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	31, // 70: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	33, // 71: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	35, // 72: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
+	37, // 73: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	55, // [55:74] is the sub-list for method output_type
+	36, // [36:55] is the sub-list for method input_type
 	36, // [36:36] is the sub-list for extension type_name
 	36, // [36:36] is the sub-list for extension extendee
 	0,  // [0:36] is the sub-list for field type_name
@@ -2931,7 +3084,7 @@ func file_cronoq_v1_tasks_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   38,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

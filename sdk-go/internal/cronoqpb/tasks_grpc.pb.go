@@ -43,6 +43,7 @@ const (
 	Tasks_SubmitColumns_FullMethodName = "/cronoq.v1.Tasks/SubmitColumns"
 	Tasks_Signal_FullMethodName        = "/cronoq.v1.Tasks/Signal"
 	Tasks_ReadFeed_FullMethodName      = "/cronoq.v1.Tasks/ReadFeed"
+	Tasks_PollLive_FullMethodName      = "/cronoq.v1.Tasks/PollLive"
 	Tasks_ListFailures_FullMethodName  = "/cronoq.v1.Tasks/ListFailures"
 )
 
@@ -90,6 +91,9 @@ type TasksClient interface {
 	Signal(ctx context.Context, in *SignalRequest, opts ...grpc.CallOption) (*SignalResponse, error)
 	// Reads a task's log or live output after a position, and waits if there is nothing yet.
 	ReadFeed(ctx context.Context, in *ReadFeedRequest, opts ...grpc.CallOption) (*FeedPart, error)
+	// Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
+	// that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+	PollLive(ctx context.Context, in *PollLiveRequest, opts ...grpc.CallOption) (*PollLiveResponse, error)
 	// Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
 	// missed and shed tasks.
 	ListFailures(ctx context.Context, in *ListTasksRequest, opts ...grpc.CallOption) (*ListFailuresResponse, error)
@@ -300,6 +304,16 @@ func (c *tasksClient) ReadFeed(ctx context.Context, in *ReadFeedRequest, opts ..
 	return out, nil
 }
 
+func (c *tasksClient) PollLive(ctx context.Context, in *PollLiveRequest, opts ...grpc.CallOption) (*PollLiveResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PollLiveResponse)
+	err := c.cc.Invoke(ctx, Tasks_PollLive_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *tasksClient) ListFailures(ctx context.Context, in *ListTasksRequest, opts ...grpc.CallOption) (*ListFailuresResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListFailuresResponse)
@@ -354,6 +368,9 @@ type TasksServer interface {
 	Signal(context.Context, *SignalRequest) (*SignalResponse, error)
 	// Reads a task's log or live output after a position, and waits if there is nothing yet.
 	ReadFeed(context.Context, *ReadFeedRequest) (*FeedPart, error)
+	// Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
+	// that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+	PollLive(context.Context, *PollLiveRequest) (*PollLiveResponse, error)
 	// Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
 	// missed and shed tasks.
 	ListFailures(context.Context, *ListTasksRequest) (*ListFailuresResponse, error)
@@ -417,6 +434,9 @@ func (UnimplementedTasksServer) Signal(context.Context, *SignalRequest) (*Signal
 }
 func (UnimplementedTasksServer) ReadFeed(context.Context, *ReadFeedRequest) (*FeedPart, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadFeed not implemented")
+}
+func (UnimplementedTasksServer) PollLive(context.Context, *PollLiveRequest) (*PollLiveResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PollLive not implemented")
 }
 func (UnimplementedTasksServer) ListFailures(context.Context, *ListTasksRequest) (*ListFailuresResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListFailures not implemented")
@@ -727,6 +747,24 @@ func _Tasks_ReadFeed_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_PollLive_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PollLiveRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).PollLive(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_PollLive_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).PollLive(ctx, req.(*PollLiveRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Tasks_ListFailures_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListTasksRequest)
 	if err := dec(in); err != nil {
@@ -807,6 +845,10 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReadFeed",
 			Handler:    _Tasks_ReadFeed_Handler,
+		},
+		{
+			MethodName: "PollLive",
+			Handler:    _Tasks_PollLive_Handler,
 		},
 		{
 			MethodName: "ListFailures",

@@ -12,6 +12,7 @@ import msgspec
 
 from ._calls import BackoffSeries, Caller
 from ._convert import fill_ref, instant_of
+from ._feed_poller import Poller, following
 from ._proto import task_pb2, tasks_pb2
 from ._transport import Method, is_unavailable
 from .errors import CronoqError, DeadlineError, ErrorReason, InvalidFieldError
@@ -91,8 +92,10 @@ async def read_chunks(
     """See `Client.follow`."""
     request = _request(target, task_pb2.FEED_LIVE, after, attempt, last)
     decode = caller.options.codec.decode
-    async for head, entry, first in _entries(caller, request, attempt, follow=follow):
-        yield Chunk(*head, first, decode(entry.content, entry.content_type, as_type))
+    with following(caller) as poller:
+        entries = _entries(caller, request, attempt, poller if follow else None, follow=follow)
+        async for head, entry, first in entries:
+            yield Chunk(*head, first, decode(entry.content, entry.content_type, as_type))
 
 
 def _request(
@@ -113,11 +116,18 @@ def _request(
 
 
 async def _entries(
-    caller: Caller, request: tasks_pb2.ReadFeedRequest, only_attempt: int, *, follow: bool
+    caller: Caller,
+    request: tasks_pb2.ReadFeedRequest,
+    only_attempt: int,
+    poller: Poller | None = None,
+    *,
+    follow: bool,
 ) -> AsyncIterator[tuple[tuple[str, int, int, datetime, int], task_pb2.FeedEntry, bool]]:
     """Each entry with the fields of `_Entry`, and whether the output starts again with it."""
+    part = tasks_pb2.FeedPart()
     while True:
-        part = await (_wait_for_part if follow else _read_part)(caller, request)
+        polled = await poller.next(part) if poller else None
+        part = polled or await (_wait_for_part if follow else _read_part)(caller, request)
         request.task.id, request.last = part.task_id, 0
         attempt, missed = part.attempt, part.missed
         if part.count:

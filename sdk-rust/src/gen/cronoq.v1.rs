@@ -2394,6 +2394,37 @@ pub struct FeedPart {
     #[prost(uint64, tag="8")]
     pub task_id: u64,
 }
+/// Up to 1000 positions in live output, as columns of equal length.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PollLiveRequest {
+    /// The tasks; one may appear more than once.
+    #[prost(uint64, repeated, tag="1")]
+    pub task_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The attempt of each position.
+    #[prost(uint32, repeated, tag="2")]
+    pub attempts: ::prost::alloc::vec::Vec<u32>,
+    /// The number of the last chunk that was read of each.
+    #[prost(uint64, repeated, tag="3")]
+    pub afters: ::prost::alloc::vec::Vec<u64>,
+}
+/// New chunks, as columns of equal length. Poll again for a position that is not mentioned: it has
+/// nothing new, or earlier positions filled the response.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PollLiveResponse {
+    /// Indexes in the request of the positions that have new chunks.
+    #[prost(uint32, repeated, tag="1")]
+    pub indexes: ::prost::alloc::vec::Vec<u32>,
+    /// How many chunks each has. They follow the position in the same attempt, without a gap.
+    #[prost(uint32, repeated, tag="2")]
+    pub counts: ::prost::alloc::vec::Vec<u32>,
+    /// A serialized FeedEntries for each.
+    #[prost(bytes="bytes", repeated, tag="3")]
+    pub entries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, the
+    /// task's end, an error, a backlog of over 16 KiB or 5 s without chunks.
+    #[prost(uint32, repeated, tag="4")]
+    pub declined: ::prost::alloc::vec::Vec<u32>,
+}
 /// Tasks of one kind whose messages have the same signature.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FailureGroup {

@@ -2178,6 +2178,27 @@ pub mod tasks_client {
             req.extensions_mut().insert(GrpcMethod::new("cronoq.v1.Tasks", "ReadFeed"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn poll_live(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PollLiveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PollLiveResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/cronoq.v1.Tasks/PollLive");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("cronoq.v1.Tasks", "PollLive"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_failures(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTasksRequest>,
@@ -2318,6 +2339,13 @@ pub mod tasks_server {
             &self,
             request: tonic::Request<super::ReadFeedRequest>,
         ) -> std::result::Result<tonic::Response<super::FeedPart>, tonic::Status>;
+        async fn poll_live(
+            &self,
+            request: tonic::Request<super::PollLiveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PollLiveResponse>,
+            tonic::Status,
+        >;
         async fn list_failures(
             &self,
             request: tonic::Request<super::ListTasksRequest>,
@@ -3129,6 +3157,49 @@ pub mod tasks_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadFeedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Tasks/PollLive" => {
+                    #[allow(non_camel_case_types)]
+                    struct PollLiveSvc<T: Tasks>(pub Arc<T>);
+                    impl<T: Tasks> tonic::server::UnaryService<super::PollLiveRequest>
+                    for PollLiveSvc<T> {
+                        type Response = super::PollLiveResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PollLiveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Tasks>::poll_live(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PollLiveSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -1305,6 +1305,88 @@ class FeedPart(_message.Message):
 Global___FeedPart: _TypeAlias = FeedPart  # noqa: Y015
 
 @_typing.final
+class PollLiveRequest(_message.Message):
+    """Up to 1000 positions in live output, as columns of equal length."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_IDS_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    AFTERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The tasks; one may appear more than once."""
+
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The attempt of each position."""
+
+    @_builtins.property
+    def afters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The number of the last chunk that was read of each."""
+
+    def __init__(
+        self,
+        *,
+        task_ids: _abc.Iterable[_builtins.int] | None = ...,
+        attempts: _abc.Iterable[_builtins.int] | None = ...,
+        afters: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["afters", b"afters", "attempts", b"attempts", "task_ids", b"task_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PollLiveRequest: _TypeAlias = PollLiveRequest  # noqa: Y015
+
+@_typing.final
+class PollLiveResponse(_message.Message):
+    """New chunks, as columns of equal length. Poll again for a position that is not mentioned: it has
+    nothing new, or earlier positions filled the response.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEXES_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    DECLINED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Indexes in the request of the positions that have new chunks."""
+
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """How many chunks each has. They follow the position in the same attempt, without a gap."""
+
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """A serialized FeedEntries for each."""
+
+    @_builtins.property
+    def declined(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, the
+        task's end, an error, a backlog of over 16 KiB or 5 s without chunks.
+        """
+
+    def __init__(
+        self,
+        *,
+        indexes: _abc.Iterable[_builtins.int] | None = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+        entries: _abc.Iterable[_builtins.bytes] | None = ...,
+        declined: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "declined", b"declined", "entries", b"entries", "indexes", b"indexes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PollLiveResponse: _TypeAlias = PollLiveResponse  # noqa: Y015
+
+@_typing.final
 class FailureGroup(_message.Message):
     """Tasks of one kind whose messages have the same signature."""
 

@@ -122,6 +122,11 @@ class TasksStub(object):
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.ReadFeedRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_tasks__pb2.FeedPart.FromString,
                 _registered_method=True)
+        self.PollLive = channel.unary_unary(
+                '/cronoq.v1.Tasks/PollLive',
+                request_serializer=cronoq_dot_v1_dot_tasks__pb2.PollLiveRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_tasks__pb2.PollLiveResponse.FromString,
+                _registered_method=True)
         self.ListFailures = channel.unary_unary(
                 '/cronoq.v1.Tasks/ListFailures',
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.ListTasksRequest.SerializeToString,
@@ -256,6 +261,14 @@ class TasksServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PollLive(self, request, context):
+        """Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
+        that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListFailures(self, request, context):
         """Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
         missed and shed tasks.
@@ -351,6 +364,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.ReadFeed,
                     request_deserializer=cronoq_dot_v1_dot_tasks__pb2.ReadFeedRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_tasks__pb2.FeedPart.SerializeToString,
+            ),
+            'PollLive': grpc.unary_unary_rpc_method_handler(
+                    servicer.PollLive,
+                    request_deserializer=cronoq_dot_v1_dot_tasks__pb2.PollLiveRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_tasks__pb2.PollLiveResponse.SerializeToString,
             ),
             'ListFailures': grpc.unary_unary_rpc_method_handler(
                     servicer.ListFailures,
@@ -818,6 +836,33 @@ class Tasks(object):
             '/cronoq.v1.Tasks/ReadFeed',
             cronoq_dot_v1_dot_tasks__pb2.ReadFeedRequest.SerializeToString,
             cronoq_dot_v1_dot_tasks__pb2.FeedPart.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PollLive(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Tasks/PollLive',
+            cronoq_dot_v1_dot_tasks__pb2.PollLiveRequest.SerializeToString,
+            cronoq_dot_v1_dot_tasks__pb2.PollLiveResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -63,6 +63,10 @@ class TasksStub:
     """Sends a signal to a task. Returns once it is durable."""
     ReadFeed: _aio.UnaryUnaryMultiCallable[_tasks_pb2.ReadFeedRequest, _tasks_pb2.FeedPart]
     """Reads a task's log or live output after a position, and waits if there is nothing yet."""
+    PollLive: _aio.UnaryUnaryMultiCallable[_tasks_pb2.PollLiveRequest, _tasks_pb2.PollLiveResponse]
+    """Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
+    that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+    """
     ListFailures: _aio.UnaryUnaryMultiCallable[_tasks_pb2.ListTasksRequest, _tasks_pb2.ListFailuresResponse]
     """Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
     missed and shed tasks.
@@ -197,6 +201,15 @@ class TasksServicer:
         context: _aio.ServicerContext[_tasks_pb2.ReadFeedRequest, _tasks_pb2.FeedPart],
     ) -> _abc.Awaitable[_tasks_pb2.FeedPart]:
         """Reads a task's log or live output after a position, and waits if there is nothing yet."""
+
+    def PollLive(
+        self,
+        request: _tasks_pb2.PollLiveRequest,
+        context: _aio.ServicerContext[_tasks_pb2.PollLiveRequest, _tasks_pb2.PollLiveResponse],
+    ) -> _abc.Awaitable[_tasks_pb2.PollLiveResponse]:
+        """Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
+        that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+        """
 
     def ListFailures(
         self,

@@ -1,12 +1,14 @@
-"""`ReadFeed`, answered by this server's own shard.
+"""`ReadFeed` and `PollLive`, answered by this server's own shard.
 
 A feed is read only through its task, so that of a deleted or foreign task is unknown. All readers
-of a task share one wait for its end; while that stands, a read does not ask the engine.
+of a task share one wait for its end; while that stands, a read does not ask the engine. A poll
+never does: it declines tasks without such a wait.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import aclosing
 from typing import Final
 
@@ -17,8 +19,10 @@ from cronoq_server.api.call_context import call_context
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskRef, TaskView
 from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block, Position
+from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
 from cronoq_server.runtime.refusals import Refused, task_unknown
 
@@ -27,6 +31,11 @@ PART_BYTES: Final = 192 * 1024
 
 END_WAIT: Final = 30 * SECOND
 """How long the wait for a task's end stands before readers have to renew it."""
+
+POLL_POSITIONS_MAX: Final = 1000
+POLL_COST_S: Final = 1e-6
+POLL_IDLE_S = 5.0
+"""A feed that has been silent for this long is cheaper to wait for than to poll."""
 
 DISABLED: Final = Refusal(
     ErrorReason.UNSUPPORTED, "logs and live output are disabled on this server (feeds.enabled)"
@@ -40,19 +49,23 @@ NO_LOGS_FOR_TENANTS: Final = Refusal(
 class _Task:
     """What readers know of a task; `ended` is its final status, or 0."""
 
-    __slots__ = ("created_at", "ended", "key", "refusal", "tenant", "waiting")
+    __slots__ = ("created_at", "ended", "is_polled", "key", "refusal", "tenant", "waiting")
 
     def __init__(self, view: TaskView) -> None:
         self.key = (view.task_id, view.spec.pool)
         self.created_at = view.created_at
         self.tenant = view.spec.tenant
         self.ended = view.status if view.status >= Status.SUCCEEDED else 0
+        self.is_polled = False
         self.refusal: Refusal | None = None
         self.waiting: asyncio.Task[None] | None = None
 
+    def is_visible_to(self, who: Principal) -> bool:
+        return who.may_use(self.key[1]) and who.tenant in (None, self.tenant)
+
 
 class FeedCalls:
-    """`ReadFeed` of `cronoq.v1.Tasks`."""
+    """The feed calls of `cronoq.v1.Tasks`."""
 
     def __init__(self, engine: EngineClient, reader: SpecReader, feeds: Feeds) -> None:
         self._engine = engine
@@ -62,7 +75,7 @@ class FeedCalls:
 
     def calls(self) -> dict[str, Call]:
         """The calls by their names in the contract."""
-        return {"ReadFeed": self.read_feed}
+        return {"ReadFeed": self.read_feed, "PollLive": self.poll_live}
 
     async def read_feed(self, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:
         """The entries after a position; waits for some, or for the task's end."""
@@ -80,9 +93,35 @@ class FeedCalls:
             max_bytes = min(request.max_bytes or PART_BYTES, PART_BYTES)
             return await self._read(task, feed, position, max_bytes, wait_s)
 
+    async def poll_live(self, request: tasks_pb2.PollLiveRequest) -> tasks_pb2.PollLiveResponse:
+        """The chunks that directly follow many positions; declines whatever needs more."""
+        positions = polled_positions(request)
+        self._engine.leader()
+        who, poll = call_context().who, self._feeds.live.poll
+        sees_all = who.pools is None and who.tenant is None
+        active_since, room = time.monotonic() - POLL_IDLE_S, poll_bytes_max(self._engine.limits)
+        indexes, counts, entries, declined = [], [], [], []
+        async for some in slices(len(positions), POLL_COST_S):
+            for index, (task_id, attempt, after) in enumerate(positions[some], some.start):
+                task = self._awaited.get(task_id)
+                if task is None or not (sees_all or task.is_visible_to(who)):
+                    declined.append(index)
+                    continue
+                task.is_polled = True
+                block = poll(task.key, attempt, after, active_since)
+                if block is False:
+                    declined.append(index)
+                elif block is not True and (room := room - len(block.entries)) >= 0:
+                    indexes.append(index)
+                    counts.append(block.last - after)
+                    entries.append(block.entries)
+        return tasks_pb2.PollLiveResponse(
+            indexes=indexes, counts=counts, entries=entries, declined=declined
+        )
+
     async def _find(self, who: Principal, target: TaskRef) -> _Task:
         task = self._awaited.get(target) or _Task(await self._engine.get(target, who.pools))
-        if not who.may_use(task.key[1]) or who.tenant not in (None, task.tenant):
+        if not task.is_visible_to(who):
             raise Refused(task_unknown(target))
         return task
 
@@ -106,6 +145,8 @@ class FeedCalls:
                         part.missed += self._feeds.may_lack_output(
                             key, task.created_at, position, block
                         )
+                        if wait_s and not task.ended:
+                            self._await_end(task)  # a follower may poll next
                     return part
                 if task.refusal is not None:
                     raise Refused(task.refusal)
@@ -129,13 +170,17 @@ class FeedCalls:
     async def _wait(self, task: _Task) -> None:
         task_id = task.key[0]
         try:
-            stream = self._engine.results((task_id,), (), END_WAIT, None, outputs=False)
-            async with aclosing(stream):
-                async for results in stream:
-                    for result in results.results:
-                        task.ended = result.status
-                    for _, refusal in results.refusals:
-                        task.refusal = refusal
+            while True:
+                task.is_polled = False
+                stream = self._engine.results((task_id,), (), END_WAIT, None, outputs=False)
+                async with aclosing(stream):
+                    async for results in stream:
+                        for result in results.results:
+                            task.ended = result.status
+                        for _, refusal in results.refusals:
+                            task.refusal = refusal
+                if task.ended or task.refusal is not None or not task.is_polled:
+                    break
         except Refused as refused:
             task.refusal = refused.refusal
         finally:
@@ -150,6 +195,21 @@ def feed_wait_s(reader: SpecReader, request: tasks_pb2.ReadFeedRequest) -> float
     wait_s = reader.timeout(request, "wait_s") / SECOND
     within_s = call_context().answer_within_s()
     return wait_s if within_s is None else min(wait_s, within_s)
+
+
+def polled_positions(request: tasks_pb2.PollLiveRequest) -> list[tuple[int, int, int]]:
+    """The task, attempt and number of each position of a poll."""
+    count = len(request.task_ids)
+    if count > POLL_POSITIONS_MAX:
+        raise validators.invalid("task_ids", f"may have at most {POLL_POSITIONS_MAX} elements")
+    if not count == len(request.attempts) == len(request.afters):
+        raise validators.invalid("task_ids", "must be as many as attempts and afters")
+    return list(zip(request.task_ids[:], request.attempts[:], request.afters[:], strict=True))
+
+
+def poll_bytes_max(limits: LimitsConfig) -> int:
+    """Most bytes of entries in the answer to a poll."""
+    return min(1024 * 1024, limits.max_message_bytes * 3 // 4)
 
 
 def _part(task_id: int, block: Block, position: Position) -> tasks_pb2.FeedPart:

@@ -59,6 +59,7 @@ OPERATIONS: dict[str, Operation] = {
     "SubmitColumns": Operation.SUBMIT,
     "Signal": Operation.SIGNAL,
     "ReadFeed": Operation.WAIT,
+    "PollLive": Operation.WAIT,
     "Cancel": Operation.CANCEL,
     "Retry": Operation.RETRY,
     "Delete": Operation.DELETE,

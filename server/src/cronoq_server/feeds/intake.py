@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from cronoq_server._proto import task_pb2, workers_pb2
 from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block
+from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
 
-BLOCKS_PER_TURN: Final = 128
-"""Blocks that are taken before others get the event loop."""
+BLOCK_COST_S: Final = 4e-6
 
 BLOCK_BYTES_MAX: Final = 512 * 1024
 ENTRY_BYTES_MAX: Final = 128 * 1024
 """Twice what SDKs send."""
+
+_parse_entries: Final = task_pb2.FeedEntries.FromString
 
 log = logging.getLogger(__name__)
 
@@ -46,26 +47,32 @@ class Intake:
 
         A malformed block is dropped: ending the stream would only make the worker send it again.
         """
-        feeds, has_lines = self._feeds, False
-        for index, sent in enumerate(message.blocks, 1):
-            if index % BLOCKS_PER_TURN == 0:
-                await asyncio.sleep(0)
-            if not feeds.enabled:
-                return
-            feed, first = sent.feed, sent.first
-            block = Block(sent.attempt, first, first + sent.count - 1, sent.entries, sent.continues)
-            if feed in (LOG, LIVE) and _is_valid(block):
-                feeds.add(feed, (sent.task_id, self._pool), block)
-                has_lines = has_lines or feed == LOG
-            elif not self._has_warned:
-                self._has_warned = True
-                text = "a worker of pool %s sends malformed feed blocks; they are dropped"
-                log.warning(text, self._pool, extra={"action": "feed_block_dropped"})
+        feeds, blocks, has_lines = self._feeds, message.blocks, False
+        async for some in slices(len(blocks), BLOCK_COST_S):
+            if feeds.enabled:
+                has_lines |= self._add(blocks[some])
+        if not feeds.enabled:
+            return
         self.read = max(self.read, message.number)
         if has_lines and feeds.stores_logs:
             self._last_to_store = self.read
             feeds.store_soon(self._confirm, self.read)
         self._confirm(self.kept)
+
+    def _add(self, blocks: Iterable[workers_pb2.FeedBlock]) -> bool:
+        """Adds the valid blocks; returns whether any has log lines."""
+        add, pool, has_lines = self._feeds.add, self._pool, False
+        for sent in blocks:
+            feed, first = sent.feed, sent.first
+            block = Block(sent.attempt, first, first + sent.count - 1, sent.entries, sent.continues)
+            if feed in (LOG, LIVE) and _is_valid(block):
+                add(feed, (sent.task_id, pool), block)
+                has_lines = has_lines or feed == LOG
+            elif not self._has_warned:
+                self._has_warned = True
+                text = "a worker of pool %s sends malformed feed blocks; they are dropped"
+                log.warning(text, pool, extra={"action": "feed_block_dropped"})
+        return has_lines
 
     def close(self) -> None:
         """The stream has ended."""
@@ -83,7 +90,7 @@ def _is_valid(block: Block) -> bool:
     if size > BLOCK_BYTES_MAX:
         return False
     try:
-        entries = task_pb2.FeedEntries.FromString(block.entries).entries
+        entries = _parse_entries(block.entries).entries
     except DecodeError:
         return False
     if len(entries) != block.last - block.first + 1:

@@ -15,6 +15,9 @@ BLOCK_OVERHEAD: Final = 170
 FEED_OVERHEAD: Final = 450
 """Approximate bytes that Python needs beside the entries; they count against the limit."""
 
+POLL_BYTES_MAX: Final = 16 * 1024
+"""A longer backlog is worth a read of its own."""
+
 _ATTEMPT: Final = attrgetter("attempt")
 _LAST: Final = attrgetter("last")
 
@@ -22,11 +25,12 @@ _LAST: Final = attrgetter("last")
 class _Feed:
     """One attempt's blocks in order, and the bytes of their entries; never empty."""
 
-    __slots__ = ("attempt", "blocks", "created_at", "size")
+    __slots__ = ("attempt", "blocks", "created_at", "size", "written_at")
 
     def __init__(self, attempt: int) -> None:
         self.attempt = attempt
         self.created_at = time.time_ns()
+        self.written_at = 0.0  # monotonic
         self.blocks: list[Block] = []
         self.size = 0
 
@@ -48,24 +52,52 @@ class Memory:
 
     def add(self, key: Key, block: Block) -> None:
         """Appends the entries that come after those already here."""
-        feeds = self._tasks.setdefault(key, [])
-        self._tasks.move_to_end(key)
-        index = bisect_left(feeds, block.attempt, key=_ATTEMPT)
-        if index < len(feeds) and feeds[index].attempt == block.attempt:
-            feed = feeds[index]
-            known = feed.blocks[-1].last
+        feeds = self._tasks.get(key)
+        if feeds and (feed := feeds[-1]).attempt == block.attempt:
+            self._tasks.move_to_end(key)
+        else:
+            feed = self._feed(key, block.attempt)
+        blocks = feed.blocks
+        if blocks and block.first <= (known := blocks[-1].last):
             if block.last <= known:
                 return
             block = block.after(known)
-        else:
-            feed = _Feed(block.attempt)
-            feeds.insert(index, feed)
+        blocks.append(block)
+        size = len(block.entries)
+        feed.written_at = time.monotonic()
+        feed.size += size
+        self.size += size + BLOCK_OVERHEAD
+        if feed.size > self._feed_bytes:
+            while feed.size - len(blocks[0].entries) >= self._feed_bytes:
+                self._drop_oldest(key, feed, 1)
+
+    def _feed(self, key: Key, attempt: int) -> _Feed:
+        """The feed to write to, created if needed."""
+        feeds = self._tasks.setdefault(key, [])
+        self._tasks.move_to_end(key)
+        index = bisect_left(feeds, attempt, key=_ATTEMPT)
+        if index == len(feeds) or feeds[index].attempt != attempt:
+            feeds.insert(index, _Feed(attempt))
             self.size += FEED_OVERHEAD
-        feed.blocks.append(block)
-        feed.size += len(block.entries)
-        self.size += len(block.entries) + BLOCK_OVERHEAD
-        while feed.size - len(feed.blocks[0].entries) >= self._feed_bytes:
-            self._drop_oldest(key, feed)
+        return feeds[index]
+
+    def poll(self, key: Key, attempt: int, after: int, active_since: float) -> Block | bool:
+        """All entries after a position near the end of a task's newest feed.
+
+        True if there are none yet and the feed was written since a monotonic time. False if the
+        position needs `read`.
+        """
+        feeds = self._tasks.get(key)
+        if not feeds or (feed := feeds[-1]).attempt != attempt:
+            return False
+        block = newest = feed.blocks[-1]
+        if newest.last <= after:
+            return feed.written_at >= active_since
+        if newest.first != after + 1:
+            block = self.read(key, Position(attempt, after), POLL_BYTES_MAX) or newest
+            if block.first != after + 1 or block.last != newest.last:
+                return False
+        return len(block.entries) <= POLL_BYTES_MAX and block
 
     def read(self, key: Key, position: Position, max_bytes: int) -> Block | None:
         """The next consecutive entries after a position, if there are any."""
@@ -109,13 +141,14 @@ class Memory:
                 return
 
     def evict(self) -> None:
-        """Drops the oldest block of the task that has been silent for longest."""
+        """Drops the oldest eighth of a feed of the task that has been silent for longest."""
         key = next(iter(self._tasks))
-        self._drop_oldest(key, self._tasks[key][0])
+        feed = self._tasks[key][0]
+        self._drop_oldest(key, feed, max(1, len(feed.blocks) // 8))
 
-    def _drop_oldest(self, key: Key, feed: _Feed) -> None:
-        self.dropped += feed.blocks[0].last - feed.blocks[0].first + 1
-        self._remove(key, feed, 1)
+    def _drop_oldest(self, key: Key, feed: _Feed, count: int) -> None:
+        self.dropped += sum([block.last - block.first + 1 for block in feed.blocks[:count]])
+        self._remove(key, feed, count)
         if not feed.blocks:
             self._complete_since = max(self._complete_since, feed.created_at)
 

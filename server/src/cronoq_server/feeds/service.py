@@ -28,7 +28,7 @@ STORE_EVERY_S = 1.0
 CLOSE_WITHIN_S: Final = 1.0
 ROW_BYTES: Final = 64 * 1024
 BATCH_ROWS: Final = 500
-BATCH_BYTES: Final = 1024 * 1024
+BATCH_BYTES: Final = 256 * 1024
 
 log = logging.getLogger(__name__)
 
@@ -189,6 +189,11 @@ class Feeds:
             found = filter(None, (stored, memory.read(key, position, max_bytes)))
             block = min(found, key=lambda one: (one.attempt, one.first), default=None)
         return None if block is None else block.within(max_bytes)
+
+    @property
+    def live(self) -> Memory:
+        """The live output of the current leadership."""
+        return self._live
 
     def may_lack_output(
         self, key: Key, submitted_at: int, position: Position, block: Block

@@ -493,6 +493,34 @@ export interface FeedPart {
   taskId: bigint;
 }
 
+/** Up to 1000 positions in live output, as columns of equal length. */
+export interface PollLiveRequest {
+  /** The tasks; one may appear more than once. */
+  taskIds: bigint[];
+  /** The attempt of each position. */
+  attempts: number[];
+  /** The number of the last chunk that was read of each. */
+  afters: bigint[];
+}
+
+/**
+ * New chunks, as columns of equal length. Poll again for a position that is not mentioned: it has
+ * nothing new, or earlier positions filled the response.
+ */
+export interface PollLiveResponse {
+  /** Indexes in the request of the positions that have new chunks. */
+  indexes: number[];
+  /** How many chunks each has. They follow the position in the same attempt, without a gap. */
+  counts: number[];
+  /** A serialized FeedEntries for each. */
+  entries: Uint8Array[];
+  /**
+   * Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, the
+   * task's end, an error, a backlog of over 16 KiB or 5 s without chunks.
+   */
+  declined: number[];
+}
+
 /** Tasks of one kind whose messages have the same signature. */
 export interface FailureGroup {
   /** Their kind. */
@@ -3706,6 +3734,266 @@ export const FeedPart: MessageFns<FeedPart> = {
   },
 };
 
+function createBasePollLiveRequest(): PollLiveRequest {
+  return { taskIds: [], attempts: [], afters: [] };
+}
+
+export const PollLiveRequest: MessageFns<PollLiveRequest> = {
+  encode(message: PollLiveRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.taskIds.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.taskIds) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field taskIds of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    if (message.attempts.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.attempts) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    if (message.afters.length !== 0) {
+      writer.uint32(26).fork();
+      for (const v of message.afters) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field afters of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PollLiveRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePollLiveRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.taskIds.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.taskIds.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 2: {
+            if (tag === 16) {
+              message.attempts.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.attempts.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 3: {
+            if (tag === 24) {
+              message.afters.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 26) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.afters.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PollLiveRequest>): PollLiveRequest {
+    return PollLiveRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PollLiveRequest>): PollLiveRequest {
+    const message = createBasePollLiveRequest();
+    message.taskIds = object.taskIds?.map((e) => BigInt(e)) || [];
+    message.attempts = object.attempts?.map((e) => e) || [];
+    message.afters = object.afters?.map((e) => BigInt(e)) || [];
+    return message;
+  },
+};
+
+function createBasePollLiveResponse(): PollLiveResponse {
+  return { indexes: [], counts: [], entries: [], declined: [] };
+}
+
+export const PollLiveResponse: MessageFns<PollLiveResponse> = {
+  encode(message: PollLiveResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.indexes.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.indexes) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    if (message.counts.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.counts) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    for (const v of message.entries) {
+      writer.uint32(26).bytes(v!);
+    }
+    if (message.declined.length !== 0) {
+      writer.uint32(34).fork();
+      for (const v of message.declined) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PollLiveResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePollLiveResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.indexes.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.indexes.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 2: {
+            if (tag === 16) {
+              message.counts.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.counts.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.entries.push(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag === 32) {
+              message.declined.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 34) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.declined.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PollLiveResponse>): PollLiveResponse {
+    return PollLiveResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PollLiveResponse>): PollLiveResponse {
+    const message = createBasePollLiveResponse();
+    message.indexes = object.indexes?.map((e) => e) || [];
+    message.counts = object.counts?.map((e) => e) || [];
+    message.entries = object.entries?.map((e) => e) || [];
+    message.declined = object.declined?.map((e) => e) || [];
+    return message;
+  },
+};
+
 function createBaseFailureGroup(): FailureGroup {
   return { kind: "", signature: "", example: "", count: 0, firstUnixNs: 0n, lastUnixNs: 0n, tenants: new Map() };
 }
@@ -4190,6 +4478,19 @@ export const TasksService = {
     responseDeserialize: (value: Buffer): FeedPart => FeedPart.decode(value),
   },
   /**
+   * Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
+   * that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+   */
+  pollLive: {
+    path: "/cronoq.v1.Tasks/PollLive" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: PollLiveRequest): Buffer => Buffer.from(PollLiveRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): PollLiveRequest => PollLiveRequest.decode(value),
+    responseSerialize: (value: PollLiveResponse): Buffer => Buffer.from(PollLiveResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): PollLiveResponse => PollLiveResponse.decode(value),
+  },
+  /**
    * Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
    * missed and shed tasks.
    */
@@ -4252,6 +4553,11 @@ export interface TasksServer extends UntypedServiceImplementation {
   signal: handleUnaryCall<SignalRequest, SignalResponse>;
   /** Reads a task's log or live output after a position, and waits if there is nothing yet. */
   readFeed: handleUnaryCall<ReadFeedRequest, FeedPart>;
+  /**
+   * Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
+   * that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+   */
+  pollLive: handleUnaryCall<PollLiveRequest, PollLiveResponse>;
   /**
    * Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
    * missed and shed tasks.
@@ -4500,6 +4806,25 @@ export interface TasksClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: FeedPart) => void,
+  ): ClientUnaryCall;
+  /**
+   * Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
+   * that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+   */
+  pollLive(
+    request: PollLiveRequest,
+    callback: (error: ServiceError | null, response: PollLiveResponse) => void,
+  ): ClientUnaryCall;
+  pollLive(
+    request: PollLiveRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: PollLiveResponse) => void,
+  ): ClientUnaryCall;
+  pollLive(
+    request: PollLiveRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: PollLiveResponse) => void,
   ): ClientUnaryCall;
   /**
    * Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,

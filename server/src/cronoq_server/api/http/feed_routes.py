@@ -15,14 +15,16 @@ from cronoq_server.api.access.auth import UNAUTHENTICATED
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers, names
 from cronoq_server.api.http import feed_shapes as shapes
+from cronoq_server.api.http.feed_poller import Poller, Pollers
 from cronoq_server.api.http.feed_shapes import FeedEntry, LiveQuery, LogQuery
 from cronoq_server.api.http.payload import TEXT_TYPE
 from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Route
-from cronoq_server.api.http.streams import EVENTS, Stream, Write, one_line, sse_error
+from cronoq_server.api.http.streams import EVENTS, Stream, Write, sse_error
 from cronoq_server.api.http.task_routes import TaskRoutes
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import Refusal
+from cronoq_server.feeds.memory import POLL_BYTES_MAX
 from cronoq_server.runtime.refusals import Refused
 
 KEEPALIVE_S = 15.0
@@ -44,6 +46,7 @@ class _Cursor:
         ended: The task's status, once it has ended and everything was read.
         is_done: Whether nothing more can come.
         has_more: Whether the last read found entries.
+        may_poll: Whether the last read found chunks, and no backlog.
         size: Bytes read.
     """
 
@@ -57,7 +60,7 @@ class _Cursor:
             max_bytes=PART_BYTES,
         )
         self.ended: Any = None
-        self.is_done = self.has_more = False
+        self.is_done = self.has_more = self.may_poll = False
         self.size = 0
         self._read_feed = backend.calls["ReadFeed"]
         self._only = query.attempt
@@ -81,15 +84,19 @@ class _Cursor:
         request.wait_s = wait_s
         part = await self._read_feed(request)
         request.task.id, request.last = part.task_id, 0
+        self.may_poll = False
         if not part.count or 0 < self._only < part.attempt:
             self.ended = names.STATUS_WORDS.get(part.ended) if part.ended else None
             self.is_done, self.has_more = bool(part.count or part.ended), False
             return []
-        entries = shapes.entries_of(part, limit, is_log=self.is_log)
+        entries = shapes.entries_of(
+            part.attempt, part.first, part.entries, limit, is_log=self.is_log
+        )
         if not self.is_log and not part.continues:
             entries[0].first = part.attempt != request.attempt or not request.after
         request.attempt, request.after = part.attempt, entries[-1].number
         self.has_more = True
+        self.may_poll = not self.is_log and len(part.entries) <= POLL_BYTES_MAX
         self.size += len(part.entries)
         self._missed += part.missed
         if self._hidden:
@@ -100,17 +107,13 @@ class _Cursor:
 
 
 class _Format(NamedTuple):
-    """How a stream writes entries (perhaps none), its end, and a refusal."""
+    """How a stream writes entries (perhaps none), polled chunks, its end, and a refusal."""
 
     media: str
     entries: Callable[[list[FeedEntry]], bytes]
+    chunks: Callable[[int, int, bytes], bytes]
     end: Callable[[str | None], bytes]
     error: Callable[[Refusal], bytes]
-
-
-def _events(entries: list[FeedEntry]) -> bytes:
-    events = [b"id: %s\ndata: %s\n\n" % (one.position.encode(), one_line(one)) for one in entries]
-    return b"".join(events) or b": waiting\n\n"
 
 
 def _end_event(status: str | None) -> bytes:
@@ -123,9 +126,15 @@ def _text(entries: list[FeedEntry]) -> bytes:
     return "".join(texts).encode()
 
 
-_SSE: Final = _Format(EVENTS, _events, _end_event, lambda refusal: sse_error(refusal, ""))
+_SSE: Final = _Format(
+    EVENTS, shapes.events, shapes.chunk_events, _end_event, lambda refusal: sse_error(refusal, "")
+)
 _TEXT: Final = _Format(
-    TEXT_TYPE, _text, lambda _: b"", lambda refusal: f"\n[cut off: {refusal.message}]\n".encode()
+    TEXT_TYPE,
+    _text,
+    lambda *chunks: _text(shapes.entries_of(*chunks)),
+    lambda _: b"",
+    lambda refusal: f"\n[cut off: {refusal.message}]\n".encode(),
 )
 
 
@@ -139,7 +148,7 @@ class _FeedStream(Stream):
 
 
 async def _serve(
-    backend: Backend, reader: SpecReader, shape: type[LiveQuery], call: Call
+    backend: Backend, reader: SpecReader, pollers: Pollers, shape: type[LiveQuery], call: Call
 ) -> Response:
     query = call.query(shape)
     if isinstance(query, shapes.KeyLiveQuery | shapes.KeyLogQuery):
@@ -163,7 +172,9 @@ async def _serve(
         return answers.json(await _page(cursor, query))
     form, follow = (_SSE, True) if wanted == "sse" else (_TEXT, query.follow)
     first = await cursor.read(0)  # before the headers, so that a refusal has its status
-    return _FeedStream(form.media, partial(_stream, call, cursor, form, first, follow=follow))
+    return _FeedStream(
+        form.media, partial(_stream, call, pollers, cursor, form, first, follow=follow)
+    )
 
 
 def _accepted(accept: str) -> str:
@@ -189,6 +200,7 @@ async def _page(cursor: _Cursor, query: LiveQuery) -> shapes.FeedPage:
 
 async def _stream(
     call: Call,
+    pollers: Pollers,
     cursor: _Cursor,
     form: _Format,
     first: list[FeedEntry],
@@ -198,12 +210,14 @@ async def _stream(
 ) -> None:
     task = asyncio.current_task()
     assert task is not None
-    with call.holding(call.who, task.cancel) as hold:
+    with call.holding(call.who, task.cancel) as hold, pollers.joined() as poller:
         try:
             await write(form.entries(first))
             while not cursor.is_done and (follow or cursor.has_more):
                 await asyncio.sleep(0)  # neither a read from memory nor a write has to yield
                 await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
+                if follow and cursor.may_poll:
+                    await _write_polled(poller, cursor.request, form, write)
             last = form.end(cursor.ended)
         except Refused as refused:
             last = form.error(refused.refusal)
@@ -213,6 +227,18 @@ async def _stream(
             task.uncancel()
             last = form.error(UNAUTHENTICATED)
     await write(last)
+
+
+async def _write_polled(
+    poller: Poller, request: tasks_pb2.ReadFeedRequest, form: _Format, write: Write
+) -> None:
+    """Writes chunks for as long as polling delivers them, and moves the request past them."""
+    task_id, attempt, after = request.task.id, request.attempt, request.after
+    while polled := await poller.next(task_id, attempt, after):
+        count, entries = polled
+        await write(form.chunks(attempt, after + 1, entries))
+        after += count
+    request.after = after
 
 
 def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
@@ -227,11 +253,12 @@ def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
         ("tasks/{id}/live", LiveQuery, "live output of a task", chunk),
         ("task-by-key/live", shapes.KeyLiveQuery, "live output of a task by its key", chunk),
     ]
+    pollers = Pollers(lambda request: backend.calls["PollLive"](request))
     return [
         Route(
             method="GET",
             path=f"/v1/{path}",
-            serve=partial(_serve, backend, reader, shape),
+            serve=partial(_serve, backend, reader, pollers, shape),
             summary=f"Read the {what}",
             group="Tasks",
             query=shape,
@@ -246,7 +273,7 @@ def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
                 204: Answers(text="`Last-Event-ID` is that of the `end` event."),
             },
             refusals=(404,),
-            mirrors=("ReadFeed",),
+            mirrors=("ReadFeed", "PollLive") if path.endswith("live") else ("ReadFeed",),
         )
         for path, shape, what, example in rows
     ]

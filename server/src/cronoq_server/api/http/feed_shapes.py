@@ -8,15 +8,18 @@ from typing import Annotated, Final, Literal, TypeAlias, get_args
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server._proto import task_pb2
 from cronoq_server.api.http import payload
 from cronoq_server.api.http.names import Digits, StatusName
 from cronoq_server.api.http.requests import Request, Uint32
 from cronoq_server.api.http.responses import Answer
+from cronoq_server.api.http.streams import one_line
 
 LevelName: TypeAlias = Literal["debug", "info", "warning", "error"]
 LEVELS: Final[dict[int, LevelName]] = dict(enumerate(get_args(LevelName), 1))
 
+_parse_entries: Final = task_pb2.FeedEntries.FromString
+_check_json: Final = msgspec.json.Decoder(Raw).decode
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _CONTROLS: Final = {
     code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"
@@ -85,11 +88,12 @@ class FeedPage(Answer, kw_only=True):
     ]
 
 
-def entries_of(part: tasks_pb2.FeedPart, limit: int, *, is_log: bool) -> list[FeedEntry]:
-    """The first entries of a part; `missed` and `first` are left to the caller."""
-    attempt, entries = part.attempt, []
-    sent = task_pb2.FeedEntries.FromString(part.entries).entries[:limit]
-    for number, one in enumerate(sent, part.first):
+def entries_of(
+    attempt: int, first: int, serialized: bytes, limit: int | None = None, *, is_log: bool = False
+) -> list[FeedEntry]:
+    """Entries numbered from `first`; their `missed` and `first` are left to the caller."""
+    entries = []
+    for number, one in enumerate(_parse_entries(serialized).entries[:limit], first):
         entry = FeedEntry(
             position=f"{attempt}-{number}",
             attempt=attempt,
@@ -105,6 +109,33 @@ def entries_of(part: tasks_pb2.FeedPart, limit: int, *, is_log: bool) -> list[Fe
             entry.value, entry.text, entry.base64 = payload.write(one.content, entry.content_type)
         entries.append(entry)
     return entries
+
+
+def events(entries: list[FeedEntry]) -> bytes:
+    """One server-sent event for each entry, or a comment if there is none."""
+    each = [b"id: %s\ndata: %s\n\n" % (one.position.encode(), one_line(one)) for one in entries]
+    return b"".join(each) or b": waiting\n\n"
+
+
+def chunk_events(attempt: int, first: int, serialized: bytes) -> bytes:
+    """Equals `events(entries_of(...))`, but is much faster for chunks of one-line JSON."""
+    each, prefix = [], f"{attempt}"
+    try:
+        for count, one in enumerate(_parse_entries(serialized).entries[:], first):
+            value, at, number = one.content.decode(), one.at_unix_ns, f"{count}"
+            if one.content_type != payload.JSON_TYPE or at < 0 or "\n" in value or "\r" in value:
+                break
+            _check_json(value)
+            each.append(
+                f'id: {prefix}-{number}\ndata: {{"position":"{prefix}-{number}","attempt":{prefix},'
+                f'"number":{number},"at_unix_ns":"{at}","missed":0,"first":false,'
+                f'"content_type":"application/json","value":{value}}}\n\n'
+            )
+        else:
+            return "".join(each).encode()
+    except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
+        pass
+    return events(entries_of(attempt, first, serialized))
 
 
 def line_text(line: FeedEntry) -> str:

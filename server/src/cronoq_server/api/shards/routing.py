@@ -18,7 +18,7 @@ from cronoq_server.api.feeds import feed_wait_s
 from cronoq_server.api.insight import list_failures
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import is_search
-from cronoq_server.api.shards import streams, submits
+from cronoq_server.api.shards import feeds, streams, submits
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.remote import METHODS
 from cronoq_server.api.tasks import unbatched
@@ -47,6 +47,7 @@ def all_shards(shards: ShardClient) -> Backend:
         "Delete": partial(_by_task, changes=True),
         "Wait": _wait,
         "ReadFeed": _read_feed,
+        "PollLive": feeds.poll_live,
         "ListTasks": _list_tasks,
         "Bulk": _bulk,
         "GetOutput": _own_shard,

@@ -1,0 +1,102 @@
+"""Lets many followers of live output share `PollLive` calls, instead of one call per part each.
+
+Polling only continues a running output. Whatever else happens, a failed call included, the follower
+gets None and asks `ReadFeed`, so gaps, ends, errors and retries are handled in one place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TypeAlias
+
+from ._calls import Caller
+from ._proto import tasks_pb2
+from ._transport import Method
+from .errors import CronoqError
+
+POLL_LIVE = Method("Tasks", "PollLive", tasks_pb2.PollLiveResponse)
+
+FOLLOWERS_MIN = 8
+PART_BYTES_MAX = 16 * 1024
+POSITIONS_MAX = 1000
+POLL_EVERY_S = 0.05
+TIMEOUT_S = 15.0
+
+_Polled: TypeAlias = asyncio.Future[tasks_pb2.FeedPart | None]
+_Waiting: TypeAlias = tuple[int, int, int, _Polled]
+
+
+class Poller:
+    """Polls for the followers of one client on one event loop while any of them waits."""
+
+    def __init__(self, caller: Caller) -> None:
+        self.followers = 0
+        self._caller = caller
+        self._loop = asyncio.get_running_loop()
+        self._waiting: list[_Waiting] = []
+        self._task: asyncio.Task[None] | None = None
+
+    async def next(self, last: tasks_pb2.FeedPart) -> tasks_pb2.FeedPart | None:
+        """The part that directly follows another; None = use `ReadFeed`."""
+        if self.followers < FOLLOWERS_MIN or not 0 < len(last.entries) <= PART_BYTES_MAX:
+            return None
+        polled: _Polled = self._loop.create_future()
+        self._waiting.append((last.task_id, last.attempt, last.first + last.count - 1, polled))
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run(), name="cronoq-follow")
+        return await polled
+
+    def close(self) -> None:
+        """Stops polling; no follower is left."""
+        if self._task is not None and not self._loop.is_closed():
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        while self._waiting:
+            await asyncio.sleep(POLL_EVERY_S)
+            waiting, self._waiting = self._waiting, []
+            for start in range(0, len(waiting), POSITIONS_MAX):
+                await self._poll(waiting[start : start + POSITIONS_MAX])
+            # In front, because a full answer leaves out the last positions.
+            self._waiting[:0] = [one for one in waiting if not one[3].done()]
+
+    async def _poll(self, waiting: list[_Waiting]) -> None:
+        ids, attempts, afters, futures = zip(*waiting, strict=True)
+        request = tasks_pb2.PollLiveRequest(task_ids=ids, attempts=attempts, afters=afters)
+        try:
+            answer = await self._caller.connection.channel().unary(POLL_LIVE, request, TIMEOUT_S)
+        except (CronoqError, OSError):
+            answer = tasks_pb2.PollLiveResponse(declined=range(len(waiting)))
+        for index in answer.declined:
+            if not futures[index].done():
+                futures[index].set_result(None)
+        for index, count, entries in zip(
+            answer.indexes, answer.counts, answer.entries, strict=True
+        ):
+            task_id, attempt, after, polled = waiting[index]
+            if not polled.done():
+                part = tasks_pb2.FeedPart(
+                    task_id=task_id, attempt=attempt, first=after + 1, count=count, entries=entries
+                )
+                polled.set_result(part)
+
+
+_pollers: dict[tuple[Caller, asyncio.AbstractEventLoop], Poller] = {}
+
+
+@contextmanager
+def following(caller: Caller) -> Iterator[Poller]:
+    """The poller of a client on the running loop, for as long as one follower reads."""
+    key = (caller, asyncio.get_running_loop())
+    if key not in _pollers:
+        _pollers[key] = Poller(caller)
+    poller = _pollers[key]
+    poller.followers += 1
+    try:
+        yield poller
+    finally:
+        poller.followers -= 1
+        if not poller.followers:
+            _pollers.pop(key).close()

@@ -1,0 +1,151 @@
+"""`PollLive`, and the followers and HTTP streams that share it."""
+
+import asyncio
+import json
+from contextlib import AsyncExitStack
+
+import pytest
+
+import cronoq
+from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server.api import feeds as feed_calls
+from cronoq_server.api.http import feed_shapes
+from cronoq_server.feeds.pacing import slices
+from tests.api.conftest import serving
+from tests.api.web import browsing
+from tests.feeds.test_reading import refusal
+from tests.feeds.writer import LIVE, block, poll, read, running
+from tests.sharding.conftest import sharded
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """The `after` of each `ReadFeed` that found the server."""
+    afters, read_feed = [], feed_calls.FeedCalls.read_feed
+
+    def counted(self, request):
+        afters.append(request.after)
+        return read_feed(self, request)
+
+    monkeypatch.setattr(feed_calls.FeedCalls, "read_feed", counted)
+    return afters
+
+
+async def followed(edge, pool="default"):
+    """A running task whose first chunk has been read, and its worker."""
+    task, writer = await running(edge, pool)
+    await writer.send(block(task, LIVE, 1, "a"))
+    await read(edge, task, LIVE)
+    return task, writer
+
+
+async def test_a_poll_continues_output_and_declines_everything_else(edge, monkeypatch):
+    """Each position is answered on its own."""
+    task, writer = await followed(edge)
+    await writer.send(block(task, LIVE, 2, "bc"), block(task, LIVE, 4, "d"))
+    positions = [(task + 1, 1, 1), *((task, 1, after) for after in (1, 2, 3, 4, 2**64 - 1))]
+    assert await poll(edge, positions) == [None, "bcd", "cd", "d", "", ""]
+    await writer.send(block(task, LIVE, 6, "f"))
+    assert await poll(edge, [(task, 1, 3), (task, 1, 4), (task, 1, 5)]) == [None, None, "f"]
+    await writer.send(block(task, LIVE, 7, ["x" * 20_000]))
+    assert await poll(edge, [(task, 1, 6), (task, 1, 7)]) == [None, ""]
+    await writer.retry()
+    await writer.send(block(task, LIVE, 1, "a", attempt=2))
+    assert await poll(edge, [(task, 1, 7), (task, 2, 1)]) == [None, ""]
+    monkeypatch.setattr(feed_calls, "POLL_IDLE_S", -1)
+    assert await poll(edge, [(task, 2, 1)]) == [None]
+
+
+async def test_malformed_polls_are_refused(edge):
+    """Too many positions, and columns of different lengths."""
+    assert await refusal(poll(edge, [(1, 1, 1)] * 1001)) == "invalid_field"
+    uneven = tasks_pb2.PollLiveRequest(task_ids=[1])
+    assert await refusal(edge.tasks.PollLive(uneven)) == "invalid_field"
+
+
+async def test_a_poll_reaches_every_shard_and_its_answer_is_bounded():
+    """What does not fit is left for the next poll."""
+    async with sharded() as cluster:
+        edge, positions = cluster.edges["cpu"], []
+        for shard, pool in (("web", "site"), ("cpu", "default")):
+            task, writer = await followed(cluster.edges[shard], pool)
+            await writer.send(block(task, LIVE, 2, [shard * 5000]))
+            positions.append((task, 1, 1))
+        web, cpu = "web" * 5000, "cpu" * 5000
+        unknown = [(2**64 - 1, 1, 1), (positions[0][0] + 1, 1, 1)]
+        assert await poll(edge, unknown + positions) == [None, None, web, cpu]
+        assert await poll(edge, positions * 50) == ([web, cpu] * 50)[:69] + [""] * 31
+        assert await poll(edge, positions[1:] * 100) == [cpu] * 69 + [""] * 31
+
+
+async def sdk_chunks(client, task):
+    """What `follow` yields."""
+    async for chunk in client.follow(task, bytes):
+        yield chunk.position, chunk.value.decode(), chunk.missed, chunk.first
+
+
+async def event_chunks(web, task):
+    """What an event stream carries."""
+    async with web.stream("GET", f"/v1/tasks/{task}/live?format=sse") as answer:
+        async for line in answer.aiter_lines():
+            if line.startswith('data: {"position"'):
+                chunk = json.loads(line.removeprefix("data: "))
+                yield chunk["position"], chunk["text"], chunk["missed"], chunk["first"]
+
+
+@pytest.mark.parametrize("chunks_of", [sdk_chunks, event_chunks])
+async def test_many_readers_share_polls_through_a_gap_a_retry_and_the_end(reads, chunks_of):
+    """Consecutive chunks need no `ReadFeed`, and a reader that leaves does not harm the others."""
+    async with serving() as edge, AsyncExitStack() as stack:
+        way = cronoq.Client(edge.server.address) if chunks_of is sdk_chunks else browsing(edge)
+        source = await stack.enter_async_context(way)
+        task, writer = await followed(edge)
+        readers = [chunks_of(source, task) for _ in range(10)]
+
+        async def each_gets(*blocks):
+            waiting = asyncio.gather(*(anext(reader, None) for reader in readers))
+            await (writer.send(*blocks) if blocks else asyncio.sleep(0))
+            (same,) = set(await waiting)
+            return same
+
+        assert await each_gets() == ("1-1", "a", 0, True)
+        assert await each_gets(block(task, LIVE, 2, "b")) == ("1-2", "b", 0, False)
+        leaving = asyncio.ensure_future(anext(readers.pop()))
+        await asyncio.sleep(0)
+        leaving.cancel()
+        await asyncio.wait([leaving])
+        assert await each_gets(block(task, LIVE, 3, "c")) == ("1-3", "c", 0, False)
+        assert await each_gets(block(task, LIVE, 4, "d")) == ("1-4", "d", 0, False)
+        assert max(reads) < 2
+        assert await each_gets(block(task, LIVE, 7, "g")) == ("1-7", "g", 2, False)
+        await writer.retry()
+        assert await each_gets(block(task, LIVE, 1, "x", attempt=2)) == ("2-1", "x", 0, True)
+        await writer.send(block(task, LIVE, 2, "y", attempt=2))
+        await writer.complete()
+        assert await each_gets() == ("2-2", "y", 0, False)
+        assert await each_gets() is None
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *({"content": one} for one in ('"grüße\\n"'.encode(), b' {"a": [1]} ', b"[1,\n\n2]")),
+        *({"content": one} for one in (b"[\r]", b'1,"missed":5', b'"\xff"', b"")),
+        {"content_type": "text/plain"},
+        {"at_unix_ns": -1},
+    ],
+)
+def test_polled_chunks_make_the_same_events(fields):
+    """Also where the content is not the JSON that it claims to be."""
+    plain = {"at_unix_ns": 5, "content": b"1", "content_type": "application/json"}
+    chunks = (2, 9, task_pb2.FeedEntries(entries=[plain, plain | fields]).SerializeToString())
+    assert feed_shapes.chunk_events(*chunks) == feed_shapes.events(feed_shapes.entries_of(*chunks))
+
+
+async def test_slices_cover_everything_and_let_others_run():
+    """The loop has a turn after each."""
+    seen = []
+    async for some in slices(3, item_cost_s=1.0):
+        seen += "abc"[some]
+        asyncio.get_running_loop().call_soon(seen.append, "-")
+    assert "".join(seen) == "a-b-c"
