@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
@@ -90,6 +91,17 @@ class Edge:
         self.tasks: Any = tasks_pb2_grpc.TasksStub(channel)
         self.workers: Any = workers_pb2_grpc.WorkersStub(channel)
         self.admin: Any = admin_pb2_grpc.AdminStub(channel)
+
+    async def keep_busy(self) -> Any:
+        """Opens a watch, so that no idle timeout closes the connection under a later call."""
+        async with asyncio.timeout(60):
+            while True:
+                # A short idle timeout may end a connection before its first call.
+                with contextlib.suppress(grpc.aio.AioRpcError):
+                    request = tasks_pb2.WatchRequest(bookmarks=True)
+                    watch = self.tasks.Watch(request, wait_for_ready=True)
+                    await watch.read()
+                    return watch
 
     async def submit(self, **fields: Any) -> int:
         """Submits one task and returns its id."""

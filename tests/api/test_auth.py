@@ -27,6 +27,7 @@ from cronoq_server.api.access.auth import (
 from cronoq_server.engine import ErrorReason
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.telemetry import JsonFormatter
+from cronoq_server.testing import ManualClock
 from tests.api.conftest import ANY_PORT, Edge, reason_of, serving
 
 WEB = "web-token-0123456789"
@@ -326,7 +327,7 @@ async def test_revoked_credential_ends_its_streams_and_no_others() -> None:
 async def test_submits_of_one_credential_are_counted_on_their_own() -> None:
     """Who has used up a second's worth hears when to come back; others are served."""
     limit = "[limits]\nsubmits_per_second_per_token = 2\n"
-    async with serving(limit + PARTIES) as edge:
+    async with serving(limit + PARTIES, clock=ManualClock()) as edge:
         batch = tasks_pb2.SubmitBatchRequest(tasks=[task_pb2.TaskSpec()] * 50)
         await edge.tasks.SubmitBatch(batch, **as_(WEB))
         with pytest.raises(grpc.aio.AioRpcError) as caught:

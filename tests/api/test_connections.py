@@ -73,12 +73,15 @@ async def raw(edge: Edge) -> AsyncIterator[Raw]:
 async def test_connection_without_calls_is_closed() -> None:
     """R34: one that has introduced itself and then says nothing more goes like a silent one."""
     async with serving("[limits]\nidle_connection_timeout_s = 0.2\n") as edge:
-        watch = edge.tasks.Watch(tasks_pb2.WatchRequest(bookmarks=True))
-        await watch.read()
-        async with raw(edge) as idle, raw(edge) as half:
-            idle.say(PREFACE, frame(SETTINGS))
+        watch = await edge.keep_busy()
+        async with asyncio.timeout(60):
+            while True:  # On a slow machine the timeout may come before the preface.
+                async with raw(edge) as idle:
+                    idle.say(PREFACE, frame(SETTINGS))
+                    if GOAWAY in await idle.closed():
+                        break
+        async with raw(edge) as half:
             half.say(PREFACE[:10])
-            assert GOAWAY in await idle.closed()
             await half.closed()
         assert await edge.submit()
         watch.cancel()

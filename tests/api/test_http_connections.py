@@ -196,12 +196,12 @@ async def test_half_a_request_behind_a_slow_one_waits(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The clock of a head begins when the answer before it is out."""
-    monkeypatch.setattr(connection, "HEAD_TIMEOUT_S", 0.02)
     stage.lead()
     line = await stage.line()
     line.send("GET", "/slow")
-    line.writer.write(b"GET /b HTTP/1.1\r\n")
     await until(lambda: stage.asked == 1)
+    monkeypatch.setattr(connection, "HEAD_TIMEOUT_S", 0.02)
+    line.writer.write(b"GET /b HTTP/1.1\r\n")
     await asyncio.wait([asyncio.create_task(stage.cancelled.wait())], timeout=0.05)
     stage.released.set()
     assert (await line.answer()).body == b"/slow"

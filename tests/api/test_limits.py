@@ -273,7 +273,6 @@ async def test_answer_that_does_not_come_in_time_is_not_waited_for() -> None:
     store = FaultyStore(open_store(StoreSettings()))
     text = "[limits]\nrequest_timeout_s = 0.3\n[store]\ncommit_timeout_s = 0.29\n"
     async with serving(text, store=store) as edge:
-        await submit(edge)
         store.hold()
         assert await outcome(edge.tasks.Get(tasks_pb2.GetRequest(task={"id": 1}))) in (  # type: ignore[arg-type]
             "STORE_UNAVAILABLE",

@@ -126,6 +126,7 @@ async def test_roles_change_on_one_port(listener: Listener) -> None:
 async def test_connections_that_say_nothing_are_closed() -> None:
     """Silent sockets are reaped, and who talks beside them is served."""
     async with serving("[limits]\nidle_connection_timeout_s = 0.2\n") as edge:
+        watch = await edge.keep_busy()
         host, port = edge.server.address
         silent = [await asyncio.open_connection(host, port) for _ in range(50)]
         assert await edge.submit()
@@ -133,6 +134,7 @@ async def test_connections_that_say_nothing_are_closed() -> None:
             await closed(reader)
             writer.close()
         assert await edge.submit()
+        watch.cancel()
 
 
 async def test_closed_connections_of_another_listener_do_not_block_the_port() -> None:

@@ -16,7 +16,8 @@ from cronoq_server.api.messages import worker_frames
 from cronoq_server.api.messages.worker_frames import ReportReader
 from cronoq_server.api.worker_stream import WorkerStream
 from cronoq_server.engine import Get, Status
-from tests.api.conftest import Edge, WireWorker, reason_of
+from cronoq_server.testing import ManualClock
+from tests.api.conftest import Edge, WireWorker, reason_of, serving
 from tests.runtime.rig import done, real, settle, task
 
 Serve = Callable[[str], Awaitable[Edge]]
@@ -342,23 +343,26 @@ async def test_same_name_is_another_session(edge: Edge) -> None:
 
 
 @pytest.mark.regression("R4")
-async def test_lease_that_nobody_holds_expires(serve: Serve) -> None:
+async def test_lease_that_nobody_holds_expires() -> None:
     """An attempt whose worker died is tried again after its lease; two attempts in total."""
-    edge = await serve(
-        "[[pools]]\nname = 'default'\nlease_ttl_s = 0.2\n"
+    clock = ManualClock()
+    text = (
+        "[[pools]]\nname = 'default'\nlease_ttl_s = 10\n"
         "retry = { initial_backoff_s = 0.01, max_attempts = 5 }\n"
     )
-    task_id = await edge.submit()
-    worker = await edge.worker(worker_name="fixed")
-    await worker.leases(1)
-    worker.stream.cancel()
-    again = await edge.worker(worker_name="fixed")
-    (lease,) = await again.leases(1)
-    assert (lease.task_id, lease.attempt) == (task_id, 2)
-    await again.complete(1, lease)
-    await again.receipt(1)
-    assert await edge.status(task_id) == SUCCEEDED
-    await again.close()
+    async with serving(text, clock=clock) as edge:
+        task_id = await edge.submit()
+        worker = await edge.worker(worker_name="fixed")
+        await worker.leases(1)
+        worker.stream.cancel()
+        again = await edge.worker(worker_name="fixed")
+        await clock.advance(seconds=15)
+        (lease,) = await again.leases(1)
+        assert (lease.task_id, lease.attempt) == (task_id, 2)
+        await again.complete(1, lease)
+        await again.receipt(1)
+        assert await edge.status(task_id) == SUCCEEDED
+        await again.close()
 
 
 async def test_heartbeats_get_receipts_and_carry_progress(edge: Edge) -> None:

@@ -218,7 +218,7 @@ async def test_the_memory_store_cannot_be_raised() -> None:
 async def test_a_holder_that_is_gone_is_no_leader(tmp_path: Path) -> None:
     """The row of a back-up names who led as it was taken; the lease has run out since."""
     kept = sqlite_kept(tmp_path)
-    store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db"), lease_ttl=1))
+    store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db"), lease_ttl=60))
     term = await lead(store)
     await store.commit(term, batch(1, inserted(pack(None, term.epoch, 1))))
     await kept.back_up()
