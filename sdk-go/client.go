@@ -101,11 +101,12 @@ func (c *Client) submit(
 	ctx context.Context, task TaskSpec, submission *Submission,
 ) (*TaskHandle, error) {
 	c.trace(ctx, &task, submission)
-	waiting, err := c.submits.enqueue(ctx, &task)
+	encoded, err := c.submits.encode(ctx, &task)
 	if err != nil {
 		return nil, err
 	}
-	return c.handle(&task, waiting)
+	c.submits.of(task.Pool).enqueue(encoded)
+	return c.handle(&task, encoded.member)
 }
 
 // watched tells the program's hook, if there is one, that a submission begins; the caller calls what
@@ -150,13 +151,15 @@ type Submitted struct {
 }
 
 // SubmitMany submits many tasks, each on its own: some may be refused while others are admitted. It
-// returns the outcomes in the order of the tasks.
+// returns the outcomes in the order of the tasks. If they fit one request, those for the same pool are
+// sent together, in order.
 func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 	ctx, cancel := c.caller.within(ctx)
 	defer cancel()
 	submission, ended := c.watched(ctx, "submit_many", tasks)
 	outcomes := make([]Submitted, len(tasks))
 	members := make([]*member, len(tasks))
+	var group taskGroup
 	firstOpen := 0
 	for index := range tasks {
 		if c.caller.isClosed() {
@@ -165,14 +168,24 @@ func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 		}
 		task := tasks[index]
 		c.trace(ctx, &task, submission)
-		members[index], outcomes[index].Err = c.submits.enqueue(ctx, &task)
-		// Requests leave in order, so the oldest open task tells when there is room.
-		for ; firstOpen <= index && c.submits.hasBacklog(); firstOpen++ {
-			if members[firstOpen] != nil {
-				c.submits.admitted(members[firstOpen])
+		encoded, err := c.submits.encode(ctx, &task)
+		if err != nil {
+			outcomes[index].Err = err
+			continue
+		}
+		if !c.caller.fitsRequest(group.count+1, group.size+encoded.size) {
+			c.submits.flush(&group)
+			// Requests leave in order, so the oldest open task tells when there is room.
+			for ; firstOpen < index && c.submits.hasBacklog(); firstOpen++ {
+				if members[firstOpen] != nil {
+					c.submits.admitted(members[firstOpen])
+				}
 			}
 		}
+		members[index] = encoded.member
+		group.add(task.Pool, encoded)
 	}
+	c.submits.flush(&group)
 	for index, waiting := range members {
 		if waiting != nil {
 			outcomes[index].Handle, outcomes[index].Err = c.handle(&tasks[index], waiting)

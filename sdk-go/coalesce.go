@@ -101,9 +101,51 @@ func (c *coalescer) of(pool string) *poolBatcher {
 	return found
 }
 
-// enqueue puts a task into the next request to its pool.
-func (c *coalescer) enqueue(ctx context.Context, spec *TaskSpec) (*member, error) {
-	return c.of(spec.Pool).enqueue(ctx, spec)
+// encodedTask is a task that is ready to be queued.
+type encodedTask struct {
+	member *member
+	task   *pb.TaskSpec
+	size   int
+}
+
+func (c *coalescer) encode(ctx context.Context, spec *TaskSpec) (encodedTask, error) {
+	task, err := writeSpec(spec, c.caller.options.Codec)
+	if err != nil {
+		return encodedTask{}, err
+	}
+	size, limit := proto.Size(task), c.caller.options.MaxMessageBytes-messageRoom
+	if size > limit {
+		return encodedTask{}, failure(ErrTooLarge, "task too large (%d > %d bytes)", size, limit)
+	}
+	return encodedTask{&member{ctx: ctx, isKeyed: spec.Key != "", done: make(chan struct{})}, task, size}, nil
+}
+
+func (c *caller) fitsRequest(count, size int) bool {
+	return count <= c.options.MaxTasksPerBatch && size <= c.options.MaxMessageBytes/2
+}
+
+// taskGroup holds up to one request's worth of a call's tasks. Queued one by one, they could be split
+// over two concurrent requests and be admitted out of order.
+type taskGroup struct {
+	byPool      map[string][]encodedTask
+	count, size int
+}
+
+func (g *taskGroup) add(pool string, task encodedTask) {
+	if g.byPool == nil {
+		g.byPool = map[string][]encodedTask{}
+	}
+	g.byPool[pool] = append(g.byPool[pool], task)
+	g.count++
+	g.size += task.size
+}
+
+// flush queues a group's tasks and empties it.
+func (c *coalescer) flush(group *taskGroup) {
+	for pool, tasks := range group.byPool {
+		c.of(pool).enqueue(tasks...)
+	}
+	*group = taskGroup{}
 }
 
 // admitted waits for a member's outcome, at most as long as its context and the client live.
@@ -143,33 +185,25 @@ type poolBatcher struct {
 	failures    int
 }
 
-// enqueue puts a task into the next request.
-func (c *poolBatcher) enqueue(ctx context.Context, spec *TaskSpec) (*member, error) {
-	task, err := writeSpec(spec, c.caller.options.Codec)
-	if err != nil {
-		return nil, err
+// enqueue puts tasks into one request: the open one if they all fit, or else a new one.
+func (c *poolBatcher) enqueue(tasks ...encodedTask) {
+	size := 0
+	for _, each := range tasks {
+		size += each.size
 	}
-	size, limit := proto.Size(task), c.caller.options.MaxMessageBytes-messageRoom
-	if size > limit {
-		return nil, failure(ErrTooLarge, "task too large (%d > %d bytes)", size, limit)
-	}
-	made := &member{batcher: c, ctx: ctx, isKeyed: spec.Key != "", done: make(chan struct{})}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	made.failuresBefore = c.failures
-	half := c.caller.options.MaxMessageBytes / 2
-	filling := c.open
-	if filling == nil || len(filling.members) >= c.caller.options.MaxTasksPerBatch ||
-		filling.size+size > half {
-		filling = &batch{}
-		c.open = filling
-		c.queue = append(c.queue, filling)
+	if c.open == nil || !c.caller.fitsRequest(len(c.open.members)+len(tasks), c.open.size+size) {
+		c.open = &batch{}
+		c.queue = append(c.queue, c.open)
 	}
-	filling.tasks = append(filling.tasks, task)
-	filling.members = append(filling.members, made)
-	filling.size += size
+	for _, each := range tasks {
+		each.member.batcher, each.member.failuresBefore = c, c.failures
+		c.open.tasks = append(c.open.tasks, each.task)
+		c.open.members = append(c.open.members, each.member)
+	}
+	c.open.size += size
 	c.schedule()
-	return made, nil
 }
 
 // admitted waits for a member's outcome, at most as long as its context and the client live.

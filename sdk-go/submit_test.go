@@ -157,3 +157,28 @@ func TestClient_TakesTheLargestDurations(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestSubmitMany_SendsWhatFitsOneRequestTogether(t *testing.T) {
+	// A task's id is its place in its request.
+	tasks := &scriptedTasks{submitMany: func(
+		_ context.Context, asked *pb.SubmitManyRequest,
+	) (*pb.SubmitManyResponse, error) {
+		answer := admitAll(asked)
+		for index, outcome := range answer.Outcomes {
+			outcome.GetResponse().Id = uint64(index + 1)
+		}
+		return answer, nil
+	}}
+	var client *Client
+	// Between any two tasks, another submit takes along whatever is queued.
+	interfere := func(ctx context.Context) map[string]string {
+		must(client.Submit(ctx, TaskSpec{TraceContext: map[string]string{}}))
+		return nil
+	}
+	client = newTestClient(t, tasks, ClientOptions{MaxTasksPerBatch: 3, TraceContext: interfere})
+	for index, outcome := range client.SubmitMany(within(t), make([]TaskSpec, 8)) {
+		if outcome.Err != nil || outcome.Handle.ID != uint64(index%3+1) {
+			t.Errorf("task %d: got %+v, %v", index, outcome.Handle, outcome.Err)
+		}
+	}
+}

@@ -221,6 +221,8 @@ impl Client {
 
     /// Submits many tasks, each on its own: some may be refused while others are admitted. Returns
     /// the outcomes in the order of the tasks.
+    ///
+    /// If the tasks fit one request, those for the same pool are sent together, in order.
     pub async fn submit_many(
         &self,
         tasks: impl IntoIterator<Item = TaskSpec>,
@@ -229,19 +231,25 @@ impl Client {
         let mut watched = self.watched("submit_many", Vec::new);
         let mut outcomes: Vec<Result<TaskHandle>> = Vec::new();
         let mut waiting = std::collections::VecDeque::new();
+        let mut group = crate::coalesce::TaskGroup::default();
         for task in tasks {
             if let Some(watched) = &mut watched {
                 watched.submission.tasks.push(task.clone());
             }
             let task = self.traced(task, watched.as_ref());
-            waiting.push_back(self.submits.enqueue(&task, ends_at).map(|place| (task.key, place)));
+            let place = self.submits.add(&mut group, &task, ends_at);
+            // A task that starts a group is the only one that is not queued yet.
+            let starts_group = place.is_ok() && group.len() == 1;
             // Requests leave in order, so the oldest open task tells when there is room.
-            while self.submits.has_backlog()
+            while starts_group
+                && self.submits.has_backlog()
                 && let Some(oldest) = waiting.pop_front()
             {
                 outcomes.push(self.admitted(oldest).await);
             }
+            waiting.push_back(place.map(|place| (task.key, place)));
         }
+        group.flush();
         for place in waiting {
             outcomes.push(self.admitted(place).await);
         }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::calls::{Caller, Delays, may_repeat, out_of_time, rpc};
 use crate::convert::{missing, write_spec};
 use crate::errors::{Error, ErrorReason, Result};
-use crate::options::MESSAGE_ROOM;
+use crate::options::{ClientOptions, MESSAGE_ROOM};
 use crate::proto;
 use crate::proto::submit_outcome::Outcome as SubmitOutcome;
 use crate::spec::TaskSpec;
@@ -76,6 +76,44 @@ struct Batch {
     size: usize,
 }
 
+fn fits_request(options: &ClientOptions, count: usize, size: usize) -> bool {
+    count <= options.max_tasks_per_batch && size <= options.max_message_bytes / 2
+}
+
+/// Up to one request's worth of a call's tasks. Queued one by one, they could be split over two
+/// concurrent requests and be admitted out of order.
+#[derive(Default)]
+pub(crate) struct TaskGroup {
+    by_pool: Vec<(Arc<PoolBatcher>, Batch)>,
+    count: usize,
+    size: usize,
+}
+
+impl TaskGroup {
+    pub(crate) fn len(&self) -> usize {
+        self.count
+    }
+
+    fn push(&mut self, batcher: &Arc<PoolBatcher>, entry: (Member, proto::TaskSpec), size: usize) {
+        self.count += 1;
+        self.size += size;
+        match self.by_pool.iter_mut().find(|(known, _)| Arc::ptr_eq(known, batcher)) {
+            Some((_, batch)) => {
+                batch.entries.push(entry);
+                batch.size += size;
+            }
+            None => self.by_pool.push((Arc::clone(batcher), Batch { entries: vec![entry], size })),
+        }
+    }
+
+    /// Queues the tasks and empties the group.
+    pub(crate) fn flush(&mut self) {
+        for (batcher, batch) in std::mem::take(self).by_pool {
+            batcher.enqueue(batch.entries.into_iter(), batch.size);
+        }
+    }
+}
+
 /// One caller's wait for its task to be admitted.
 pub(crate) struct Waiting {
     batcher: Arc<PoolBatcher>,
@@ -128,7 +166,8 @@ impl Coalescer {
             return Arc::clone(found);
         }
         if batchers.len() >= BATCHERS_KEPT {
-            batchers.retain(|_, batcher| !batcher.is_idle());
+            // A group may hold a batcher that has nothing queued yet.
+            batchers.retain(|_, batcher| Arc::strong_count(batcher) > 1 || !batcher.is_idle());
         }
         let made = Arc::new(PoolBatcher {
             caller: Arc::clone(&self.caller),
@@ -141,7 +180,24 @@ impl Coalescer {
 
     /// Puts a task into the next request.
     pub(crate) fn enqueue(&self, spec: &TaskSpec, ends_at: Instant) -> Result<Waiting> {
-        self.batcher(&spec.pool).enqueue(spec, ends_at)
+        let (waiting, entry, size) = self.batcher(&spec.pool).encode(spec, ends_at)?;
+        waiting.batcher.enqueue(std::iter::once(entry), size);
+        Ok(waiting)
+    }
+
+    /// Adds a task to a group, which is flushed first if the task does not fit.
+    pub(crate) fn add(
+        &self,
+        group: &mut TaskGroup,
+        spec: &TaskSpec,
+        ends_at: Instant,
+    ) -> Result<Waiting> {
+        let (waiting, entry, size) = self.batcher(&spec.pool).encode(spec, ends_at)?;
+        if !fits_request(&self.caller.options, group.count + 1, group.size + size) {
+            group.flush();
+        }
+        group.push(&waiting.batcher, entry, size);
+        Ok(waiting)
     }
 
     /// True while enough requests wait to be sent.
@@ -193,7 +249,12 @@ impl PoolBatcher {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enqueue(self: &Arc<Self>, spec: &TaskSpec, ends_at: Instant) -> Result<Waiting> {
+    /// Returns the caller's wait, the entry to queue, and its size.
+    fn encode(
+        self: Arc<Self>,
+        spec: &TaskSpec,
+        ends_at: Instant,
+    ) -> Result<(Waiting, (Member, proto::TaskSpec), usize)> {
         if self.caller.is_closed() {
             return Err(Error::closed());
         }
@@ -207,21 +268,36 @@ impl PoolBatcher {
         }
         let (reply, answer) = oneshot::channel();
         let member = Member { reply, ends_at, is_keyed: !spec.key.is_empty() };
+        let failures_before = self.state().failures;
+        Ok((Waiting { batcher: self, answer, failures_before, ends_at }, (member, task), size))
+    }
+
+    /// Puts tasks into one request: the open one if they all fit, or else a new one.
+    fn enqueue(
+        self: &Arc<Self>,
+        entries: impl ExactSizeIterator<Item = (Member, proto::TaskSpec)>,
+        size: usize,
+    ) {
+        if self.caller.is_closed() {
+            return; // Dropping the entries tells their callers.
+        }
         let mut state = self.state();
         let has_room = |batch: &Batch| {
-            batch.entries.len() < options.max_tasks_per_batch
-                && batch.size + size <= options.max_message_bytes / 2
+            fits_request(
+                &self.caller.options,
+                batch.entries.len() + entries.len(),
+                batch.size + size,
+            )
         };
         // Requests leave from the front, so the last in the queue is the one being filled.
         if !state.queue.back().is_some_and(has_room) {
             state.queue.push_back(Batch::default());
         }
         if let Some(batch) = state.queue.back_mut() {
-            batch.entries.push((member, task));
+            batch.entries.extend(entries);
             batch.size += size;
         }
         self.schedule(&state);
-        Ok(Waiting { batcher: Arc::clone(self), answer, failures_before: state.failures, ends_at })
     }
 
     fn schedule(self: &Arc<Self>, state: &State) {

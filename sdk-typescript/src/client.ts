@@ -22,7 +22,7 @@ import {
   type WatchOptions,
 } from "./call-options.js";
 import { Caller } from "./calls.js";
-import { type Admitted, type Member, SubmitCoalescer } from "./coalesce.js";
+import { type Admitted, type Member, SubmitCoalescer, TaskGroup } from "./coalesce.js";
 import { columnsOf, rowOf, TaskSplitter } from "./columns.js";
 import {
   checkedId,
@@ -229,6 +229,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
     const endsAt = this.endsAt(options.callDeadlineMs);
     const { signal } = options;
     const places: { readonly key: string; readonly place: Member | CronoqError }[] = [];
+    const group = new TaskGroup();
     const onAbort = (): void => {
       for (const { place } of places) {
         if (!(place instanceof CronoqError)) {
@@ -243,21 +244,24 @@ export class Client extends AdminCalls implements AsyncDisposable {
         if (isWatched) {
           taken.push(task);
         }
-        const place = this.#enqueued(task, submission, endsAt);
+        const place = this.#prepared(task, submission, endsAt);
         places.push({ key: place instanceof CronoqError ? "" : (task.key ?? ""), place });
-        while (this.#submits.queued > FILL_AHEAD) {
+        const hasFlushed = !(place instanceof CronoqError) && group.add(place);
+        while (hasFlushed && this.#submits.queued > FILL_AHEAD) {
           await this.#submits.room();
         }
       }
+      group.flush();
       return await Promise.all(places.map(({ key, place }) => this.#handle(key, place)));
     } finally {
+      group.flush(); // What an iterator yielded before it threw.
       removeAbortCallback(signal, onAbort);
     }
   }
 
-  #enqueued(task: TaskSpec, submission: Submission, endsAt: number): Member | CronoqError {
+  #prepared(task: TaskSpec, submission: Submission, endsAt: number): Member | CronoqError {
     try {
-      return this.#submits.enqueue(this.#traced(task, submission), endsAt);
+      return this.#submits.prepare(this.#traced(task, submission), endsAt);
     } catch (error) {
       if (error instanceof CronoqError) {
         return error;

@@ -71,6 +71,11 @@ export class Member {
     this.promise.catch(() => undefined);
   }
 
+  /** Bytes in a request. */
+  get size(): number {
+    return this.task.size + FIELD_ROOM;
+  }
+
   settle(admitted: Admitted): void {
     if (!this.isDone) {
       this.isDone = true;
@@ -97,6 +102,43 @@ export class Member {
 class Batch {
   members: Member[] = [];
   size = 0;
+}
+
+/**
+ * Up to one request's worth of a call's tasks. Queued one by one, they could be split over two
+ * concurrent requests and be admitted out of order.
+ */
+export class TaskGroup {
+  readonly #byPool = new Map<PoolBatcher, Member[]>();
+  #count = 0;
+  #size = 0;
+
+  /** Adds a task; true if the group was flushed first because the task did not fit. */
+  add(member: Member): boolean {
+    const isFull = !member.batcher.fitsRequest(this.#count + 1, this.#size + member.size);
+    if (isFull) {
+      this.flush();
+    }
+    const members = this.#byPool.get(member.batcher);
+    if (members === undefined) {
+      this.#byPool.set(member.batcher, [member]);
+    } else {
+      members.push(member);
+    }
+    this.#count += 1;
+    this.#size += member.size;
+    return isFull;
+  }
+
+  /** Queues the tasks and empties the group. */
+  flush(): void {
+    for (const [batcher, members] of this.#byPool) {
+      batcher.enqueue(members);
+    }
+    this.#byPool.clear();
+    this.#count = 0;
+    this.#size = 0;
+  }
 }
 
 /** Joins the submits of one client to one pool into requests. */
@@ -138,8 +180,8 @@ class PoolBatcher {
     return this.#waiting.size === 0 && this.#queue.length === 0 && this.#inFlight === 0;
   }
 
-  /** Puts a task into the next request. */
-  enqueue(spec: TaskSpec, endsAt: number): Member {
+  /** Encodes a task and starts its deadline. */
+  prepare(spec: TaskSpec, endsAt: number): Member {
     const task = this.#splitter.split(writeSpec(spec, this.#caller.settings.codec));
     if (task.size > this.#taskSizeMax) {
       throw new TooLargeError(`task too large (${task.size} > ${this.#taskSizeMax} bytes)`);
@@ -148,21 +190,28 @@ class PoolBatcher {
     if (this.#waiting.size === 0) {
       this.#lastError = undefined; // It belongs to submits that have ended.
     }
-    const batch = this.#batchFor(task.size);
-    batch.members.push(member);
-    batch.size += task.size + FIELD_ROOM;
     this.#expect(member);
-    this.#schedule();
     return member;
   }
 
-  #batchFor(size: number): Batch {
+  /** Puts tasks into one request: the open one if they all fit, or else a new one. */
+  enqueue(members: readonly Member[]): void {
+    const size = members.reduce((sum, member) => sum + member.size, 0);
+    const batch = this.#batchFor(members.length, size);
+    for (const member of members) {
+      batch.members.push(member);
+    }
+    batch.size += size;
+    this.#schedule();
+  }
+
+  fitsRequest(count: number, size: number): boolean {
+    return count <= this.#countMax && size <= this.#sizeMax;
+  }
+
+  #batchFor(count: number, size: number): Batch {
     const open = this.#open;
-    const isFull =
-      open === undefined ||
-      open.members.length >= this.#countMax ||
-      (open.members.length > 0 && open.size + size + FIELD_ROOM > this.#sizeMax);
-    if (!isFull) {
+    if (open !== undefined && this.fitsRequest(open.members.length + count, open.size + size)) {
       return open;
     }
     const batch = new Batch();
@@ -455,7 +504,14 @@ export class SubmitCoalescer {
    * @throws {TooLargeError} The task is larger than a message may be.
    */
   enqueue(spec: TaskSpec, endsAt: number): Member {
-    return this.#batcherOf(spec.pool ?? "").enqueue(spec, endsAt);
+    const member = this.prepare(spec, endsAt);
+    member.batcher.enqueue([member]);
+    return member;
+  }
+
+  /** Like `enqueue`, but leaves the queueing to a `TaskGroup`. */
+  prepare(spec: TaskSpec, endsAt: number): Member {
+    return this.#batcherOf(spec.pool ?? "").prepare(spec, endsAt);
   }
 
   #batcherOf(pool: string): PoolBatcher {
