@@ -157,3 +157,15 @@ func TestWait_AForgottenGetFailsTheTask(t *testing.T) {
 		}
 	}
 }
+
+// The server recognizes this wording, with the name unescaped (WP-54).
+func TestReceive_NamesAnUndecodableSignal(t *testing.T) {
+	const name = `it's "ok"`
+	result := tryBody(t, FakeAttempt{Waits: map[string]any{name: "text"}}, func(ctx context.Context) error {
+		_, err := Receive[int](ctx, name).Get()
+		return fmt.Errorf("wrapped: %w", err)
+	})
+	if !result.IsPermanent || !strings.HasPrefix(result.Failure, `the signal for 'it's "ok"' is not decodable: `) {
+		t.Error(result)
+	}
+}

@@ -11,7 +11,7 @@ use crate::convert::{unix_ns, write_spec};
 use crate::errors::TaskFailure;
 use crate::journal::{JournalError, NAME_RULE, is_name};
 use crate::proto::journal_wait::What;
-use crate::proto::{EntryState, JournalEntry, JournalWait};
+use crate::proto::{EntryKind, EntryState, JournalEntry, JournalWait};
 use crate::spec::{Numbered, TaskSpec, TaskStatus};
 
 /// Makes a result of entries, one for each wait.
@@ -61,7 +61,11 @@ impl Attempt {
         let problem = (!is_name(&signal)).then(|| format!("signal {signal:?}: {NAME_RULE}"));
         let (name, what) = (signal.clone(), What::Signal(signal.clone()));
         let read: Read<T> = Box::new(|attempt, entries| match entries[0].state() {
-            EntryState::Done => attempt.decode_entry(&entries[0]),
+            // The waits of a `FakeJournal` have no kind.
+            EntryState::Done => attempt.decode_entry(&JournalEntry {
+                kind: EntryKind::Receive.into(),
+                ..entries[0].clone()
+            }),
             _ => Err(JournalError::ReceiveTimeout(signal)),
         });
         Wait { problem, ..self.wait(name, Some(what), read) }

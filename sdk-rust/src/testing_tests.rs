@@ -81,3 +81,18 @@ async fn handlers_see_how_parents_ended() {
     let outcome = run_handler_blocking(join, fake.with_parent_status(2, TaskStatus::DeadLettered));
     assert_eq!(outcome.await.unwrap().value::<u8>().unwrap(), 42);
 }
+
+/// The server recognizes this wording, with the name unescaped (WP-54).
+#[tokio::test]
+async fn an_undecodable_signal_is_named() {
+    const NAME: &str = r#"it's "ok""#;
+    let handler = |attempt: Attempt, (): ()| async move {
+        anyhow::Context::context(attempt.receive::<u8>(NAME).await, "wrapped")
+    };
+    let mut journal = FakeJournal::default();
+    let outcome =
+        journal.end_wait(NAME, "text").run(handler, FakeAttempt::default()).await.unwrap();
+    let failure = outcome.failure.unwrap();
+    assert!(failure.starts_with(r#"the signal for 'it's "ok"' is not decodable: "#), "{failure}");
+    assert!(outcome.is_permanent);
+}

@@ -131,14 +131,15 @@ export class Journal {
 
   /** Decodes the content of an entry, or fails the task. */
   decode(
-    entry: Pick<JournalEntry, "name" | "content" | "contentType"> & { kind?: EntryKind },
+    entry: Pick<JournalEntry, "name" | "content" | "contentType">,
     as?: Parser<unknown>,
+    isSignal = false,
   ): unknown {
     try {
       return decodeWith(this.#host.codec, entry.content, entry.contentType, as);
     } catch (error) {
       // WP-54: a redrive recognizes the wording for a signal.
-      const what = entry.kind === EntryKind.RECEIVE ? "signal for" : "result of";
+      const what = isSignal ? "signal for" : "result of";
       this.fail(`the ${what} '${entry.name}' is not decodable: ${textOf(error)}`);
     }
   }

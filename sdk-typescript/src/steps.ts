@@ -79,7 +79,7 @@ class LazyWait<T> implements Wait<T> {
       return undefined;
     }
     if (entry.state === EntryState.DONE) {
-      return this.#journal.decode(entry, this.#as);
+      return this.#journal.decode(entry, this.#as, what.$case === "signal");
     }
     if (what.$case === "signal") {
       throw new ReceiveTimeoutError(`no signal '${what.value}' in time`, name);

@@ -126,6 +126,15 @@ describe("waits", () => {
     ]);
   });
 
+  it("name an undecodable signal in the wording that the server recognizes (WP-54)", async () => {
+    const name = `it's "ok"`;
+    const outcome = await play((attempt) => attempt.receive(name, { as: z.number() }), {
+      waits: { [name]: "text" },
+    });
+    assert.match(outcome.failure ?? "", /^the signal for 'it's "ok"' is not decodable: /);
+    assert.ok(outcome.isPermanent);
+  });
+
   const misuses: [RegExp, (attempt: Attempt) => unknown][] = [
     [/one wait at a time/, (a) => Promise.race([a.receive("go"), a.sleep("nap", 1)])],
     [/never awaited before step/, (a) => Promise.all([a.receive("go"), a.step("a", () => 1)])],
