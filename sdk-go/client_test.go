@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -178,7 +179,6 @@ func TestClient_ConcurrentSubmitsShareRequests(t *testing.T) {
 
 // TestClient_RepeatsOnlyWhatIsSafe loses a request with a keyed and an unkeyed task.
 func TestClient_RepeatsOnlyWhatIsSafe(t *testing.T) {
-	// Counted by task, since the two may or may not share a request.
 	sent := map[string]*atomic.Int32{"k": {}, "keyed": {}}
 	tasks := &scriptedTasks{submitMany: func(
 		_ context.Context, asked *pb.SubmitManyRequest,
@@ -418,19 +418,45 @@ func TestClient_ListsPageByPage(t *testing.T) {
 	}
 }
 
-// TestClient_CallsEndAtTheirDeadline asks a server that is never there.
+// unavailableTasks refuses without a network, so that a test can run on a fake clock.
+type unavailableTasks struct {
+	pb.TasksClient
+	tries int
+}
+
+func (u *unavailableTasks) Get(context.Context, *pb.GetRequest, ...grpc.CallOption) (*pb.TaskInfo, error) {
+	u.tries++
+	return nil, status.Error(codes.Unavailable, "gone")
+}
+
 func TestClient_CallsEndAtTheirDeadline(t *testing.T) {
+	client := newTestClient(t, &scriptedTasks{}, ClientOptions{Deadline: time.Second})
+	tasks := &unavailableTasks{}
+	// The fake clock stands still during a wait on a channel from outside, such as that of life.
+	client.caller.tasks, client.caller.life = tasks, context.Background()
+	synctest.Test(t, func(t *testing.T) {
+		deadline := time.Now().Add(time.Second)
+		_, err := client.Get(context.Background(), ByID(1))
+		left := time.Until(deadline)
+		if !errors.Is(err, ErrUnavailable) || tasks.tries < 2 || left < 0 || left > lastTry {
+			t.Errorf("got %v after %d tries, with %s left", err, tasks.tries, left)
+		}
+	})
+}
+
+func TestClient_RetriesWithItsTokenAndRefusesCallsOnceClosed(t *testing.T) {
 	var tries atomic.Int32
 	tasks := &scriptedTasks{get: func(ctx context.Context, _ *pb.GetRequest) (*pb.TaskInfo, error) {
-		tries.Add(1)
 		if from, _ := metadata.FromIncomingContext(ctx); len(from.Get("authorization")) != 1 {
 			return nil, status.Error(codes.Unauthenticated, "no token")
 		}
-		return nil, refusal(t, codes.Unavailable, "STORE_UNAVAILABLE", "store gone", nil)
+		if tries.Add(1) < 3 {
+			return nil, refusal(t, codes.Unavailable, "STORE_UNAVAILABLE", "store gone", nil)
+		}
+		return &pb.TaskInfo{Id: 1}, nil
 	}}
-	client := newTestClient(t, tasks, ClientOptions{Deadline: 100 * time.Millisecond, Token: "secret"})
-	_, err := client.Get(context.Background(), ByID(1))
-	if !errors.Is(err, ErrUnavailable) || tries.Load() < 2 {
+	client := newTestClient(t, tasks, ClientOptions{Token: "secret"})
+	if _, err := client.Get(within(t), ByID(1)); err != nil {
 		t.Errorf("got %v after %d tries", err, tries.Load())
 	}
 	client.Close()

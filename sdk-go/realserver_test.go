@@ -15,7 +15,7 @@ import (
 )
 
 // patience is how long a test waits for a fact before it fails.
-const patience = 20 * time.Second
+const patience = time.Minute
 
 // within returns a context that ends when the test has run out of patience.
 func within(t *testing.T) context.Context {
@@ -80,9 +80,9 @@ func startServer(t *testing.T) string {
 // TestRealServer_RunsWhatIsSubmitted takes the examples' handlers and calls through a real server.
 func TestRealServer_RunsWhatIsSubmitted(t *testing.T) {
 	endpoint := startServer(t)
-	ctx := within(t)
 	t.Run("quickstart", func(t *testing.T) { runQuickstart(t, endpoint) })
 	t.Run("first steps", func(t *testing.T) { runFirstSteps(t, endpoint) })
+	ctx := within(t) // Only now: the programs above had to be compiled.
 	worker, err := NewWorker(WorkerOptions{Endpoint: endpoint, Slots: 4, Name: "gopher"})
 	if err != nil {
 		t.Fatal(err)

@@ -145,7 +145,7 @@ func (s *scriptedStream) next() *pb.WorkerMessage {
 	select {
 	case message := <-s.received:
 		return message
-	case <-time.After(patience / 4):
+	case <-time.After(patience):
 		s.t.Fatal("the worker says nothing")
 		return nil
 	}

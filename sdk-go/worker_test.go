@@ -433,6 +433,7 @@ func TestWorker_SpeaksVersion3(t *testing.T) {
 	worker := startWorker(t, WorkerOptions{Endpoint: server.endpoint}, gate)
 	stream, _ := server.register(t, &pb.Registered{Slots: 1, ProtocolVersion: 3, LeaseTtlS: new(0.09)})
 	single := &pb.ServerMessage_Lease{Lease: lease(1, "gate", "")}
+	single.Lease.LeaseTtlS = new(3600.0) // The session's short TTL only paces the heartbeats.
 	stream.send(&pb.ServerMessage{Message: single})
 	gate.wait(t)
 	if beat := stream.next().GetHeartbeat(); beat.GetLease() != 1 {

@@ -17,7 +17,7 @@ from google.rpc import code_pb2, error_details_pb2, status_pb2
 from cronoq._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 
 # No answer takes this long; it only keeps a wrong program from waiting for ever.
-PATIENCE_S = 20.0
+PATIENCE_S = 60.0
 
 Answer = Callable[[Any], Awaitable[Any]]
 

@@ -184,7 +184,7 @@ async def test_a_lifespan_without_worker_only_submits() -> None:
 
 async def test_an_app_can_be_pointed_at_a_server_for_a_while(cronoq_server: TestServer) -> None:
     """Though it names another one."""
-    app = App("127.0.0.1:1", deadline=0.5)
+    app = App("127.0.0.1:1")
 
     @app.task
     async def ping() -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -110,6 +110,17 @@ def admission(server: ScriptedServer) -> Admission:
 
 def _sizes(server: ScriptedServer) -> list[int]:
     return [len(request.tasks) for request in server.requests("SubmitMany")]
+
+
+async def _with_short_deadline(call: Callable[[float], Awaitable[Any]]) -> Any:
+    """Doubles a call's deadline while it is too short for even one try on this machine."""
+    deadline = 0.05
+    while deadline < PATIENCE_S:
+        try:
+            return await call(deadline)
+        except DeadlineError:
+            deadline *= 2
+    raise AssertionError("every deadline passed without a cause")
 
 
 # --- submit ---------------------------------------------------------------------------------------
@@ -234,11 +245,19 @@ async def test_a_cancelled_caller_is_not_submitted(server: ScriptedServer, clien
 
 
 async def test_each_caller_keeps_its_own_deadline(
-    server: ScriptedServer, client: Client, admission: Admission
+    server: ScriptedServer, client: Client, admission: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One runs out of time, the others of the same request go on."""
     go = asyncio.Event()
-    admission.before = go.wait
+    loop = asyncio.get_running_loop()
+    now = loop.time()
+    monkeypatch.setattr(loop, "time", lambda: now)  # Until the request has arrived.
+
+    async def before() -> None:
+        monkeypatch.undo()
+        await go.wait()
+
+    admission.before = before
     short = asyncio.create_task(client.submit("echo", 1, call_deadline=0.01))
     long = asyncio.create_task(client.submit("echo", 2))
     with pytest.raises(DeadlineError):
@@ -349,9 +368,15 @@ async def test_a_submit_that_never_reached_a_server_says_why(server: ScriptedSer
     await server.stop()
     async with Client(server.endpoint, backoff=QUICK) as client:
         with pytest.raises(UnavailableError, match="failed to connect"):
-            await client.submit("echo", call_deadline=0.1)
-        (outcome,) = await client.submit_many([TaskSpec("echo")], call_deadline=0.1)
-        assert isinstance(outcome, UnavailableError)
+            await _with_short_deadline(lambda s: client.submit("echo", call_deadline=s))
+
+        async def many(deadline: float) -> Any:
+            (outcome,) = await client.submit_many([TaskSpec("echo")], call_deadline=deadline)
+            if isinstance(outcome, DeadlineError):
+                raise outcome
+            return outcome
+
+        assert isinstance(await _with_short_deadline(many), UnavailableError)
 
 
 async def test_submits_without_an_answer_run_out_of_time(
@@ -965,7 +990,7 @@ async def test_a_refused_connection_is_tried_until_the_deadline(server: Scripted
     await server.stop()
     async with Client(f"127.0.0.1:{port}", backoff=QUICK, deadline=PATIENCE_S) as client:
         with pytest.raises(UnavailableError):
-            await client.retry(1, call_deadline=0.05)
+            await _with_short_deadline(lambda s: client.retry(1, call_deadline=s))
         retrying = asyncio.create_task(client.retry(1))
 
         async def retry(_request: Any) -> tasks_pb2.RetryResponse:

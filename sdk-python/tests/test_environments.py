@@ -20,6 +20,7 @@ from cronoq import (
     _frozen_clock,
     _transport,
     _worker_connection,
+    _worker_run,
 )
 from cronoq._proto import tasks_pb2
 from cronoq._session import Session
@@ -132,8 +133,9 @@ async def test_a_worker_runs_in_a_thread_and_hands_back_what_its_stop_ends(serve
     assert (report.fail.message, report.fail.interrupted) == ("worker stopped", True)
 
 
-async def test_a_stop_during_registration_gives_up_the_slots_first(server):
+async def test_a_stop_during_registration_gives_up_the_slots_first(server, monkeypatch):
     """So the server takes back the leases that are under way."""
+    monkeypatch.setattr(_worker_run, "STOP_GRACE_S", PATIENCE_S)
     worker = make_worker(server.endpoint)
     worker.start()
     stream = await server.stream()

@@ -14,16 +14,18 @@ from scripted_server import PATIENCE_S, ScriptedServer, make_lease, result
 from cronoq._proto import tasks_pb2, workers_pb2
 
 WORKER = """
-import asyncio, sys
+import asyncio, signal, sys
 from cronoq import Backoff, Worker
 
 worker = Worker(endpoint=sys.argv[1], slots=2, drain_timeout=float(sys.argv[2]),
                 backoff=Backoff(initial=0.001, maximum=0.01))
 
 @worker.handler("echo")
-async def echo(seconds: float) -> str:
+async def echo() -> str:
+    go_on = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, go_on.set)
     print("started", flush=True)
-    await asyncio.sleep(seconds)
+    await go_on.wait()
     return "finished"
 
 worker.run_forever()
@@ -158,13 +160,14 @@ async def test_a_signal_lets_running_attempts_report(
     server: ScriptedServer, number: signal.Signals
 ) -> None:
     """Even if the stream breaks between the end of the attempt and its receipt."""
-    program = await _program(WORKER, server.endpoint, "30")
+    program = await _program(WORKER, server.endpoint, "600")
     first = await server.stream()
     await first.accept()
-    await first.lease(make_lease(1, b"0.05"))
+    await first.lease(make_lease(1))
     assert await _line(program) == "started"
     program.send_signal(number)
     await first.expect("set_slots")
+    program.send_signal(signal.SIGUSR1)
     (report,) = await first.reports(1, confirm=False)
     assert report.complete.output == b'"finished"'
     first.cut()
@@ -181,10 +184,10 @@ async def test_a_signal_lets_running_attempts_report(
 
 async def test_a_second_signal_ends_the_drain(server: ScriptedServer) -> None:
     """What still runs is reported as retryable."""
-    program = await _program(WORKER, server.endpoint, "30")
+    program = await _program(WORKER, server.endpoint, "600")
     stream = await server.stream()
     await stream.accept()
-    await stream.lease(make_lease(1, b"600"))
+    await stream.lease(make_lease(1))
     assert await _line(program) == "started"
     program.send_signal(signal.SIGTERM)
     await stream.expect("set_slots")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 import socket
@@ -316,7 +317,7 @@ class Tunnel:
     def __init__(self, port: int) -> None:
         self._port = port
         self._tasks: list[asyncio.Task[None]] = []
-        self.is_losing = False
+        self._lost: set[asyncio.Task[None]] = set()
         self.endpoint = ""
 
     async def __aenter__(self) -> Self:
@@ -331,18 +332,19 @@ class Tunnel:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
+    def lose(self) -> None:
+        """Drops all further bytes of the present connections; new ones are carried."""
+        self._lost.update(self._tasks)
+
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", self._port)
         for source, target in ((reader, inner_writer), (inner_reader, writer)):
             self._tasks.append(asyncio.create_task(self._carry(source, target)))
 
     async def _carry(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-        # Once it loses, it loses this connection's bytes for good; new ones are carried.
-        is_lost = False
         try:
             while chunk := await source.read(65536):
-                is_lost |= self.is_losing
-                if not is_lost:
+                if asyncio.current_task() not in self._lost:
                     target.write(chunk)
         except ConnectionError:
             pass
@@ -358,22 +360,25 @@ async def test_a_half_open_connection_is_noticed_by_keepalive(server: ScriptedSe
     object.__setattr__(keepalive, "interval", 0.1)
     object.__setattr__(keepalive, "timeout", 0.1)
     async with Tunnel(server.port) as tunnel:
-        gone = asyncio.Event()
-        worker = _worker(tunnel.endpoint, keepalive=keepalive, on_disconnect=lambda *_: gone.set())
-        async with worker:
-            first = await server.stream()
-            await first.accept()
-            await worker.wait_ready()
-            tunnel.is_losing = True
-            async with asyncio.timeout(PATIENCE_S):
-                await gone.wait()
-            tunnel.is_losing = False
-            second = await server.stream()
-            await second.accept()
-            await worker.wait_ready()
-            ending = asyncio.create_task(second.end_of_worker())
-            ending.add_done_callback(lambda _: second.end())
-        await ending
+        connections = asyncio.Semaphore(0)
+        worker = _worker(
+            tunnel.endpoint, keepalive=keepalive, on_connect=lambda _: connections.release()
+        )
+
+        async def accept_all() -> None:
+            # On a slow machine, so short a keepalive ends healthy connections too.
+            while True:
+                with contextlib.suppress(Exception):
+                    stream = await server.stream()
+                    await stream.accept()
+
+        accepting = asyncio.create_task(accept_all())
+        async with asyncio.timeout(PATIENCE_S), worker:
+            await connections.acquire()
+            tunnel.lose()
+            await connections.acquire()
+            accepting.cancel()
+            await server.stop()
 
 
 async def test_ipv6_endpoints_work() -> None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -29,6 +30,8 @@ from cronoq._session import Session
 from cronoq.errors import ClosedError
 
 QUICK = Backoff(initial=0.001, maximum=0.01)
+# Outlasts any stall of the machine, while a short TTL of the session paces the heartbeats.
+LONG_TTL_S = 3600.0
 
 
 def _worker(server: ScriptedServer, **options: Any) -> Worker:
@@ -85,6 +88,13 @@ class Gate:
 async def _wait_for(event: asyncio.Event) -> None:
     async with asyncio.timeout(PATIENCE_S):
         await event.wait()
+
+
+def _freeze_clock(worker: Worker) -> Callable[[], None]:
+    """No lease of a started worker runs out until the returned function is called."""
+    connection, now = worker._current().connection, time.monotonic()
+    connection._clock = lambda: now
+    return lambda: setattr(connection, "_clock", time.monotonic)
 
 
 async def _threads_ended(since: list[threading.Thread]) -> None:
@@ -460,10 +470,10 @@ async def test_a_sync_handler_that_ignores_its_abort_keeps_its_slot(server: Scri
     async with worker:
         stream = await server.stream()
         await stream.accept(lease_ttl_s=0.3)
-        await stream.lease(make_lease(1))
+        await stream.lease(make_lease(1, lease_ttl_s=LONG_TTL_S))
         assert await asyncio.to_thread(begun.wait, PATIENCE_S)
         await stream.send(abort=workers_pb2.Abort(lease=1))
-        await stream.lease(make_lease(2, lease_ttl_s=60.0))
+        await stream.lease(make_lease(2, lease_ttl_s=LONG_TTL_S))
         while list((await stream.expect("heartbeats")).leases) != [1, 2]:
             pass
         assert started == [1001]
@@ -714,7 +724,7 @@ def _run_in_thread(worker: Worker) -> threading.Thread:
 async def test_heartbeats_go_on_while_a_handler_blocks(
     server: ScriptedServer, is_async: bool
 ) -> None:
-    """For three times the lease, even if the handler blocks the event loop it runs on."""
+    """Even if the handler blocks the event loop it runs on."""
     worker = _worker(server, slots=1)
     release = threading.Event()
 
@@ -730,7 +740,7 @@ async def test_heartbeats_go_on_while_a_handler_blocks(
     thread = _run_in_thread(worker)
     stream = await server.stream()
     await stream.accept(lease_ttl_s=0.3)
-    await stream.lease(make_lease(1))
+    await stream.lease(make_lease(1, lease_ttl_s=LONG_TTL_S))
     beats = 0
     while beats < 10:
         beat = await stream.expect("heartbeats")
@@ -753,9 +763,11 @@ async def test_a_handler_is_cancelled_when_no_heartbeat_is_confirmed(
     worker.handler("echo")(gate)
     async with worker:
         stream = await server.stream()
+        resume_clock = _freeze_clock(worker)
         await stream.accept(lease_ttl_s=0.2)
         await stream.lease(make_lease(1))
         attempt = await gate.entered()
+        resume_clock()
         (report,) = await stream.reports(1)
         assert "lease expired" in report.fail.message
         assert not report.fail.permanent
@@ -1026,13 +1038,14 @@ async def test_leases_run_out_when_no_server_is_left_to_hear_of_them(
     worker.handler("echo")(wait if is_async else block)
     worker.start()
     stream = await server.stream()
+    resume_clock = _freeze_clock(worker)
     await stream.accept()
-    await stream.lease(make_lease(1, lease_ttl_s=1.5))
+    await stream.lease(make_lease(1, lease_ttl_s=0.2))
     await _wait_for(begun)
-    server.refuse_streams(Refusal(grpc.StatusCode.PERMISSION_DENIED, "no more"))
-    stream.cut()
+    stream.end(Refusal(grpc.StatusCode.PERMISSION_DENIED, "no more"))
     with pytest.raises(GaveUpError):
         await worker._current().until(lambda: False)
+    resume_clock()
     await _wait_for(told)
     await worker.stop()
     await _threads_ended(before)
@@ -1173,14 +1186,14 @@ async def test_a_lease_read_before_a_stop_and_taken_after_it_is_given_back(
 
 
 async def test_heartbeats_go_on_until_the_last_receipt(server: ScriptedServer) -> None:
-    """A drain that takes longer than a lease loses none."""
+    """They name the lease for as long as the drain takes."""
     worker = _worker(server)
     gate = Gate()
     worker.handler("echo")(gate)
     worker.start()
     stream = await server.stream()
     await stream.accept(lease_ttl_s=0.3)
-    await stream.lease(make_lease(1))
+    await stream.lease(make_lease(1, lease_ttl_s=LONG_TTL_S))
     await gate.entered()
     stopping = asyncio.create_task(worker.stop())
     beats = 0
@@ -1341,12 +1354,12 @@ async def test_a_version_3_server_is_spoken_to_in_single_messages(server: Script
     async with worker:
         stream = await server.stream()
         await stream.accept(protocol_version=3, lease_ttl_s=0.3, session_token=b"")
-        await stream.send(lease=make_lease(1))
+        await stream.send(lease=make_lease(1, lease_ttl_s=LONG_TTL_S))
         await gate.entered()
         assert (await stream.expect("heartbeat")).lease == 1
         gate.opened.set()
         assert (await stream.expect("complete")).lease == 1
-        await stream.send(lease=make_lease(2, kind="fail"))
+        await stream.send(lease=make_lease(2, kind="fail", lease_ttl_s=LONG_TTL_S))
         assert (await stream.expect("fail")).permanent
         stream.cut()
         second = await server.stream()

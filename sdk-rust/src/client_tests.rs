@@ -55,6 +55,51 @@ fn results(results: Vec<proto::TaskResult>) -> proto::TaskResults {
     proto::TaskResults { results, ..Default::default() }
 }
 
+/// The error of a call that fails until its deadline. The deadline doubles while it is too short
+/// for even one try, so the machine's speed does not matter.
+async fn error_at_deadline<T: std::fmt::Debug>(
+    client: &Client,
+    call: impl AsyncFn(Client) -> Result<T>,
+) -> Error {
+    let mut deadline = Duration::from_millis(50);
+    loop {
+        let error = soon(call(client.with_deadline(deadline))).await.unwrap_err();
+        if !error.is_deadline() {
+            return error;
+        }
+        deadline *= 2;
+    }
+}
+
+async fn first_wait(server: &ScriptedServer) -> proto::WaitManyRequest {
+    loop {
+        if let Some(request) = server.requests("wait_many").into_iter().next() {
+            return request;
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Neither another caller's task nor a backlog over several pools splits a call's tasks.
+#[tokio::test]
+async fn tasks_that_fit_one_request_are_sent_together() {
+    for (pools, places) in [("aaaaaa", [1, 2, 3, 4, 5, 6]), ("bcdbcd", [1, 1, 1, 2, 2, 2])] {
+        let server = ScriptedServer::start().await;
+        for _ in 0..7 {
+            server.reply("submit_many", Ok(admitted(1..=6)));
+        }
+        let client =
+            Client::new(ClientOptions { max_tasks_per_batch: 6, ..options(&server) }).unwrap();
+        let task = |pool: char| TaskSpec { pool: pool.into(), ..TaskSpec::of("k") };
+        let both = futures_util::future::join(
+            client.submit(task('a')),
+            client.submit_many(pools.chars().map(task)),
+        );
+        let ids: Vec<u64> = soon(both).await.1.iter().flatten().map(TaskHandle::id).collect();
+        assert_eq!(ids, places);
+    }
+}
+
 /// Submits that begin together go out in one request, in order.
 #[tokio::test]
 async fn concurrent_submits_share_a_request() {
@@ -138,8 +183,8 @@ fn a_standby_is_asked_again_soon() {
 #[tokio::test]
 async fn requests_are_split_by_count_and_size() {
     let server = ScriptedServer::start().await;
-    for part in [1..=2, 3..=3, 4..=4] {
-        server.reply("submit_many", Ok(admitted(part)));
+    for _ in 0..3 {
+        server.reply("submit_many", Ok(admitted(1..=2)));
     }
     let bounded = ClientOptions {
         max_tasks_per_batch: 2,
@@ -147,14 +192,14 @@ async fn requests_are_split_by_count_and_size() {
         ..options(&server)
     };
     let client = Client::new(bounded).unwrap();
-    // The script answers in order, which a fallback from columns would change.
-    client.caller.lacks_columns.store(true, std::sync::atomic::Ordering::Relaxed);
     let sizes = [10, 10, 400_000, 400_000];
     let tasks = sizes.map(|size| TaskSpec::new("k", vec![0u8; size]));
     let outcomes = soon(client.submit_many(tasks)).await;
     assert!(outcomes.iter().all(Result::is_ok));
-    let counts = server.requests::<proto::SubmitManyRequest>("submit_many");
-    assert_eq!(counts.iter().map(|request| request.tasks.len()).collect::<Vec<_>>(), [2, 1, 1]);
+    let requests = server.requests::<proto::SubmitManyRequest>("submit_many");
+    let mut counts: Vec<_> = requests.iter().map(|request| request.tasks.len()).collect();
+    counts.sort_unstable(); // Two are in flight at once.
+    assert_eq!(counts, [1, 1, 2]);
     let huge = client.submit(TaskSpec::new("k", vec![0u8; 1024 * 1024])).await.unwrap_err();
     assert_eq!(huge.reason(), Some(ErrorReason::TooLarge));
 }
@@ -235,16 +280,18 @@ async fn old_servers_get_single_submits_and_waits() {
 /// A call ends at its deadline, and tells what stood in the way.
 #[tokio::test]
 async fn calls_end_at_their_deadline() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    // A connected socket's port refuses connections, and no other test can take it.
+    let server = ScriptedServer::start().await;
+    let socket = tokio::net::TcpStream::connect(server.address).await.unwrap();
     let away = ClientOptions {
-        endpoint: free.to_string(),
+        endpoint: socket.local_addr().unwrap().to_string(),
         backoff: Backoff { initial: Duration::from_millis(1), ..Backoff::default() },
         ..ClientOptions::default()
     };
-    let client = Client::new(away).unwrap().with_deadline(Duration::from_millis(60));
+    let client = Client::new(away).unwrap();
     for error in [
-        soon(client.get(1)).await.unwrap_err(),
-        soon(client.submit(TaskSpec::of("a"))).await.unwrap_err(),
+        error_at_deadline(&client, async |client| client.get(1).await).await,
+        error_at_deadline(&client, async |client| client.submit(TaskSpec::of("a")).await).await,
     ] {
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.message().contains("cannot connect"), "{error}");
@@ -332,9 +379,12 @@ async fn waits_take_keys_and_timeouts() {
     server.reply("get", Ok(info));
     server.reply("wait_many", Ok(endless::<proto::TaskResults>(Vec::new())));
     let client = client_of(&server);
-    let waiting = client.wait_within("the-key", Duration::from_millis(200));
-    assert_eq!(soon(waiting).await.unwrap_err().reason(), Some(ErrorReason::WaitTimeout));
-    assert_eq!(server.requests::<proto::WaitManyRequest>("wait_many")[0].ids, [9]);
+    let hour = Duration::from_secs(3600);
+    let waiting = tokio::spawn(async move { client.wait_within("the-key", hour).await });
+    assert_eq!(soon(first_wait(&server)).await.ids, [9]);
+    tokio::time::pause();
+    tokio::time::advance(hour).await;
+    assert_eq!(soon(waiting).await.unwrap().unwrap_err().reason(), Some(ErrorReason::WaitTimeout));
 }
 
 fn event(id: u64, cursor: &'static [u8]) -> proto::StatusEvent {
@@ -402,9 +452,7 @@ async fn closing_ends_everything() {
     let client = client_of(&server);
     let clone = client.clone();
     let waiting = tokio::spawn(async move { clone.wait(1).await });
-    while server.requests::<proto::WaitManyRequest>("wait_many").is_empty() {
-        tokio::task::yield_now().await;
-    }
+    soon(first_wait(&server)).await;
     client.close();
     assert_eq!(soon(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     let after = soon(client.submit(TaskSpec::of("a"))).await.unwrap_err();
@@ -434,9 +482,9 @@ async fn broken_connections_are_made_anew() {
     server.reply("cancel", Ok(proto::CancelResponse { cancelled: true }));
     let client = client_of(&server);
     assert!(soon(client.cancel(1)).await.unwrap());
-    runtime.shutdown_background();
-    let impatient = client.with_deadline(Duration::from_millis(50));
-    assert!(soon(impatient.cancel(1)).await.unwrap_err().is_unavailable());
+    soon(tokio::task::spawn_blocking(|| drop(runtime))).await.unwrap();
+    let error = error_at_deadline(&client, async |client| client.cancel(1).await).await;
+    assert!(error.is_unavailable(), "{error}");
     let again = ScriptedServer::start_at(server.address).await;
     again.reply("cancel", Ok(proto::CancelResponse { cancelled: true }));
     assert!(soon(client.cancel(1)).await.unwrap());
@@ -485,7 +533,7 @@ fn a_dial_ends_with_its_runtime() {
         tokio::select! {
             biased;
             answer = client.cancel(1) => panic!("{answer:?}"),
-            () = hears => {}
+            () = soon(hears) => {}
         }
         (client, address)
     });

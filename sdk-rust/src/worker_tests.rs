@@ -61,6 +61,12 @@ fn blocking_until(
     (worker, attempts)
 }
 
+/// The session's short TTL paces the heartbeats; the lease's own outlasts any stall of the machine.
+fn lease_with_quick_heartbeats(stream: &crate::scripted::WorkStream) {
+    stream.accept_as(proto::Registered { lease_ttl_s: Some(0.15), ..accepted() });
+    stream.lease([proto::Lease { lease_ttl_s: Some(3600.0), ..lease_of(1) }]);
+}
+
 async fn stopped(worker: &Worker, stream: crate::scripted::WorkStream) {
     tokio::join!(soon(worker.stop()), stream.finish());
 }
@@ -327,8 +333,7 @@ async fn heartbeats_survive_a_blocked_runtime() {
         })
     });
     let mut stream = server.stream().await;
-    stream.accept_as(proto::Registered { lease_ttl_s: Some(1.5), ..accepted() });
-    stream.lease([lease_of(1)]);
+    lease_with_quick_heartbeats(&stream);
     loop {
         match stream.next().await {
             Some(FromWorker::Heartbeats(beat)) => {
@@ -381,14 +386,13 @@ async fn a_stop_lets_handlers_finish() {
     let (worker, mut attempts) = blocking_until(options(&server), Arc::clone(&go_on));
     worker.start().unwrap();
     let mut stream = server.stream().await;
-    stream.accept_as(proto::Registered { lease_ttl_s: Some(1.5), ..accepted() });
-    stream.lease([lease_of(1)]);
+    lease_with_quick_heartbeats(&stream);
     soon(attempts.recv()).await.unwrap();
     let serve = async {
         assert!(
             matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(set)) if set.slots == 0)
         );
-        stream.lease([lease_of(2)]);
+        stream.lease([proto::Lease { lease_ttl_s: Some(3600.0), ..lease_of(2) }]);
         assert!(matches!(stream.reports(1).await.remove(0), Report::Nack(nack) if nack.lease == 2));
         for _ in 0..3 {
             let Some(FromWorker::Heartbeats(beat)) = stream.next().await else {
@@ -751,7 +755,11 @@ async fn what_cannot_work_is_refused() {
     ] {
         assert_eq!(refused(options), ErrorKind::InvalidOption);
     }
-    let mut worker = Worker::new(WorkerOptions::default()).unwrap();
+    let server = ScriptedServer::start().await;
+    for _ in 0..2 {
+        server.refuse_stream(Status::unavailable("starting"));
+    }
+    let mut worker = Worker::new(options(&server)).unwrap();
     assert_eq!(worker.start().unwrap_err().kind(), ErrorKind::InvalidOption);
     worker.handler("echo", echo).unwrap();
     assert!(worker.handler("echo", echo).is_err());

@@ -50,6 +50,7 @@ import { clientSettings } from "../src/options.js";
 import {
   admitAll,
   Fact,
+  freezeClock,
   makeResult,
   makeStatus,
   Queue,
@@ -57,6 +58,7 @@ import {
   Refusal,
   ScriptedServer,
   soon,
+  withShortDeadline,
 } from "./scripted-server.js";
 
 let server: ScriptedServer;
@@ -129,14 +131,14 @@ describe("submits", () => {
     const byCount = clientOf({ maxTasksPerBatch: 3 });
     await soon(Promise.all(Array.from({ length: 7 }, () => byCount.submit("a"))));
     byCount.close();
-    assert.deepEqual(sizes(), [3, 3, 1]);
+    assert.deepEqual(sizes().sort(), [1, 3, 3]); // Two are in flight at once.
     server.calls.length = 0;
     const bySize = clientOf({ maxMessageBytes: 200_000 });
     await soon(
       Promise.all(Array.from({ length: 5 }, () => bySize.submit("a", Buffer.alloc(40_000)))),
     );
     bySize.close();
-    assert.deepEqual(sizes(), [2, 2, 1]);
+    assert.deepEqual(sizes().sort(), [1, 2, 2]);
   });
 
   it("are refused before they are sent when too large or not encodable", async () => {
@@ -163,9 +165,11 @@ describe("submits", () => {
     );
   });
 
-  it("keep each their own deadline", async () => {
+  it("keep each their own deadline", async (test) => {
+    const resumeClock = freezeClock(test);
     const door = new Fact();
     server.on<SubmitManyRequest>("submitMany", async (request) => {
+      resumeClock();
       await door.promise;
       return admitAll(request);
     });
@@ -258,7 +262,7 @@ describe("submits", () => {
 
   it("that never reached a server say why", async () => {
     server.stop();
-    const call = client.submit("a", 1, { callDeadlineMs: 2000 });
+    const call = withShortDeadline((callDeadlineMs) => client.submit("a", 1, { callDeadlineMs }));
     await soon(
       assert.rejects(call, (error) => {
         assert.ok(error instanceof UnavailableError);
@@ -309,6 +313,20 @@ describe("submits", () => {
     assert.deepEqual(refused.at(-1), "PayloadError");
     assert.ok(sizes().every((size) => size <= 100));
   });
+
+  for (const [pools, places] of [
+    ["aaaaaa", "123456"],
+    ["bcdbcd", "111222"],
+  ] as const) {
+    it(`of many are sent together if they fit one request: pools ${pools}`, async () => {
+      server.on<SubmitManyRequest>("submitMany", (request) => admitAll(request));
+      await using small = clientOf({ maxTasksPerBatch: 6 });
+      const other = small.submit({ pool: "a" });
+      const ends = await soon(small.submitMany(Array.from(pools, (pool) => ({ pool }))));
+      await soon(other);
+      assert.equal(ends.map((end) => (end as TaskHandle).id).join(""), places);
+    });
+  }
 
   it("of a batch are one request, sent again only if all have keys", async () => {
     let lost = 1;
@@ -502,7 +520,7 @@ class Results {
 
   async *#stream(open: Queue<TaskResults | undefined>): AsyncGenerator<TaskResults> {
     for (;;) {
-      const message = await open.take();
+      const message = await open.takeWhenever();
       if (message === undefined) {
         throw new Refusal(Code.UNAVAILABLE, "cut");
       }
@@ -641,7 +659,7 @@ describe("waits", () => {
     });
     const ids = Array.from({ length: 150_000 }, (_, index) => BigInt(index + 1));
     const waits = client.waitMany(ids);
-    await asked.come();
+    await soon(asked.promise, "the first wait", 600_000); // Seconds of CPU time.
     client.close();
     await soon(assert.rejects(waits, ClosedError));
   });

@@ -178,7 +178,7 @@ it("a worker logs a late handler, an async hook's failure and an idle thread's",
     logger: { debug: () => undefined, info: () => undefined, warn: put, error: put },
     onConnect: untyped(() => Promise.reject(new Error("hook"))),
   });
-  test.after(() => worker.stop());
+  test.after(() => worker.stop({ drainTimeoutMs: 0 })); // The server is gone by then.
   worker.handler("echo", threadHandler(new URL("./thread-handler.js", import.meta.url))).start();
   worker.handler("late", () => null);
   assert.match(await logged.take(), /'late' was added after start/);

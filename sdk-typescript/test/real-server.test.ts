@@ -14,18 +14,17 @@ import {
   TaskHandle,
   Worker,
 } from "../src/index.js";
-import { type Advance, startTestServer, type TestServer } from "../src/testing.js";
+import { startTestServer, type TestServer } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
 import { ROOT, runProgram, SKIP_SERVER } from "./real-server.js";
 import { Fact, soon } from "./scripted-server.js";
 
-/** Moves a clock, again and again, until the function that it returns is called. */
-function keepMoving(server: TestServer, by: number | Advance): () => Promise<void> {
+/** Repeats a step until the returned function is called. */
+function repeat(step: () => Promise<void>): () => Promise<void> {
   const stop = new AbortController();
   const moving = (async () => {
     while (!stop.signal.aborted) {
-      await server.advance(by);
-      await server.settle();
+      await step();
     }
   })();
   return async () => {
@@ -45,6 +44,15 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     client.close();
     await server.stop();
   });
+
+  /** Lets backoffs pass, but not while a task runs: a slow worker would lose its lease. */
+  async function advanceIfIdle(): Promise<void> {
+    const running = client.list({ statuses: ["running"] })[Symbol.asyncIterator]();
+    if ((await running.next()).done === true) {
+      await server.advance(100);
+    }
+    await server.settle();
+  }
 
   async function withWorker(worker: Worker, play: () => Promise<void>): Promise<void> {
     worker.start();
@@ -146,8 +154,7 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     await prints("live", "warning the cache is cold\nforty-two\n");
     await prints("traces", "false\n");
     await prints("testing", "tested\n");
-    // Its backoffs pass when the clock is moved, by little, since leases run out as well.
-    const stopMoving = keepMoving(server, 10);
+    const stopMoving = repeat(advanceIfIdle);
     try {
       await prints("first-steps", "Ada owes 12.50\nsucceeded in attempt 3\ntrue true\n30\n");
     } finally {
@@ -161,8 +168,7 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
       stdio: ["ignore", "inherit", "ignore"],
     });
     const ended = once(worker, "exit");
-    // The clock stands still: backoffs pass when it is moved.
-    const stopMoving = keepMoving(server, 100);
+    const stopMoving = repeat(advanceIfIdle);
     try {
       const submitted = await runProgram(process.execPath, [
         "build/examples/submit-and-wait.js",
@@ -255,7 +261,12 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
       }
     })();
     const rejected = assert.rejects(watching);
-    const stopMoving = keepMoving(server, { minutes: 20 });
+    const stopMoving = repeat(async () => {
+      // A task from before the watch began would make the schedule skip all later ones.
+      await client.bulk("cancel", { kinds: ["tick"] });
+      await server.advance({ minutes: 20 });
+      await server.settle();
+    });
     const event = await seen.come();
     await stopMoving();
     ending.abort(new Error("seen"));

@@ -5,6 +5,8 @@
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
+import type { TestContext } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
 import { BinaryWriter } from "@bufbuild/protobuf/wire";
@@ -37,7 +39,7 @@ import {
 } from "../src/gen/cronoq/v1/workers.js";
 import { TaskResult, TaskStatus } from "../src/gen/cronoq/v1/task.js";
 import { Status } from "../src/gen/google/rpc/status.js";
-import type { Backoff } from "../src/index.js";
+import { type Backoff, DeadlineError } from "../src/index.js";
 
 // No answer takes this long; it only keeps a wrong program from waiting for ever.
 export const PATIENCE_MS = 60_000;
@@ -61,6 +63,37 @@ export async function soon<T>(
   } finally {
     clearTimeout(timer);
   }
+}
+
+/** Waits for a condition that no event announces. */
+export async function until(isTrue: () => boolean): Promise<void> {
+  const endsAt = Date.now() + PATIENCE_MS;
+  while (!isTrue()) {
+    assert.ok(Date.now() < endsAt, `never true: ${String(isTrue)}`);
+    await nextTurn();
+  }
+}
+
+/** Doubles a call's deadline while it is too short for even one try, however slow the machine. */
+export async function withShortDeadline<T>(call: (deadlineMs: number) => Promise<T>): Promise<T> {
+  for (let deadlineMs = 100; ; deadlineMs *= 2) {
+    try {
+      return await soon(call(deadlineMs));
+    } catch (error) {
+      if (!(error instanceof DeadlineError)) {
+        throw error;
+      }
+    }
+  }
+}
+
+/** Stops the SDK's clock until the returned function is called or the test ends. */
+export function freezeClock(test: TestContext): () => void {
+  const now = performance.now();
+  const { mock } = test.mock.method(performance, "now", () => now);
+  return () => {
+    mock.restore();
+  };
 }
 
 /** A promise that a test keeps. */
@@ -94,9 +127,14 @@ export class Queue<T> {
   }
 
   take(): Promise<T> {
+    return soon(this.takeWhenever());
+  }
+
+  /** For an item that may never come: no timer is left to keep the process alive. */
+  takeWhenever(): Promise<T> {
     const item = this.items.shift();
     return item === undefined
-      ? soon(new Promise<T>((resolve) => this.#takers.push(resolve)))
+      ? new Promise<T>((resolve) => this.#takers.push(resolve))
       : Promise.resolve(item);
   }
 }

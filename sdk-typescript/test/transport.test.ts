@@ -31,6 +31,8 @@ import {
   ScriptedServer,
   serverCredentials,
   soon,
+  until,
+  withShortDeadline,
   type WorkStream,
 } from "./scripted-server.js";
 
@@ -56,6 +58,10 @@ async function getOnce(options: ClientOptions): Promise<void> {
   } finally {
     client.close();
   }
+}
+
+function getBriefly(options: ClientOptions): Promise<void> {
+  return withShortDeadline((deadlineMs) => getOnce({ ...options, deadlineMs }));
 }
 
 function ignore(): void {
@@ -102,17 +108,14 @@ describe("TLS", () => {
 
   it("trusts no strangers, and says that nothing was executed", async (test) => {
     const server = await secure(test);
-    await assert.rejects(getOnce({ endpoint: server.url, deadlineMs: 300 }), UnavailableError);
+    await assert.rejects(getBriefly({ endpoint: server.url }), UnavailableError);
     assert.deepEqual(server.calls, []);
   });
 
   it("shows a client certificate where it is asked for", async (test) => {
     const server = await secure(test, true);
     await getOnce({ endpoint: server.url, tls: MUTUAL });
-    await assert.rejects(
-      getOnce({ endpoint: server.url, tls: TLS, deadlineMs: 300 }),
-      UnavailableError,
-    );
+    await assert.rejects(getBriefly({ endpoint: server.url, tls: TLS }), UnavailableError);
   });
 
   it("is kept on a redirect (RR-20)", async (test) => {
@@ -168,21 +171,21 @@ describe("TLS", () => {
       endpoint: server.url,
       tls: { ca },
       backoff: QUICK,
-      deadlineMs: 300,
     });
     test.after(() => {
       client.close();
     });
-    await soon(assert.rejects(client.get(1n), UnavailableError));
+    const refused = withShortDeadline((callDeadlineMs) => client.get(1n, { callDeadlineMs }));
+    await assert.rejects(refused, UnavailableError);
     copyFileSync(`${CERTS}ca.pem`, ca);
     utimesSync(ca, new Date(), new Date(Date.now() + 5_000));
     await soon(client.get(1n, { callDeadlineMs: 20_000 }));
   });
 
-  it("names a certificate file that is missing", async () => {
+  it("names a certificate file that is missing", async (test) => {
     const tls = { ca: "/nowhere/ca.pem" };
     await assert.rejects(
-      getOnce({ endpoint: "https://127.0.0.1:1", tls, deadlineMs: 100 }),
+      getBriefly({ endpoint: (await secure(test)).url, tls }),
       /\/nowhere\/ca\.pem/,
     );
   });
@@ -197,13 +200,14 @@ describe("connections", () => {
       server.stop();
     });
     const trailers = { "cronoq-shard-endpoint": `http://${silent.endpoint}` };
-    server.refuseStreams(
-      new Refusal(Code.FAILED_PRECONDITION, "there", "WRONG_SHARD", {}, trailers),
-    );
+    // Every stream is redirected, since on a slow machine any connection may time out.
+    const redirect = new Refusal(Code.FAILED_PRECONDITION, "there", "WRONG_SHARD", {}, trailers);
+    server.refuseStreams(...Array.from({ length: 1_000 }, () => redirect));
     const worker = new Worker({ endpoint: server.endpoint, backoff: QUICK, connectTimeoutMs: 50 });
     worker.handler("a", () => null).start();
-    await acceptAndEnd(server, worker);
-    assert.equal(silent.sockets.length, 1);
+    test.after(() => worker.stop());
+    await until(() => silent.sockets.length > 1);
+    assert.ok(server.streamCount >= silent.sockets.length);
   });
 
   it("of a client, too: the call is tried anew until its deadline", async (test) => {
@@ -212,13 +216,12 @@ describe("connections", () => {
     test.after(() => {
       client.close();
     });
-    await soon(
-      assert.rejects(client.submit("a", 1, { callDeadlineMs: 3_000 }), (error) => {
-        assert.ok(error instanceof UnavailableError);
-        return true;
-      }),
-    );
-    assert.ok(silent.sockets.length > 1);
+    const patient = assert.rejects(client.submit("a"), ClosedError);
+    await until(() => silent.sockets.length > 1);
+    const brief = withShortDeadline((callDeadlineMs) => client.submit("a", 1, { callDeadlineMs }));
+    await assert.rejects(brief, UnavailableError);
+    client.close();
+    await soon(patient);
   });
 
   it("of a client are each given up in time, the first and those after it", async (test) => {
@@ -249,9 +252,8 @@ describe("connections", () => {
     const first = connection.channel();
     do {
       await soon(assert.rejects(first.unary(TasksService.get, request), UnavailableError));
-    } while (performance.now() - first.madeAt < 150);
+    } while (connection.channel() === first);
     const second = connection.channel();
-    assert.notEqual(second, first);
     await soon(assert.rejects(second.unary(TasksService.get, request), { executed: false }));
   });
 

@@ -28,14 +28,19 @@ import {
 } from "../src/index.js";
 import {
   Fact,
+  freezeClock,
   makeLease,
   Queue,
   QUICK,
   Refusal,
   ScriptedServer,
   soon,
+  until,
   WorkStream,
 } from "./scripted-server.js";
+
+// Outlasts any stall of the machine, while a short TTL of the session paces the heartbeats.
+const LONG_LEASE = { leaseTtlS: 3600 };
 
 let server: ScriptedServer;
 let said: string[];
@@ -154,7 +159,8 @@ describe("work", () => {
     });
   });
 
-  it("reports attempts of one turn together (WP-20)", async () => {
+  it("reports attempts of one turn together (WP-20)", async (test) => {
+    freezeClock(test); // A turn also ends when its time is up.
     const worker = workerOf({ slots: 300 }).handler("echo", (value) => value);
     await running(worker, async (stream) => {
       stream.lease(...Array.from({ length: 300 }, (_, n) => makeLease(n + 1)));
@@ -780,7 +786,8 @@ describe("connecting", () => {
     assert.ok(attempt.isCancelled);
   });
 
-  it("ends handlers with their leases when it has given up, too (WP-24)", async () => {
+  it("ends handlers with their leases when it has given up, too (WP-24)", async (test) => {
+    const resumeClock = freezeClock(test);
     const gate = new Gate();
     const worker = workerOf().handler("echo", gate.handler);
     worker.start();
@@ -793,6 +800,8 @@ describe("connecting", () => {
       told.tell((signal.reason as Error).message);
     });
     stream.end(new Refusal(Code.UNAUTHENTICATED, "withdrawn"));
+    await until(() => !worker.isReady);
+    resumeClock();
     assert.match(await told.come(), /^lease expired/);
     await soon(worker.stop());
   });
@@ -903,7 +912,7 @@ describe("stopping", () => {
     worker.start();
     const stream = await server.stream();
     stream.accept({ leaseTtlS: 0.3 });
-    stream.lease(makeLease(1));
+    stream.lease(makeLease(1, LONG_LEASE));
     await gate.entered.take();
     const stopping = worker.stop();
     await stream.expect("setSlots");
@@ -1034,6 +1043,7 @@ describe("stopping", () => {
       stream.lease(makeLease(1));
       await gate.entered.take();
       stream.send({ $case: "shutdown", value: { reason: "restart", notLeader: false } });
+      await until(() => !worker.isReady);
       gate.open();
       assert.equal(outputOf((await stream.reports(1))[0]), '"through"');
       assert.equal(worker.isReady, false);
@@ -1049,11 +1059,11 @@ describe("servers of version 3", () => {
       .handler("wait", gate.handler);
     worker.start();
     const stream = await server.stream();
-    const accepted = { protocolVersion: 3, sessionToken: new Uint8Array(0), leaseTtlS: 3 };
+    const accepted = { protocolVersion: 3, sessionToken: new Uint8Array(0), leaseTtlS: 0.3 };
     stream.accept(accepted);
-    stream.send({ $case: "lease", value: makeLease(1) });
+    stream.send({ $case: "lease", value: makeLease(1, LONG_LEASE) });
     assert.equal(Buffer.from((await stream.expect("complete")).output).toString(), '"x"');
-    stream.send({ $case: "lease", value: makeLease(2, { kind: "wait" }) });
+    stream.send({ $case: "lease", value: makeLease(2, { kind: "wait", ...LONG_LEASE }) });
     await gate.entered.take();
     assert.equal((await stream.expect("heartbeat")).lease, 2n);
     stream.send({ $case: "abort", value: { lease: 2n, reason: "asked" } });
