@@ -1,4 +1,4 @@
-"""How a server is put together: the only module that knows all the others.
+"""Assembles a server; the only module that knows all the others.
 
 One process holds one store, one listener for gRPC and one for HTTP, and a replica that leads
 whenever it can. The listeners serve while it does, and stand by in between.
@@ -16,7 +16,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
@@ -31,7 +31,6 @@ from cronoq_server.api.listener import SERVICES, TESTING, Listener, claim
 from cronoq_server.api.metrics import Metrics
 from cronoq_server.api.testing_api import ClockService
 from cronoq_server.api.tls import Certificates
-from cronoq_server.api.tracing import Tracing
 from cronoq_server.assembly import (
     api_of,
     engine_settings,
@@ -61,6 +60,9 @@ from cronoq_server.stores import open_store
 from cronoq_server.stores.base import Leadership, Store, StoreError
 from cronoq_server.telemetry import configure
 
+if TYPE_CHECKING:
+    from cronoq_server.api.tracing import Tracing
+
 CLOSE_GRACE_S: Final = 1.0
 """How long calls that are being answered may take once the last commit is done."""
 
@@ -72,7 +74,7 @@ log = logging.getLogger(__name__)
 
 
 class ReplicaRole:
-    """What a process is at this moment, for those who answer by it."""
+    """The replica's current role, for the HTTP middleware."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -104,11 +106,11 @@ class Server:
     Attributes:
         address: Where it serves gRPC, with the real port.
         leader: The driver that leads at this moment; raises `Refused` when there is none.
-        metrics: What Prometheus is told.
+        metrics: Prometheus metrics.
         authenticator: Knows who callers are.
         history: What the console's charts are drawn from.
         api: What callers ask.
-        certificates: What the server shows of itself; None without TLS.
+        certificates: Its TLS certificates; None without TLS.
         peers: The servers of other shards; None without shards.
     """
 
@@ -124,7 +126,7 @@ class Server:
             store: Where state is kept; the one of the configuration if not given.
 
         Raises:
-            AddressInUse: Somebody else listens there.
+            AddressInUse: The address is taken.
         """
         self.address = claim(config.server.grpc_addr)
         if config.server.http_addr.port:
@@ -154,6 +156,8 @@ class Server:
         )
         self._tracing: Tracing | None = None
         if config.server.otlp_endpoint is not None:
+            from cronoq_server.api.tracing import Tracing  # slow to import
+
             self.follow(Tracing.to_collector(config.server.otlp_endpoint, __version__))
         self.metrics.top = config.server.metrics_top
         self.history = self.api.insight.history
@@ -248,7 +252,7 @@ class Server:
         ]
 
     def follow(self, tracing: Tracing) -> None:
-        """Has what happens to traced tasks recorded from now on; said before or while serving."""
+        """Enables tracing; may be called before or while serving."""
         self._tracing = self.api.engine.tracing = tracing
         with contextlib.suppress(Refused):  # nobody leads yet
             self._follow_dispatches(self.leader(), tracing)
@@ -257,11 +261,11 @@ class Server:
         driver.on_dispatched(lambda sent: tracing.dispatched(sent, driver.clock.now().wall))
 
     def stop(self) -> None:
-        """Asks for a shutdown in order; `run` returns when it is done."""
+        """Asks for a graceful shutdown; `run` returns when it is done."""
         self._replica.stop()
 
     def reload(self, read: Config) -> tuple[str, ...]:
-        """Takes what can be taken live of a configuration that was read again.
+        """Applies the parts of a reloaded configuration that need no restart.
 
         Certificates are read again even if their files have the same names.
 
@@ -302,11 +306,11 @@ class Server:
             announce: Called when calls are served, each time that it begins to lead.
 
         Returns:
-            The exit code: 0 after a shutdown in order, 1 if the store refuses what it is given.
+            The exit code: 0 after a graceful shutdown, 1 if the store refuses what it is given.
 
         Raises:
             AddressInUse: Somebody else was faster to listen.
-            Unusable: The store must not be used as it is set up.
+            Unusable: The store cannot be used as configured.
         """
         self._announce = announce
         background: list[asyncio.Task[Any]] = [asyncio.create_task(self._servers.run())]
@@ -362,7 +366,7 @@ class Server:
             yield
 
     def _stop_for(self, beside: asyncio.Task[Any]) -> None:
-        """Stops for a defect in what runs beside the replica: half a server is none."""
+        """Stops the server when a background task fails, rather than run partly."""
         if not beside.cancelled() and (error := beside.exception()) is not None:
             self._defect = self._defect or error
             self._replica.stop()
@@ -379,7 +383,7 @@ class Server:
         return Engine(settings, SystemChance())
 
     def _tell_engine(self) -> None:
-        """Tells the engine of the configuration that holds now; a later one is made with it."""
+        """Passes the current configuration to the engine; later engines start with it."""
         if self._leadership is None:
             return
         settings = engine_settings(localized(self._config), self._leadership, self._store)
@@ -426,7 +430,7 @@ def run(
 ) -> int:
     """Serves in this process until a signal, and returns the exit code.
 
-    SIGTERM and SIGINT shut down in order; a second one ends the process at once. SIGHUP reads the
+    SIGTERM and SIGINT shut down gracefully; a second one ends the process at once. SIGHUP reads the
     configuration again.
 
     Args:
@@ -436,8 +440,8 @@ def run(
         test_clock: Whether time stands still until somebody moves it over gRPC.
 
     Raises:
-        AddressInUse: Somebody else listens there.
-        Unusable: The store must not be used as it is set up.
+        AddressInUse: The address is taken.
+        Unusable: The store cannot be used as configured.
     """
     writer = configure(config.server.log_level, config.server.log_format)
     for warning in ignored_variables(config, os.environ):

@@ -1,15 +1,15 @@
-"""What the command line says: what to do, with which configuration, and what the exit code means.
+"""The `cronoq-server` command line.
 
     cronoq-server [serve]     serves
-    cronoq-server config      prints the configuration that holds in the end, without secrets
+    cronoq-server config      prints the effective configuration, without secrets
     cronoq-server shards      prints which shard owns what, and who leads it
-    cronoq-server raise-epoch makes a store that was restored from a back-up fit to be served
+    cronoq-server raise-epoch prepares a store that was restored from a backup
     cronoq-server dev-certs   makes certificates for trying TLS out
     cronoq-server outbox-sql  prints the SQL that installs an outbox in your database
 
 Exit codes:
 
-    0   served and stopped in order, or there was only something to print or check
+    0   served and stopped gracefully, or there was only something to print or check
     1   the server failed, and the log says why; or what was asked for could not be done
     2   the command line or the configuration is wrong
     3   an address is in use, or can't be bound
@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import gc
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -231,10 +232,14 @@ def _store(store: StoreConfig, text: str) -> StoreConfig:
 
 
 def _serve(config: Config, reread: Callable[[], Config], *, test_clock: bool) -> int:
+    # Imports create many objects and little garbage, so collecting only delays the start.
+    gc.disable()
     from cronoq_server import app
     from cronoq_server.api.listener import AddressInUse
     from cronoq_server.stores.base import Unusable
 
+    gc.freeze()
+    gc.enable()
     try:
         return app.run(
             config,

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
-from typing import Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 from cronoq_server.api.access.auth import ANONYMOUS, Principal
 from cronoq_server.api.access.concurrency import ConcurrencyLimiter
 from cronoq_server.api.access.rates import SubmitRates
-from cronoq_server.api.tracing import Tracing
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     SECOND,
@@ -42,6 +41,9 @@ from cronoq_server.engine import (
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchFilter, WatchStream
+
+if TYPE_CHECKING:
+    from cronoq_server.api.tracing import Tracing
 
 A = TypeVar("A")
 Scope: TypeAlias = frozenset[str] | None

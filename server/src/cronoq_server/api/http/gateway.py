@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from fastapi import FastAPI
-from fastapi.routing import APIRoute
 from starlette.exceptions import HTTPException
 from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.requests import Request
@@ -56,16 +56,16 @@ OPENAPI: Final = "/openapi.json"
 log = logging.getLogger(__name__)
 
 
-class _Direct(APIRoute):
+class _Direct(StarletteRoute):
     """A route that bypasses FastAPI's request handling.
 
     Body parsing and dependency injection are not needed here, and cost as much as admitting a task.
     """
 
     def __init__(self, path: str, endpoint: Endpoint, method: str) -> None:
-        # Without its body a stream would have no end that anybody could see.
-        also = ["HEAD"] if method == "GET" and path != WATCH else []
-        super().__init__(path, endpoint, methods=[method, *also], response_model=None)
+        super().__init__(path, endpoint, methods=[method])
+        if path == WATCH:
+            self.methods = {method}  # no HEAD: a stream without a body has no visible end
         self.app = self._serve
         self._endpoint = endpoint
 
@@ -111,10 +111,11 @@ def application(
     for route in routes:
         path = route.path.removesuffix("}") + ":path}" if route.takes_slashes else route.path
         _add(app, path, route.method, route.__call__)
-    described = document(version, routes)
+    # Built on first use and off the event loop: it takes longer than the rest of the set-up.
+    describe = functools.cache(lambda: document(version, routes))
 
     async def openapi(request: Request) -> Response:
-        return await _finish(answers.json(described), request)
+        return await _finish(answers.json(await asyncio.to_thread(describe)), request)
 
     async def scrape(request: Request) -> Response:
         try:
@@ -129,7 +130,7 @@ def application(
     _add(app, METRICS, "GET", scrape)
     if profiler is not None:
         _add(app, PROFILE, "GET", _profiling(profiler))
-    app.openapi = lambda: described  # type: ignore[method-assign]
+    app.openapi = describe  # type: ignore[method-assign]
     app.router.routes.extend(further)
     app.add_exception_handler(HTTPException, _not_served)
     app.add_exception_handler(Exception, _failed)
