@@ -50,7 +50,13 @@ class Language:
 def languages(cache: Path) -> list[Language]:
     """Returns all of them; what is built is put into a folder that stays."""
     go, rust = str(cache / "demo-go"), str(cache / "rust-target")
-    compiler = ("node", "node_modules/typescript/bin/tsc", "-p", "tsconfig.test.json", "--noCheck")
+    compiler = (
+        "node",
+        "node_modules/typescript-7/bin/tsc",
+        "-p",
+        "tsconfig.test.json",
+        "--noCheck",
+    )
     typescript: tuple[tuple[str, tuple[str, ...]], ...] = (
         ("sdk-typescript", ("npm", "run", "--silent", "build")),
         ("sdk-typescript", compiler),
@@ -58,7 +64,8 @@ def languages(cache: Path) -> list[Language]:
     if not _has_packages(ROOT / "sdk-typescript"):
         install = ("npm", "ci", "--no-audit", "--no-fund", "--silent")
         typescript = (("sdk-typescript", install), *typescript)
-    cargo = ("cargo", "build", "--quiet", "--locked", "--example", "hello_worker")
+    # With all features, as the SDK's tests build it, so that it is compiled only once.
+    cargo = ("cargo", "build", "--quiet", "--locked", "--all-features", "--example", "hello_worker")
     return [
         Language(
             "python",

@@ -5,7 +5,8 @@ import { existsSync, rmSync, writeFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
-const tsc = fileURLToPath(new URL("../node_modules/typescript/bin/tsc", import.meta.url));
+// TypeScript 7 compiles many times faster; version 6 stays for ESLint, which needs its API.
+const tsc = fileURLToPath(new URL("../node_modules/typescript-7/bin/tsc", import.meta.url));
 
 function compile(...args) {
     execFileSync(process.execPath, [tsc, ...args], { cwd: root, stdio: "inherit" });
