@@ -1,4 +1,4 @@
-"""Decides nothing: patches the Python SDK with one wrong behaviour, then runs the participant.
+"""Patches the Python SDK with one wrong behaviour, then runs the participant.
 
     python conformance/mutants/run.py MUTANT
 

@@ -1,4 +1,4 @@
-"""Decides what handlers of the Python participant do: behaviours of the participant protocol."""
+"""The Python participant's handlers: the behaviours of the participant protocol."""
 
 from __future__ import annotations
 

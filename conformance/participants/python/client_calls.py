@@ -1,4 +1,4 @@
-"""Decides which call of the Python client each command of the participant protocol makes."""
+"""Maps each command of the participant protocol to a call of the Python client."""
 
 from __future__ import annotations
 

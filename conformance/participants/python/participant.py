@@ -1,4 +1,4 @@
-"""Decides nothing: runs a worker and a client of the Python SDK as commands say, and tells facts.
+"""The Python participant: runs a worker and a client on command, and reports facts.
 
 Knows no scenario. The protocol is in conformance/PROTOCOL.md. The loop lives on a thread of its
 own, since the SDK's helper for signals needs the main one.

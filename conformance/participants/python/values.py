@@ -1,4 +1,4 @@
-"""Decides how JSON values of the participant protocol become values of the Python SDK, and back."""
+"""Converts between the participant protocol's JSON and the Python SDK's values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides how the suite is called.
+"""The command line of the conformance suite.
 
     ./justw conformance [run] [--lang L] [--match PATTERN] [--json] [--junit FILE] [--jobs N]
     ./justw conformance list [--match PATTERN]

@@ -1,4 +1,4 @@
-"""Decides which certificates TLS scenarios use: made anew for each run, valid for this machine."""
+"""Certificates for TLS scenarios, generated for each run and valid for this machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides how real servers are started for scenarios: replicas of one store, a process each."""
+"""Starts real servers for scenarios: replicas of one store, a process each."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from .certificates import Certificates
+from .fork_server import Spawn
 from .proxy import Proxy
 
 CONFIG = """
@@ -83,7 +84,10 @@ class ServerProcess:
         port: Where it serves gRPC.
     """
 
-    def __init__(self, config: str, path: Path, port: int) -> None:
+    def __init__(
+        self, config: str, path: Path, port: int, spawn: Spawn = asyncio.create_subprocess_exec
+    ) -> None:
+        self._spawn = spawn
         self.port = port
         self._path = path
         path.write_text(config, encoding="utf-8")
@@ -102,7 +106,7 @@ class ServerProcess:
     async def start(self) -> None:
         """Starts it and returns when it leads or stands by."""
         self._said.clear()
-        self._process = await asyncio.create_subprocess_exec(
+        self._process = await self._spawn(
             *(sys.executable, "-m", "cronoq_server", "--config", str(self._path)),
             stdout=DEVNULL,
             stderr=PIPE,
@@ -141,8 +145,9 @@ class ServerProcess:
         if self._process is None or self._process.returncode is not None:
             return
         assert self._reader is not None
-        os.kill(self._process.pid, number)
-        await self._reader
+        with contextlib.suppress(ProcessLookupError):  # It has just exited.
+            os.kill(self._process.pid, number)
+        await asyncio.shield(self._reader)  # If this call is cancelled, a later one still needs it.
         await self._process.wait()
 
 
@@ -194,6 +199,7 @@ class Cluster:
         store: str = "memory",
         pools: tuple[str, ...] = (),
         lease_ttl: float = 30.0,
+        spawn: Spawn = asyncio.create_subprocess_exec,
     ) -> None:
         self.replicas: list[ServerProcess] = []
         self.named: dict[str, ServerProcess] = {}
@@ -207,7 +213,7 @@ class Cluster:
             )
             config += "".join(POOL.format(name=name) for name in pools) + RESOURCE.format(more="")
             path = directory / f"server-{number}.toml"
-            self._add(f"r{number}", ServerProcess(config, path, port))
+            self._add(f"r{number}", ServerProcess(config, path, port, spawn))
 
     def _add(self, name: str, server: ServerProcess) -> None:
         self.replicas.append(server)
@@ -248,6 +254,7 @@ class ShardedCluster(Cluster):
         store: str = "memory",
         told: Mapping[str, str] | None = None,
         disagree: bool = False,
+        spawn: Spawn = asyncio.create_subprocess_exec,
     ) -> None:
         """Lays it out; nothing runs before `start`.
 
@@ -260,7 +267,9 @@ class ShardedCluster(Cluster):
             store: `memory` or `sqlite`.
             told: Where servers say that a shard is, if not at its gate; `{port}` is the gate's.
             disagree: Whether all servers but the first shard's take each other's pools for theirs.
+            spawn: Starts a server process.
         """
+        self._spawn = spawn
         self.replicas, self.named = [], {}
         self._directory = directory
         self._certificates = certificates
@@ -294,7 +303,7 @@ class ShardedCluster(Cluster):
         for name, ports in self._ports.items():
             for number, port in enumerate(ports):
                 path = self._directory / f"{name}-{number}.toml"
-                server = ServerProcess(self._config(name, port), path, port)
+                server = ServerProcess(self._config(name, port), path, port, self._spawn)
                 self._add(f"{name}{number}", server)
         async with asyncio.TaskGroup() as starting:
             for name in self._shards:

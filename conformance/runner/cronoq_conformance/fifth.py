@@ -1,4 +1,4 @@
-"""Decides how a language without an SDK is held to some scenarios, from stubs made anew."""
+"""Runs some scenarios for a language without an SDK, using freshly generated stubs."""
 
 from __future__ import annotations
 
@@ -48,5 +48,6 @@ def play(scenarios: Sequence[Scenario], jobs: int) -> list[Outcome]:
     """Plays the subset for the worker of `new_language`."""
     with tempfile.TemporaryDirectory(prefix="cronoq-stubs-") as folder:
         generate(Path(folder))
-        language = Language("fifth", ("python", str(FOLDER / "participant.py"), folder))
+        command = ("python", str(FOLDER / "participant.py"), folder)
+        language = Language("fifth", command, preload="grpc")
         return asyncio.run(play_all(subset(scenarios), [language], [], jobs, lambda _: None))

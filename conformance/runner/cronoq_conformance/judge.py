@@ -1,4 +1,4 @@
-"""Decides whether what was observed is what a scenario expects: the only place that compares.
+"""Compares observations with a scenario's expectations.
 
 A pattern is data. A mapping asks for the fields that it names and leaves the rest aside, so an
 empty one asks for nothing; a list asks for exactly these elements in this order; text meets bytes

@@ -1,4 +1,4 @@
-"""Decides which languages there are and how their participants are built and started."""
+"""The languages, and how their participants are built and started."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ class Language:
     name: str
     run: tuple[str, ...]
     builds: tuple[tuple[str, ...], ...] = ()
+    preload: str = ""
 
 
 def cache_directory() -> Path:
@@ -45,7 +46,8 @@ def read_languages(path: Path = CONFORMANCE / "participants" / "languages.toml")
     for name, said in tomllib.loads(path.read_text(encoding="utf-8")).items():
         build = said.get("build", [])
         builds = [build] if build and isinstance(build[0], str) else build
-        found.append(Language(name, filled(said["run"]), tuple(filled(each) for each in builds)))
+        run, preload = filled(said["run"]), said.get("preload", "")
+        found.append(Language(name, run, tuple(map(filled, builds)), preload))
     return found
 
 

@@ -1,4 +1,4 @@
-"""Decides whether the suite notices an SDK that is wrong: the Python one, with one fault at a time.
+"""Checks that the suite catches a faulty SDK: the Python one, with one mutation at a time.
 
 For each mutant of `conformance/mutants/` the scenarios of the rules that it names in its first line
 are played; at least one of them has to fail. A mutant that passes them is a hole in the suite.
@@ -34,7 +34,7 @@ class Mutant:
     def language(self) -> Language:
         """The Python participant with this fault."""
         path = (FOLDER / "run.py").relative_to(ROOT)
-        return Language(self.name, ("python", str(path), self.name))
+        return Language(self.name, ("python", str(path), self.name), preload="cronoq")
 
 
 def read_mutants(folder: Path = FOLDER) -> list[Mutant]:

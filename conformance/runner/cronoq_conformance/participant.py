@@ -1,4 +1,4 @@
-"""Decides how a participant is spoken to, and keeps its facts until a scenario asks for them."""
+"""Talks to a participant, and buffers its facts until a scenario asks for them."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from .fork_server import Spawn
 from .judge import mismatch
 
 LINE_MAX = 64 * 1024 * 1024
@@ -34,7 +35,14 @@ class Participant:
         on_fact: Told of each such fact instead, if set: long runs keep none.
     """
 
-    def __init__(self, command: Sequence[str], root: Path, environment: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        command: Sequence[str],
+        root: Path,
+        environment: Mapping[str, str],
+        spawn: Spawn = asyncio.create_subprocess_exec,
+    ) -> None:
+        self._spawn = spawn
         self._command = command
         self._root = root
         self._environment = environment
@@ -53,7 +61,7 @@ class Participant:
 
     async def start(self) -> None:
         """Starts the program and returns when it has said hello."""
-        self._process = await asyncio.create_subprocess_exec(
+        self._process = await self._spawn(
             *self._command,
             cwd=self._root,
             stdin=PIPE,

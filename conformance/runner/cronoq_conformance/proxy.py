@@ -1,4 +1,4 @@
-"""Decides what becomes of the bytes between a participant and its server.
+"""A fault-injecting proxy between a participant and its server.
 
     pass       everything goes through, to the targets in turn
     refuse     every connection is reset as it is accepted (and counted)

@@ -1,4 +1,4 @@
-"""Decides how a run is told: table, JSON, JUnit, page of the docs; and what may fail."""
+"""Reports a run as a table, JSON, JUnit or a page, and handles expected failures."""
 
 from __future__ import annotations
 
@@ -150,10 +150,10 @@ def write_junit(outcomes: Sequence[Outcome], path: Path) -> None:
             time=f"{outcome.seconds:.3f}",
         )
         if not outcome.is_good:
-            failure = ElementTree.SubElement(case, "failure", message=outcome.scenario.title)
             # XML holds no control characters, and a failure may show some.
-            text = complaint(outcome)
-            failure.text = "".join(c if c in "\n\t" or c >= " " else "\ufffd" for c in text)
+            text = "".join(c if c in "\n\t" or c >= " " else "\ufffd" for c in complaint(outcome))
+            cause = text.splitlines()[:2][-1].strip()  # the line below the title
+            ElementTree.SubElement(case, "failure", message=cause).text = text
     ElementTree.ElementTree(suite).write(path, encoding="utf-8", xml_declaration=True)
 
 

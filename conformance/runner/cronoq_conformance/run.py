@@ -1,4 +1,4 @@
-"""Decides in which order scenarios are played, how many at once, and what a run comes to."""
+"""Orders scenarios, runs them concurrently, and collects the results."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ import grpc
 
 from . import steps_participant, steps_peers, steps_scripts, steps_server
 from .certificates import make_certificates
+from .fork_server import ForkServer
 from .languages import ROOT, Language, build
 from .report import Known, Outcome
 from .scenario import Scenario
-from .stage import Failure, Setting, Stage, Step
+from .stage import SERVER, Failure, Setting, Stage, Step
 
 # for_each is the stage's own.
 VERBS: Mapping[str, Step] = {
@@ -28,7 +29,7 @@ VERBS: Mapping[str, Step] = {
 }
 
 # What a scenario that is written wrongly, or a server that does not start, comes to.
-CLUSTERS_AT_ONCE = 3  # To start a server takes a second of a processor.
+CLUSTERS_AT_ONCE = 3
 # A right SDK can fail a scenario about time beside other load; a wrong one fails it each time.
 REPLAYS_MAX = 2
 REPLAYED_MAX = 12  # More than these are no accidents.
@@ -68,8 +69,16 @@ async def play_all(
         replays: Whether scenarios about time that failed are played again, each alone.
     """
     commands = await build(languages)
-    with tempfile.TemporaryDirectory(prefix="cronoq-conformance-") as folder:
-        setting = Setting(ROOT, commands, make_certificates(Path(folder)), environment())
+    preloads = {language.name: language.preload for language in languages if language.preload}
+    if any(scenario.cluster is not None for scenario in scenarios):
+        preloads[SERVER] = "cronoq_server.app"
+    with contextlib.ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="cronoq-conformance-"))
+        forks = {
+            name: stack.enter_context(contextlib.closing(ForkServer(module, ROOT, environment())))
+            for name, module in preloads.items()
+        }
+        setting = Setting(ROOT, commands, make_certificates(Path(folder)), environment(), forks)
         # Those that wait longest begin first, so that none of them is the last.
         pairs = [
             (scenario, language.name)
@@ -114,7 +123,8 @@ async def _replay(
 
 def environment() -> dict[str, str]:
     """Returns what participants find in their environment besides the runner's."""
-    # Loopback goes through no proxy.
+    # Loopback goes through no proxy, and needs no extra CAs, which Node would parse at each start.
+    cleared = ("http_proxy", "https_proxy", "grpc_proxy", "NODE_EXTRA_CA_CERTS")
     return {"no_proxy": "*", "NO_PROXY": "*", "PYTHONUNBUFFERED": "1"} | {
-        name: "" for name in ("http_proxy", "https_proxy", "grpc_proxy") if name in os.environ
+        name: "" for name in cleared if name in os.environ
     }

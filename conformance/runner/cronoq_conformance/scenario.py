@@ -1,4 +1,4 @@
-"""Decides what a scenario is: data in a YAML file, checked when it is read.
+"""Loads and validates scenarios from YAML files.
 
 A file holds a list. Each entry has a `name`, a `title` that says what must be so, the `rules` that
 it proves and its `steps`; it may have `variants` (plain, tls, mtls), `cases` (variables, with a
@@ -22,6 +22,7 @@ VARIANTS = ("plain", "tls", "mtls")
 # Steps that judge when something comes: what else the machine does can make them fail.
 TIMED = frozenset({"beat", "delays", "elapsed", "heard", "no_fact", "pause", "still_open"})
 PATIENCE_S = 30.0
+SAFE_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 class ScenarioError(Exception):
@@ -82,7 +83,7 @@ def read_scenarios(directory: Path, verbs: frozenset[str]) -> list[Scenario]:
     """
     found: list[Scenario] = []
     for path in sorted(directory.glob("*.yaml")):
-        entries = yaml.safe_load(path.read_text(encoding="utf-8"))
+        entries = yaml.load(path.read_text(encoding="utf-8"), SAFE_LOADER)
         for entry in entries:
             _check(path.name, entry, verbs)
             found.extend(_expand(path.stem, entry))

@@ -1,4 +1,4 @@
-"""Decides nothing: a gRPC peer that does exactly what a scenario says, wrong things included.
+"""A scripted gRPC peer that does exactly what a scenario says, including protocol errors.
 
 Every call of a participant waits as an exchange until a step takes it; then that step, and later
 ones, say what is sent and how it ends. The only thing done unasked is to confirm heartbeats, unless

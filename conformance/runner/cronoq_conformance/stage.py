@@ -1,4 +1,4 @@
-"""Decides how a scenario is played: its topology is set up, its steps are done one after another.
+"""Runs one scenario: sets up its topology, then executes its steps in order.
 
 A step is one verb with its fields. It either acts, or waits for a fact; a fact that does not come
 within the scenario's patience fails the scenario, and the step's number and what was seen meanwhile
@@ -18,6 +18,7 @@ from typing import Any
 
 from .certificates import Certificates
 from .cluster import Cluster, ShardedCluster
+from .fork_server import ForkServer, Spawn
 from .judge import shown
 from .participant import Participant, ParticipantError
 from .proxy import Proxy
@@ -26,6 +27,7 @@ from .scripted_server import Exchange, ExchangeOver, Peer, server_credentials
 
 Step = Callable[["Stage", Any, Mapping[str, Any]], Awaitable[None]]
 
+SERVER = "server"
 SET_UP_S = 120.0
 NESTED = re.compile(r"\{[^{}]*\{")
 REFERENCE = re.compile(r"\{([a-z_][a-z_0-9.\-]*)\}")
@@ -44,12 +46,19 @@ class Setting:
         commands: How each language's participant is started.
         certificates: For TLS.
         environment: Besides this process's own, for participants.
+        fork_servers: Faster ways to start a process, by language or `SERVER`.
     """
 
     root: Path
     commands: Mapping[str, tuple[str, ...]]
     certificates: Certificates
     environment: Mapping[str, str] = field(default_factory=dict)
+    fork_servers: Mapping[str, ForkServer] = field(default_factory=dict)
+
+    def spawner(self, name: str) -> Spawn:
+        """Returns the function that starts a language's participant, or `SERVER`."""
+        forks = self.fork_servers.get(name)
+        return forks.spawn if forks else asyncio.create_subprocess_exec
 
 
 class Stage:
@@ -116,7 +125,7 @@ class Stage:
         if self.scenario.cluster is not None:
             folder = tempfile.TemporaryDirectory(prefix="cronoq-conformance-")
             self._stack.callback(folder.cleanup)
-            said = dict(self.scenario.cluster)
+            said = dict(self.scenario.cluster, spawn=self.setting.spawner(SERVER))
             self.cluster = self._make_cluster(Path(folder.name), said)
             self._stack.push_async_callback(self.cluster.stop)
             await self.cluster.start()
@@ -175,7 +184,8 @@ class Stage:
         found = self.participants.get(name)
         if found is None:
             command = self.setting.commands[language or self.language]
-            found = Participant(command, self.setting.root, self.setting.environment)
+            spawn = self.setting.spawner(language or self.language)
+            found = Participant(command, self.setting.root, self.setting.environment, spawn)
             self.participants[name] = found
             await found.start()
         return found

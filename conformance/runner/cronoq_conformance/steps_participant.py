@@ -1,4 +1,4 @@
-"""Decides what the steps about participants do: commands, answers, facts."""
+"""Scenario steps for participants: commands, answers and facts."""
 
 from __future__ import annotations
 

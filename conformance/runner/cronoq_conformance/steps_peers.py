@@ -1,4 +1,4 @@
-"""Decides what the steps about several parties do: old workers, and tasks that cross languages."""
+"""Scenario steps with several parties: old workers, and tasks that cross languages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides what the steps about servers do: scripted ones, real ones, and the way to them."""
+"""Scenario steps for scripted servers, real servers and the connections to them."""
 
 from __future__ import annotations
 

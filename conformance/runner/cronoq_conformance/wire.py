@@ -1,4 +1,4 @@
-"""Decides how protobuf messages stand in scenarios: as plain data, read and written both ways.
+"""Converts between protobuf messages and the plain data of scenarios.
 
 Fields have their names of the proto files. Enum values are written in lower case without the enum's
 prefix, bytes as text (UTF-8), as `{zeros: N}`, `{feed: [entry, …]}` or `{b64: text}`.
