@@ -61,7 +61,7 @@ layers:
 # Run everything in CI order, or only the named parts; ends with "N passed, N failed"
 [no-exit-message]
 test *parts:
-    @python tools/run_all.py "$@"
+    @python -m tools.run_all "$@"
 
 # Run Python tests, all or those under a path
 [no-exit-message]
@@ -91,16 +91,17 @@ history:
 # Check, build and test the TypeScript SDK (its tests are compiled, which checks all types)
 [no-exit-message]
 sdk-typescript:
-    cd sdk-typescript && npm ci --no-audit --no-fund && npm run --silent lint
+    cd sdk-typescript && npm ci --prefer-offline --no-audit --no-fund
+    python -m tools.cached sdk-typescript npm run --silent lint
     cd sdk-typescript && npm run --silent build && npm run --silent test
 
 # Check, test and document the Rust SDK
 [no-exit-message]
 sdk-rust:
     cd sdk-rust && cargo fmt --check
-    cd sdk-rust && CARGO_TARGET_DIR="$CRONOQ_CACHE/rust-target" cargo clippy --quiet --locked --all-targets --all-features -- -D warnings
+    CARGO_TARGET_DIR="$CRONOQ_CACHE/rust-target" python -m tools.cached sdk-rust cargo clippy --quiet --locked --all-targets --all-features -- -D warnings
     cd sdk-rust && CARGO_TARGET_DIR="$CRONOQ_CACHE/rust-target" cargo test --quiet --locked --all-features
-    cd sdk-rust && CARGO_TARGET_DIR="$CRONOQ_CACHE/rust-target" RUSTDOCFLAGS="-D warnings" cargo doc --quiet --locked --no-deps --all-features
+    CARGO_TARGET_DIR="$CRONOQ_CACHE/rust-target" RUSTDOCFLAGS="-D warnings" python -m tools.cached sdk-rust cargo doc --quiet --locked --no-deps --all-features
 
 # Simulate whole replicas on virtual time (--seeds N, --seed S, --processes P, --mutants)
 [no-exit-message]

@@ -1,4 +1,4 @@
-"""Decides what no committed text file may contain, and how large a file may be.
+"""Checks committed files for forbidden content and size.
 
 Called by pre-commit with the files of a commit and by ``tests/tidy`` with all of them. Everything
 here must stay instant: it reads each file once. It does not know about formatting or links.

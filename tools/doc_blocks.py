@@ -1,4 +1,4 @@
-"""Decides what becomes of each block of code in the documentation, so that none can rot.
+"""The marks that say how each code block in the documentation is tested.
 
 A block's fate is in a comment right above its fence, which readers of the page do not see:
 

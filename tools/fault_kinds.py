@@ -1,4 +1,4 @@
-"""Decides which kinds of fault, known from systems like this one, tests have to hold down.
+"""Failure modes known from similar systems, which the tests must cover.
 
 Each row says what goes wrong elsewhere and what is right here. Tests name the rows that they cover
 by marks, which `tools/regression_marks.py` collects.

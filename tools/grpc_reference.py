@@ -1,4 +1,4 @@
-"""Decides what the reference of the gRPC interface says: it is drawn from the proto files alone.
+"""Generates the gRPC reference from the proto files.
 
 It reads the little of their grammar that the style of ``proto/`` allows: one declaration in a line,
 comments above what they are about. A line that it does not know is an error, not left out.

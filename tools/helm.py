@@ -1,4 +1,4 @@
-"""Decides which Helm looks at the chart, and where it is built and kept.
+"""Builds and caches the Helm binary that checks the chart.
 
 It is pinned, comes through the Go module proxy, and lives in the user's cache, never in the
 checkout. Run as a program it passes its arguments on: ``python -m tools.helm lint PATH``.

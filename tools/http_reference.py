@@ -1,4 +1,4 @@
-"""Decides what the reference of the HTTP API says: it is drawn from the server's OpenAPI document.
+"""Generates the HTTP API reference from the server's OpenAPI document.
 
 What holds for all routes stands here; everything else comes from the document.
 """

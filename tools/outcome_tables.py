@@ -1,4 +1,4 @@
-"""Decides nothing: plays small worlds through the engine and writes down what became of tasks.
+"""Runs small scenarios through the engine and records the tasks' outcomes.
 
 The manual's outcome tables come from here, so that they can't say what the engine does
 not do.

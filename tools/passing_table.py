@@ -1,4 +1,4 @@
-"""Decides nothing: what becomes of each operation when another shard's server is asked.
+"""Describes how each operation behaves when it is sent to another shard's server.
 
 Rows are the operations that the permission matrix has, columns the ways to show who one is; every
 cell is what the router says. `docs/security.md` prints it, and a test makes the calls.

@@ -1,4 +1,4 @@
-"""Decides what the pictures of the documentation show, and draws them as SVG.
+"""Draws the documentation's pictures as SVG.
 
 They are text that is generated and compared like the other generated pages: no drawing program, no
 script in the browser. The picture of a task's life is drawn from the engine's table.

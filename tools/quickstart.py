@@ -1,4 +1,4 @@
-"""Decides how the programs in the documentation are taken out of their pages and run.
+"""Extracts the programs from the documentation and runs them.
 
 The quickstart runs word for word, but for the port. ``tools/release`` does that with the
 installed packages, ``tests/docs`` with the checkout, along with all other pages.

@@ -1,4 +1,4 @@
-"""Decides which tests cover which kind of fault: they say so themselves, in any language.
+"""Collects the marks by which tests, in any language, name the failure mode they cover.
 
 A Python test bears `@pytest.mark.regression("R1", "R2")`; a scenario has `regressions: [R1, R2]`;
 any other test, and those of the store suite, which runs in projects that do not know the mark, has

@@ -1,4 +1,4 @@
-"""Decides what the generated pages of docs/ say: they are drawn from the tables that the code uses.
+"""Generates the reference pages in docs/ from the tables that the code uses.
 
 ``python -m tools.render_docs`` writes them, ``--check`` only compares. A page is a function of the
 source alone, so that comparing is enough to know that it is current. Hand-written pages get

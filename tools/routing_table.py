@@ -1,4 +1,4 @@
-"""Decides nothing: asks the router about every kind of call and writes down what it says.
+"""Records the router's decision forevery kind of call.
 
 The table of `docs/shards.md` comes from here, so that it can't say what the router does not.
 """

@@ -5,6 +5,7 @@ Rules a change must keep:
 * quick checks come first, then the long parts, so that none of those runs alone at the end
 * ``WIDTH`` parts run side by side, each in a process group of its own
 * a part that passes says one line; one that fails shows all of its output
+* a digest of the failures follows the parts, since a CI system may keep only the log's end
 * the last line is ``N passed, N failed`` over all parts and nothing follows it
 * a part that is cut off, runs no test, or skips one where CI asked for it counts as failed
 
@@ -26,6 +27,8 @@ from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
+
+from tools.digest import digest, from_output, from_report
 
 ROOT = Path(__file__).resolve().parent.parent
 WIDTH = 3  # on two cores: tests with real processes spend much of their time waiting
@@ -54,7 +57,9 @@ class Outcome:
     failed: int
     skipped: int
     seconds: float
+    cpu_seconds: float
     output: str
+    failures: list[str]
 
 
 def check(name: str, *command: str) -> Part:
@@ -149,45 +154,52 @@ def end_all(number: int, _frame: FrameType | None) -> None:
     os._exit(128 + number)
 
 
-def run_bounded(command: Sequence[str], timeout_s: float) -> tuple[int, str]:
-    """Run a command and return its exit code and output; at the timeout its whole group ends."""
-    with subprocess.Popen(
-        command,
-        cwd=ROOT,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="replace",
-        start_new_session=True,
-    ) as process:
+def run_bounded(command: Sequence[str], timeout_s: float) -> tuple[int, str, float]:
+    """Run a command and return its exit code, output and CPU seconds.
+
+    At the timeout its whole group is killed. CPU time includes descendants that were waited for.
+    """
+    with (
+        tempfile.TemporaryFile("a+", errors="replace") as log,
+        subprocess.Popen(
+            command,
+            cwd=ROOT,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        ) as process,
+        ThreadPoolExecutor(1) as waiter,
+    ):
         LIVE.add(process.pid)
-        try:
-            output, _ = process.communicate(timeout=timeout_s)
-        except subprocess.TimeoutExpired:
+        ended = waiter.submit(os.wait4, process.pid, 0)
+        note = ""
+        if wait([ended], timeout_s).not_done:
             os.killpg(process.pid, signal.SIGKILL)
-            output, _ = process.communicate()
-            return 1, f"{output}\ncut off after {timeout_s:.0f} s\n"
-        finally:
-            LIVE.discard(process.pid)
-    return process.returncode, output
+            note = f"\ncut off after {timeout_s:.0f} s\n"
+        _, status, usage = ended.result()
+        LIVE.discard(process.pid)
+        process.returncode = os.waitstatus_to_exitcode(status)
+        log.seek(0)
+        return process.returncode, log.read() + note, usage.ru_utime + usage.ru_stime
 
 
 def run_part(part: Part, reports: Path) -> Outcome:
     """Run one part to its end and judge it."""
     begun = time.monotonic()
+    report = reports / f"{part.name}.xml"
     if not part.counts_tests:
-        code, output = run_bounded(part.command, CHECK_TIMEOUT_S)
+        code, output, cpu_s = run_bounded(part.command, CHECK_TIMEOUT_S)
         passed, failed, skipped = int(code == 0), int(code != 0), 0
     else:
-        report = reports / f"{part.name}.xml"
-        code, output = run_bounded((*part.command, f"--junitxml={report}"), TESTS_TIMEOUT_S)
+        code, output, cpu_s = run_bounded((*part.command, f"--junitxml={report}"), TESTS_TIMEOUT_S)
         passed, failed, skipped = count_tests(report)
         if code != 0 and failed == 0:
             failed = 1  # it crashed, was cut off, or found nothing to run
         if skipped and os.environ.get("CI"):
             failed += skipped  # in CI everything that tests need is expected to be there
-    return Outcome(passed, failed, skipped, time.monotonic() - begun, output)
+    failures = (from_report(report) or from_output(output)) if failed else []
+    return Outcome(passed, failed, skipped, time.monotonic() - begun, cpu_s, output, failures)
 
 
 def run_after(earlier: Future[Outcome] | None, part: Part, reports: Path) -> Outcome:
@@ -206,7 +218,8 @@ def announce(part: Part, outcome: Outcome) -> None:
     verdict = "FAILED" if outcome.failed else "ok"
     counts = f"{outcome.passed} passed, {outcome.failed} failed"
     skips = f", {outcome.skipped} SKIPPED" if outcome.skipped else ""
-    print(f"{verdict:<6} {part.name:<22} {counts}{skips} ({outcome.seconds:.1f} s)", flush=True)
+    times = f"{outcome.seconds:.1f} s, CPU {outcome.cpu_seconds:.1f} s"
+    print(f"{verdict:<6} {part.name:<22} {counts}{skips} ({times})", flush=True)
 
 
 def select(names: Sequence[str]) -> list[Part]:
@@ -223,6 +236,7 @@ def main(names: Sequence[str]) -> int:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, end_all)
     parts = select(names)
+    begun = time.monotonic()
     passed = failed = 0
     with tempfile.TemporaryDirectory() as reports, ThreadPoolExecutor(WIDTH) as pool:
         runs: dict[str, Future[Outcome]] = {}
@@ -234,6 +248,10 @@ def main(names: Sequence[str]) -> int:
             announce(part, outcome)
             passed += outcome.passed
             failed += outcome.failed
+    cpu_s = sum(run.result().cpu_seconds for run in runs.values())
+    print(f"took {time.monotonic() - begun:.0f} s, CPU {cpu_s:.0f} s")
+    for line in digest({name: run.result().failures for name, run in runs.items()}):
+        print(line)
     print(f"{passed} passed, {failed} failed", flush=True)
     return 0 if passed and not failed else 1
 

@@ -1,4 +1,4 @@
-"""Decides how pages that are read in the repository become pages of the site.
+"""Converts the repository's pages into pages of the site.
 
 Pages are written so that they read well as they lie in the repository. Three things differ on the
 site: a link that leaves ``docs/`` leads to the repository's address; what stands between

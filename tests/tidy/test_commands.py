@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tools import cached, run_all
+from tools.digest import LINES_MAX, digest, from_output
 from tools.run_all import PARTS, ROOT, Part, announce, count_tests, run_part
 
 JUSTFILE = (ROOT / "justfile").read_text(encoding="utf-8")
@@ -112,6 +114,64 @@ def test_a_part_that_fails_shows_its_output(
     announce(part, outcome)
     assert (outcome.passed, outcome.failed) == (0, 1)
     assert "it broke" in capfd.readouterr().out
+
+
+def test_the_run_ends_with_a_digest_of_failures(tmp_path, monkeypatch, capfd):
+    """It names the test and its error, right before the totals."""
+    (tmp_path / "test_sample.py").write_text("def test_sum(): assert 1 == 2\n")
+    monkeypatch.setattr(run_all, "PARTS", [run_all.suite("sample", str(tmp_path))])
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    assert run_all.main([]) == 1
+    *_, failure, totals = capfd.readouterr().out.splitlines()
+    assert re.fullmatch(r"FAILED sample: .*test_sum: assert 1 == 2", failure)
+    assert totals == "0 passed, 1 failed"
+
+
+@pytest.mark.parametrize(
+    ("output", "line"),
+    [
+        ("--- FAIL: TestA (0.00s)\n    a_test.go:3: got 1", "TestA: a_test.go:3: got 1"),
+        (
+            "panic: test timed out after 5m0s\n\trunning tests:\n\t\tTestA (4m)\n\t\tTestB (3m)",
+            "panic: test timed out after 5m0s: TestA (4m) TestB (3m)",
+        ),
+        ("thread 'adds' (21) panicked at a.rs:1:19:\ngot 1", "adds: a.rs:1:19: got 1"),
+        ("test at a.js:1:58\n✖ adds (4ms)\n  Error: got 1", "adds (4ms): Error: got 1"),
+        (
+            '..Timeout (0:02:00)!\n  File "/x/test_a.py", line 3 in test_b',
+            "Timeout (0:02:00): test_a.py: line 3 in test_b",
+        ),
+    ],
+)
+def test_failures_are_found_in_each_runners_output(output, line):
+    """However long the stack dump that follows."""
+    assert digest({"sdk": from_output(output + "\nframe" * 99)}) == [f"FAILED sdk: {line}"]
+
+
+def test_many_failures_of_one_part_hide_no_other_part():
+    """The digest stays short."""
+    lines = digest({"a": ["broken"] * 99, "b": from_output("unknown format\n")})
+    assert len(lines) == LINES_MAX + 1
+    assert "FAILED b: unknown format" in lines
+
+
+def test_a_part_that_hangs_is_cut_off():
+    """It counts as failed."""
+    code, output, _ = run_all.run_bounded(["tail", "-f", os.devnull], 0)
+    assert code != 0
+    assert from_output(output) == ["cut off after 0 s"]
+
+
+def test_a_linter_is_skipped_only_for_files_that_passed(tmp_path, capfd):
+    """A failure is never cached."""
+    folder = tmp_path / "repo"
+    subprocess.run(["git", "init", "--quiet", folder], check=True)
+    seen = []
+    for text in ("good", "good", "bad", "bad"):
+        (folder / "source").write_text(text)
+        code = cached.run(folder, ["grep", "good", "source"], tmp_path / "cache")
+        seen.append((code, "passed before" in capfd.readouterr().out))
+    assert seen == [(0, False), (0, True), (1, False), (1, False)]
 
 
 def test_a_missing_report_counts_nothing(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Decides what a bill of materials looks like, and the page that lists all licences."""
+"""Writes the bill of materials and the page of licences."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides what is installed because of our packages: names and versions from the lock files.
+"""Lists our packages' dependencies, with versions, from the lock files.
 
 Development tools are left out: nobody who installs a package gets them. Licences come from where
 each ecosystem keeps them: the metadata of what is installed in this environment for Python, the

@@ -1,4 +1,4 @@
-"""Decides which licences a dependency of ours may have, and how they are told from texts.
+"""The allowed licences of dependencies, and their detection from licence texts.
 
 What ships with us, or is installed because of us, has to be permissive: no duty beyond naming the
 authors. What is not, is refused, unless it is excused here with the reason.

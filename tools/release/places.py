@@ -1,4 +1,4 @@
-"""Decides what a clean place is: tracked files only, and commands that must succeed."""
+"""A clean working copy with tracked files only, and commands that must succeed in it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides that all packages say the same version, and where each says it."""
+"""Checks that all packages declare the same version."""
 
 from __future__ import annotations
 
