@@ -99,6 +99,7 @@ async def test_fenced_leader_stands_by() -> None:
                 break
 
 
+@pytest.mark.usefixtures("production_gc")
 async def test_a_leadership_leaves_nothing_in_memory() -> None:
     """The driver, its engine and all that they knew are gone when the next leadership serves."""
     store = faulty()

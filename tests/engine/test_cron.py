@@ -1,7 +1,7 @@
 """Decides whether schedules are due when they should be, above all where clocks change.
 
-`CRONOQ_WHOLE_SPAN=1` walks all of 2024 to 2030 in every zone and not only the days around the
-changes. That takes some minutes: add `-o faulthandler_timeout=0` for quiet.
+`./justw campaign engine` walks all of 2024 to 2030 in every zone, not only the days around the
+changes of two years.
 """
 
 from __future__ import annotations
@@ -75,6 +75,7 @@ def windows(zone: str) -> Iterator[tuple[int, int]]:
                 (piece, min(piece + 100 * DAY, stop)) for piece in range(start, stop, 100 * DAY)
             )
         return
+    spans[0] = (SPAN[0], unix("2026-01-01"))
     changes = [change for span in spans for change in offset_changes(zone, *span)]
     yield from ((change - DAY, change + DAY) for change in changes)
     yield unix("2028-02-27"), unix("2028-03-02")

@@ -1,6 +1,6 @@
 """The placement starts what its definition starts, in random worlds.
 
-Campaigns play more of them: `CRONOQ_PLACEMENT_SEEDS=20000`.
+`./justw campaign engine` plays more of them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 
 from tests.engine.placement_world import World
 
-SEEDS = int(os.environ.get("CRONOQ_PLACEMENT_SEEDS", "500"))
+SEEDS = int(os.environ.get("CRONOQ_PLACEMENT_SEEDS", "150"))
 BATCH = 50
 
 

@@ -20,7 +20,7 @@ def node(tmp_path_factory):
     """A copy of examples/node with its packages and the SDK."""
     place = tmp_path_factory.mktemp("node")
     project = shutil.copytree(EXAMPLES / "node", place / "project")
-    run("npm", "ci", "--no-audit", "--no-fund", cwd=project)
+    run("npm", "ci", "--prefer-offline", "--no-audit", "--no-fund", cwd=project)
     run(ROOT / "conformance/participants/build_typescript.sh", place)
     (project / "node_modules/cronoq").symlink_to(place / "sdk-typescript")
     return project

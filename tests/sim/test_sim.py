@@ -1,4 +1,4 @@
-"""The simulator in short: hundreds of worlds, those that once broke, and a bug to be seen."""
+"""The simulator in short: dozens of worlds, those that once broke, and a bug to be seen."""
 
 from __future__ import annotations
 
@@ -12,17 +12,16 @@ from tests.sim import mutants
 from tests.sim.__main__ import main, regressions
 from tests.sim.play import play
 
-SEEDS = 100
-"""Seeds of each of three parts."""
+SEEDS = 60
+"""Enough to catch every mutant; `./justw campaign sim` plays thousands."""
 
 PROCESSES = 2
 
 
 @pytest.mark.regression("R20")
-@pytest.mark.parametrize("first", [1, 101, 201])
-def test_no_promise_is_broken_in_any_world(first: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_promise_is_broken_in_any_world(capsys: pytest.CaptureFixture[str]) -> None:
     """Each seed is a world with its own work and its own trouble."""
-    code = main(["--seed", str(first), "--seeds", str(SEEDS), "--processes", str(PROCESSES)])
+    code = main(["--seeds", str(SEEDS), "--processes", str(PROCESSES)])
 
     said = capsys.readouterr().out
     assert code == 0, said
