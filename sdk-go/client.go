@@ -15,15 +15,15 @@ import (
 // and used from any goroutine; Close ends it.
 //
 // Every call ends at its context's deadline or, if that has none, after ClientOptions.Deadline, all
-// repetitions included. Wait and Result have no deadline but their context's.
+// retries included. Wait and Result have no deadline but their context's.
 type Client struct {
 	caller  *caller
 	submits *coalescer
 	waits   *sharedWaits
 }
 
-// NewClient makes a client; nothing is sent before its first call. It fails when an option is out of
-// its range or the endpoint cannot be read.
+// NewClient makes a client; nothing is sent before its first call. It fails when an option is out
+// of its range or the endpoint is malformed.
 func NewClient(options ClientOptions) (*Client, error) {
 	filled, connection, err := options.filled()
 	if err != nil {
@@ -44,7 +44,7 @@ func (c *Client) String() string {
 // GoString is String: the fields hold the token.
 func (c *Client) GoString() string { return c.String() }
 
-// Close ends every call that is under way and closes the connection. It may be called again.
+// Close ends every call that is in flight and closes the connection. It may be called again.
 func (c *Client) Close() error { return c.caller.close() }
 
 // TaskHandle is a submitted task.
@@ -67,7 +67,7 @@ func (h *TaskHandle) Result(ctx context.Context, into any) error {
 	return h.client.Result(ctx, h.Ref(), into)
 }
 
-// Wait waits until the task has ended, however it did; see [Client.Wait].
+// Wait waits until the task has ended with any status; see [Client.Wait].
 func (h *TaskHandle) Wait(ctx context.Context) (TaskResult, error) {
 	return h.client.Wait(ctx, h.Ref())
 }
@@ -201,8 +201,8 @@ func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 	return outcomes
 }
 
-// SubmitBatch submits tasks as one: all are admitted, or none and the error names the index. Tasks
-// may depend on each other's keys in any order.
+// SubmitBatch submits tasks atomically: all are admitted, or none and the error names the index.
+// Tasks may depend on each other's keys in any order.
 func (c *Client) SubmitBatch(ctx context.Context, tasks []TaskSpec) ([]*TaskHandle, error) {
 	submission, ended := c.watched(ctx, "submit_batch", tasks)
 	handles, err := c.submitBatch(ctx, tasks, submission)
@@ -246,7 +246,7 @@ func (c *Client) submitBatch(
 	return handles, nil
 }
 
-// Get returns where a task stands.
+// Get returns a task's current state.
 func (c *Client) Get(ctx context.Context, target TaskRef) (TaskInfo, error) {
 	request := &pb.GetRequest{Task: writeRef(target)}
 	answer, err := call(ctx, c.caller, "get", c.caller.tasks.Get, request, true)
@@ -267,7 +267,7 @@ func (c *Client) Detail(ctx context.Context, target TaskRef) (TaskDetail, error)
 	return readDetail(answer), nil
 }
 
-// Wait waits until a task has ended, however it did; concurrent waits share streams. ErrWaitTimeout
+// Wait waits until a task has ended with any status; concurrent waits share streams. ErrWaitTimeout
 // means that it had not ended by the context's deadline, ErrTaskUnknown that there is no such task.
 func (c *Client) Wait(ctx context.Context, target TaskRef) (TaskResult, error) {
 	if c.caller.isClosed() {
@@ -415,7 +415,7 @@ func (c *Client) Signal(
 	return err == nil && (given.ID == "" || !answer.GetDuplicate()), err
 }
 
-// Retry puts a task that ended without success back, with fresh attempts. It fails with ErrKeyInUse
+// Retry requeues a task that ended without success, with fresh attempts. It fails with ErrKeyInUse
 // when another live task has its key, ErrDependencyImpossible, or ErrNotTerminal.
 func (c *Client) Retry(ctx context.Context, target TaskRef) (bool, error) {
 	request := &pb.RetryRequest{Task: writeRef(target)}
@@ -423,7 +423,7 @@ func (c *Client) Retry(ctx context.Context, target TaskRef) (bool, error) {
 	return answer.GetRetried(), err
 }
 
-// Delete forgets a finished task; true if it was there. ErrNotTerminal means that it has not ended.
+// Delete deletes a finished task; true if it existed. ErrNotTerminal means that it has not ended.
 func (c *Client) Delete(ctx context.Context, target TaskRef) (bool, error) {
 	request := &pb.DeleteRequest{Task: writeRef(target)}
 	answer, err := call(ctx, c.caller, "delete", c.caller.tasks.Delete, request, true)

@@ -31,7 +31,8 @@ const (
 	parkedMax = 64
 	// fillAhead is how many requests SubmitMany fills ahead of those in flight.
 	fillAhead = 2
-	// batchersKept is how many pools there may be before those are forgotten that have nothing under way.
+	// batchersKept is how many pools there may be before those are forgotten that have nothing in
+	// flight.
 	batchersKept = 64
 )
 
@@ -453,7 +454,7 @@ func (c *poolBatcher) queued() int {
 	return len(c.queue)
 }
 
-// isIdle is true while nothing is under way.
+// isIdle is true while nothing is in flight.
 func (c *poolBatcher) isIdle() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,4 +1,4 @@
-//! Decides which calls are made again, when, and for how long.
+//! The retry policy and deadlines of client calls.
 //!
 //! A call is repeated only on UNAVAILABLE: always when nothing was executed, else only if repeating
 //! it changes nothing. Delays grow with full jitter; the deadline covers all tries together.

@@ -1,7 +1,7 @@
-//! Decides what a program can ask of a server, and how each call is made.
+//! The client and its calls.
 //!
-//! Every call has a deadline (60 s unless told otherwise) that covers its repetitions; waits have
-//! none unless given. All of them may be dropped at any time.
+//! Every call has a deadline (60 s by default) that includes its retries; waits have none unless
+//! given. All of them may be dropped at any time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -95,7 +95,7 @@ impl TaskHandle {
         self.client.result(self).await
     }
 
-    /// Waits until the task has ended, however it did; see [`Client::wait`].
+    /// Waits until the task has ended with any status; see [`Client::wait`].
     pub async fn wait(&self) -> Result<TaskResult> {
         self.client.wait(self).await
     }
@@ -144,7 +144,7 @@ impl Client {
         })
     }
 
-    /// Ends every call that is under way and closes the connection, for all clones.
+    /// Ends every call that is in flight and closes the connection, for all clones.
     pub fn close(&self) {
         self.caller.close();
     }
@@ -219,7 +219,7 @@ impl Client {
         TaskHandle { client: self.clone(), id, key, duplicate }
     }
 
-    /// Submits many tasks, each on its own: some may be refused while others are admitted. Returns
+    /// Submits many tasks, independently: some may be refused while others are admitted. Returns
     /// the outcomes in the order of the tasks.
     ///
     /// If the tasks fit one request, those for the same pool are sent together, in order.
@@ -269,7 +269,7 @@ impl Client {
         Ok(self.handle(key, admitted))
     }
 
-    /// Submits tasks as one: all are admitted, or none and the error names the index. Tasks may
+    /// Submits tasks atomically: all are admitted, or none and the error names the index. Tasks may
     /// depend on each other's keys in any order.
     pub async fn submit_batch(
         &self,
@@ -300,7 +300,7 @@ impl Client {
 
     // --- looking -----------------------------------------------------------------------------------
 
-    /// Returns where a task stands.
+    /// Returns a task's current state.
     pub async fn get(&self, target: impl Into<TaskRef>) -> Result<TaskInfo> {
         let request = proto::GetRequest { task: Some(write_ref(target.into())) };
         read_info(self.ask("get", rpc!(tasks, get), request, true).await?)
@@ -313,7 +313,7 @@ impl Client {
         read_detail(self.ask("detail", rpc!(tasks, describe), request, true).await?)
     }
 
-    /// Watches tasks change; reconnects and resumes by itself, for ever.
+    /// Watches status changes; reconnects and resumes by itself, forever.
     #[must_use]
     pub fn watch(&self, options: WatchOptions) -> Watch {
         Watch::new(Arc::clone(&self.caller), options)
@@ -321,7 +321,7 @@ impl Client {
 
     // --- waiting -----------------------------------------------------------------------------------
 
-    /// Waits until a task has ended, however it did; concurrent waits share streams. It has no
+    /// Waits until a task has ended with any status; concurrent waits share streams. It has no
     /// deadline: drop it, or use [`wait_within`](Self::wait_within).
     pub async fn wait(&self, target: impl Into<TaskRef>) -> Result<TaskResult> {
         let id = match target.into() {
@@ -456,7 +456,7 @@ impl Client {
         Ok(!self.ask("signal", rpc!(tasks, signal), request, has_id).await?.duplicate)
     }
 
-    /// Puts a task that ended without success back, with fresh attempts. Fails with
+    /// Requeues a task that ended without success, with fresh attempts. Fails with
     /// [`ErrorReason::KeyInUse`] when another live task has its key,
     /// [`ErrorReason::DependencyImpossible`] or [`ErrorReason::NotTerminal`].
     pub async fn retry(&self, target: impl Into<TaskRef>) -> Result<bool> {
@@ -465,7 +465,7 @@ impl Client {
         Ok(answer.retried)
     }
 
-    /// Forgets a finished task; true if it was there. [`ErrorReason::NotTerminal`] means that it has
+    /// Deletes a finished task; true if it existed. [`ErrorReason::NotTerminal`] means that it has
     /// not ended.
     pub async fn delete(&self, target: impl Into<TaskRef>) -> Result<bool> {
         let request = proto::DeleteRequest { task: Some(write_ref(target.into())) };

@@ -1,4 +1,4 @@
-//! Decides how concurrent submits share requests.
+//! Coalesces concurrent submits into batched requests.
 //!
 //! A submit goes out as soon as the scheduler comes to it, together with all that arrived by then
 //! for its pool. Two requests of a pool may be in flight; what arrives meanwhile forms the next ones,
@@ -30,7 +30,7 @@ use crate::transport::status_error;
 pub(crate) const SUBMITS_IN_FLIGHT: usize = 2;
 /// Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX: usize = 64;
-/// Pools beyond which those are forgotten for which nothing is under way.
+/// Pools beyond which those are forgotten for which nothing is in flight.
 const BATCHERS_KEPT: usize = 64;
 /// Bytes around one task in its request.
 const TASK_ROOM: usize = 8;

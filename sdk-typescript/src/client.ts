@@ -1,8 +1,8 @@
 /**
- * Decides what a program can ask of a server, and how each call is made.
+ * The client and its calls.
  *
- * Every call has a deadline (60 s unless told otherwise) that covers its repetitions; waits have
- * none unless given.
+ * Every call has a deadline (60 s by default) that includes its retries; waits have none unless
+ * given.
  */
 
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
@@ -100,7 +100,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
     this.#waits = new SharedWaits(this.caller);
   }
 
-  /** Ends every call that is under way and closes the connection; may be called again. */
+  /** Ends every call that is in flight and closes the connection; may be called again. */
   close(): void {
     this.isClosed = true;
     const reason = new ClosedError("the client is closed");
@@ -202,7 +202,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
   }
 
   /**
-   * Submits many tasks, each on its own: some may be refused while others are admitted.
+   * Submits many tasks, independently: some may be refused while others are admitted.
    *
    * @returns Per task, in order, its handle or the error that refused it.
    */
@@ -286,8 +286,8 @@ export class Client extends AdminCalls implements AsyncDisposable {
   }
 
   /**
-   * Submits tasks as one: all are admitted, or none and the error names the index. They may depend
-   * on each other's keys in any order.
+   * Submits tasks atomically: all are admitted, or none and the error names the index. They may
+   * depend on each other's keys in any order.
    */
   async submitBatch(tasks: readonly TaskSpec[], options: CallOptions = {}): Promise<TaskHandle[]> {
     return await this.#watched("submit_batch", tasks, async (submission) => {
@@ -331,7 +331,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
 
   // --- looking ----------------------------------------------------------------------------------
 
-  /** Returns where a task stands, by id or key. */
+  /** Returns a task's current state, by id or key. */
   async get(target: Target, options: CallOptions = {}): Promise<TaskInfo> {
     return readInfo(await this.call(TasksService.get, { task: writeRef(target) }, options));
   }
@@ -360,11 +360,11 @@ export class Client extends AdminCalls implements AsyncDisposable {
   }
 
   /**
-   * Watches tasks change; reconnects and resumes by itself, for ever. Iterate over it with
-   * `for await`.
+   * Watches status changes; reconnects and resumes by itself, forever. Iterate over it with `for
+   * await`.
    *
-   * The end of a task is never missed and may come twice; other transitions may be missed across a
-   * reconnection. Servers that know no cursors are watched anew after a break.
+   * Terminal events are delivered at least once; other transitions may be missed across a
+   * reconnection. With an older server that has no cursors, the watch restarts instead of resuming.
    *
    * @throws {CursorUnknownError} The server cannot resume from that cursor.
    */
@@ -403,7 +403,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
   // --- waiting ----------------------------------------------------------------------------------
 
   /**
-   * Waits until a task has ended, however it did; concurrent waits share streams.
+   * Waits until a task has ended with any status; concurrent waits share streams.
    *
    * @throws {WaitTimeoutError} The task had not ended by then.
    * @throws {TaskUnknownError} There is no such task.
@@ -537,7 +537,8 @@ export class Client extends AdminCalls implements AsyncDisposable {
   }
 
   /**
-   * Puts a task that ended without success back, with fresh attempts; never repeated by itself.
+   * Requeues a task that ended without success, with fresh attempts. Not retried if its outcome is
+   * unknown.
    *
    * @throws {KeyInUseError} Another live task has its key.
    * @throws {DependencyImpossibleError} A dependency cannot be met any more.
@@ -549,7 +550,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
   }
 
   /**
-   * Forgets a finished task; true if it was there.
+   * Deletes a finished task; true if it existed.
    *
    * @throws {NotTerminalError} The task has not finished.
    */

@@ -1,5 +1,5 @@
 /**
- * Decides how concurrent submits share requests.
+ * Coalesces concurrent submits into batched requests.
  *
  * A submit goes out at the next turn of the event loop, together with all that arrived by then for
  * its pool. Two requests of a pool may be in flight; what arrives meanwhile forms the next ones, each
@@ -175,7 +175,7 @@ class PoolBatcher {
     return this.#queue.length;
   }
 
-  /** Whether nothing is under way. */
+  /** Whether nothing is in flight. */
   get isIdle(): boolean {
     return this.#waiting.size === 0 && this.#queue.length === 0 && this.#inFlight === 0;
   }
@@ -463,7 +463,7 @@ class PoolBatcher {
     }
   }
 
-  /** Ends all that is under way. */
+  /** Ends all that is in flight. */
   close(reason: unknown): void {
     clearTimeout(this.#expiry);
     for (const member of this.#waiting) {
@@ -540,7 +540,7 @@ export class SubmitCoalescer {
     member.batcher.forget(member, reason);
   }
 
-  /** Ends all that is under way. */
+  /** Ends all that is in flight. */
   close(reason: unknown): void {
     for (const batcher of this.#batchers.values()) {
       batcher.close(reason);

@@ -1,8 +1,8 @@
-"""Decides how connections are made and what their failures mean.
+"""Opens gRPC connections and maps their failures to errors.
 
 Uses gRPC's threaded stack, not its asyncio one, on purpose: a fork leaves the asyncio stack's
 poller behind, and a child that touches it hangs or crashes, while the threaded stack (with fork
-support on) lets the child dial anew. A session's heartbeats also must not depend on an event loop
+support on) lets the child reconnect. A session's heartbeats also must not depend on an event loop
 that user code may block. Calls come back to the caller's loop one batch at a time, so the threads
 cost little.
 

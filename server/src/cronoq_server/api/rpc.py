@@ -1,9 +1,7 @@
-"""How a method of the contract becomes a gRPC handler: who calls, parsing, refusals, statuses.
+"""Wraps the contract's methods as gRPC handlers: authentication, parsing and error mapping.
 
-Around every body its caller is identified, and held against the role that the method needs, before
-anybody looks at what the request says. The list of methods is the contract's own: a method of the
-descriptor without a body answers `unsupported`. Refusals become statuses in one place, around every
-body.
+The caller is authenticated and its role checked before the request is examined. The methods come
+from the service descriptor; one without an implementation answers `unsupported`.
 """
 
 from __future__ import annotations
@@ -99,7 +97,7 @@ OPERATIONS: dict[str, Operation] = {
     "Advance": Operation.MOVE_CLOCK,
     "Settle": Operation.MOVE_CLOCK,
 }
-"""What each method of the contract does, as far as permission goes; none may be missing."""
+"""The permission that each method needs; every method must be listed."""
 
 SUBMITS = frozenset({"Submit", "SubmitBatch", "SubmitMany", "SubmitColumns", "AddRecurring"})
 """Calls for which a key or a name in use is one of a pool that the caller may not use."""
@@ -176,7 +174,7 @@ def _method(
 
 
 def parser(message: type[Message]) -> Parse:
-    """Parses messages; bytes that are none become `Malformed`, so that the caller hears why."""
+    """Parses messages; invalid bytes become `Malformed`, so that the caller gets a clear error."""
     from_string = message.FromString
     malformed = Malformed(message.DESCRIPTOR.full_name)
     fields = message.DESCRIPTOR.fields_by_name
@@ -196,8 +194,8 @@ def parser(message: type[Message]) -> Parse:
 def end_of_fields(content: bytes, most: int) -> int:
     """Where the first `most` fields of a message end; its own end if it has no more.
 
-    Two million tasks without a word fit into 4 MiB. To parse them takes a second and half a
-    gigabyte; what is left of such a message is still too much to be admitted, or no message.
+    Two million empty tasks fit into 4 MiB, and parsing them takes a second and half a gigabyte. The
+    truncated message is still refused, as too large or as malformed.
     """
     at, size = 0, len(content)
     for _ in range(most):
@@ -235,7 +233,7 @@ def _varint(content: bytes, at: int) -> tuple[int, int]:
 def _guarded(
     body: Body, method: MethodDescriptor, authenticator: Authenticator, parse: Parse, shard: str
 ) -> Body:
-    """Around every body: the protocol's number, who calls, requests that are none, refusals."""
+    """Wraps every method: protocol version, authentication, malformed requests, refusals."""
     submitting, operation = method.name in SUBMITS, OPERATIONS[method.name]
     serve = _held(body, authenticator) if method.server_streaming else body
 

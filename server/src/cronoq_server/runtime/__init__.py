@@ -1,7 +1,6 @@
 """The imperative shell around one engine: its loop, its queues, its clock.
 
-Everything that waits, times out, retries or holds a connection's other end lives here; nothing
-here decides what becomes of a task.
+All waiting, timeouts, retries and connection state live here; scheduling decisions do not.
 """
 
 from cronoq_server.runtime.chance import SystemChance

@@ -1,4 +1,4 @@
-"""Where a server's engine gets its chance from; tests and simulations inject a seeded one."""
+"""The engine's source of randomness in a server; tests and simulations inject a seeded one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 
 
 class SystemChance:
-    """Chance that nobody can repeat."""
+    """Unseeded randomness."""
 
     __slots__ = ("_source",)
 

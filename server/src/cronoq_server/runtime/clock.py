@@ -1,4 +1,4 @@
-"""What time it is: two readings, and what becomes of a wall clock that somebody sets back.
+"""The wall and monotonic clocks, and slewing after the wall clock is set back.
 
 Rules a change must keep:
 
@@ -7,7 +7,7 @@ Rules a change must keep:
 2. Set back by less, `wall` goes on at half speed until the clock has caught up: nothing that was
    due fires twice, nothing that is due later stops.
 3. A wall clock that jumps forward passes through: instants become due and nothing else happens.
-4. Nothing in the runtime sleeps but through a clock, so that a manual clock can drive it all.
+4. Nothing in the runtime sleeps except through a clock, so that a manual clock can drive it all.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from cronoq_server.engine.timers import NEVER
 log = logging.getLogger(__name__)
 
 SET_BACK_MAX: Duration = 3600 * SECOND
-"""A wall clock set back by more than this is believed."""
+"""A wall clock set back by more than this is accepted instead of slewed."""
 
 LOOK_AGAIN: Duration = SECOND
 """How long a wait for a wall instant lasts before the clock, which may be set, is read again."""
@@ -34,10 +34,10 @@ SLEEP_MAX: Duration = 3600 * SECOND
 
 
 class Alarm(Protocol):
-    """A call that a clock will make."""
+    """A scheduled callback."""
 
     def cancel(self) -> None:
-        """Takes the call back; does nothing once it was made."""
+        """Cancels the callback; does nothing if it has run."""
 
 
 class Clock(Protocol):
@@ -69,7 +69,7 @@ def after(now: Now, delay: Duration) -> Now:
 
 
 async def within(clock: Clock, at: Now, work: Coroutine[Any, Any, object]) -> bool:
-    """Runs `work` until `at` is reached and cancels it then; whether it came to its end."""
+    """Runs `work`, cancelling it at `at`; returns whether it finished."""
     task = asyncio.ensure_future(work)
     alarm = clock.call_at(at, task.cancel)
     try:
@@ -87,7 +87,7 @@ async def within(clock: Clock, at: Now, work: Coroutine[Any, Any, object]) -> bo
 
 
 class SteadyWall:
-    """Makes of the readings of a wall clock, which people set, a wall to reckon with.
+    """Smooths the raw wall clock, which may be set back.
 
     Attributes:
         set_backs: How often the clock was set back so far that the new time was taken.

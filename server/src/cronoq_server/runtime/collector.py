@@ -1,4 +1,4 @@
-"""How often Python's garbage collector runs in a process that holds many tasks.
+"""Tunes Python's garbage collector for a process that holds many tasks.
 
 Records that live long are hidden from the collector, so that nearly nothing is left for it to
 find; with its usual thresholds it would still walk over everything again and again, and each walk
@@ -13,10 +13,10 @@ THRESHOLDS = (10_000, 20, 50)
 
 
 def tame_gc() -> None:
-    """Collects once, spares what is there from later collections, and makes those rarer.
+    """Collects once, freezes the surviving objects, and makes collections rarer.
 
-    Called by a server after each recovery; what it spares is given back by `free_spared` when that
-    leadership is over. A library that others embed leaves the collector to its host.
+    Called by a server after each recovery; `free_spared` unfreezes them when that leadership is
+    over. A library that others embed leaves the collector to its host.
     """
     gc.collect()
     gc.freeze()
@@ -24,10 +24,10 @@ def tame_gc() -> None:
 
 
 def free_spared() -> None:
-    """Spares nothing any more, and frees what nobody holds; without effect if nothing is spared.
+    """Unfreezes and collects; does nothing if nothing is frozen.
 
-    An engine and its driver know each other, so only the collector can free them. Spared, they and
-    all tasks of theirs would stay for as long as the process lives.
+    An engine and its driver form a cycle, so only the collector can free them. Frozen, they and all
+    their tasks would stay for the life of the process.
     """
     if gc.get_freeze_count():
         gc.unfreeze()

@@ -1,4 +1,4 @@
-"""What a watch cursor holds: where in the stream of durable events a watcher stands.
+"""Watch cursors: a watcher's position in the stream of durable events.
 
 A cursor is opaque to callers and may gain fields; its first byte is a version. It names the epoch
 as well, since only positions are the same for every leader: the index within a position counts

@@ -1,18 +1,18 @@
-"""The loop: drain, step, commit, release; the only place where thought becomes action.
+"""The driver loop: drain the inbox, step the engine, commit, release effects.
 
 Rules a change must keep:
 
 1. Nothing of a step is seen before its mutations, and those of all steps before, are durable.
-2. One batch is on its way to the store at a time. What steps write meanwhile forms the next one,
+2. One batch is in flight at a time. What steps write meanwhile forms the next one,
    which leaves as soon as the one before is durable.
 3. A step that wrote nothing is released after a check of the leadership, or a commit, that began
    after its reads had arrived. The one exception is a heartbeat's answer: it says nothing durable,
    so it waits for no commit while the one before proved the leadership a moment ago.
 4. A batch keeps its number and its content however often it is tried.
-5. The loop has no helper that could die unseen: an error in it, in the engine or in the store's
-   code ends `run`, and with it this leadership.
+5. The loop has no background task that could fail unnoticed: an error in it, in the engine or in
+   the store's code ends `run`, and with it this leadership.
 
-What a task is, who may run it and when: all that is the engine's.
+All scheduling decisions belong to the engine.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ RESTORED_INLINE = 10_000
 """With more recovered tasks than this the engine is rebuilt in a thread of its own."""
 
 PROOF_COUNTS: Duration = 2 * SECOND
-"""So long after the store confirmed the leadership heartbeats are answered without asking anew."""
+"""For this long after the store confirmed leadership, heartbeats need no new check."""
 
 LAST_COMMIT: Duration = 2 * SECOND
 """How long the last commit of a server that stops may take beyond its grace."""
@@ -71,11 +71,11 @@ class Ending(StrEnum):
     FENCED = "fenced"
     """Another leadership has begun."""
     REJECTED = "rejected"
-    """The store refused a batch for good: recover anew."""
+    """The store rejected a batch permanently; the replica must recover again."""
 
 
 class DriverSettings(msgspec.Struct, frozen=True):
-    """What a driver is told once.
+    """A driver's settings.
 
     Attributes:
         commit_timeout: After this a commit counts as not confirmed, nanoseconds.
@@ -100,7 +100,7 @@ class DriverSettings(msgspec.Struct, frozen=True):
 
 
 class _UnreleasedStep(msgspec.Struct, frozen=True):
-    """What a step wants to be released, and when it was made (mono)."""
+    """A step's pending effects, and when the step ran (monotonic)."""
 
     number: int
     effects: tuple[Effect, ...]
@@ -108,17 +108,17 @@ class _UnreleasedStep(msgspec.Struct, frozen=True):
 
 
 class Driver:
-    """One leadership at work.
+    """Runs the engine for one leadership.
 
     Attributes:
         clock: Where its time comes from.
         inbox: Takes calls.
         leadership: The term it serves under.
-        meters: Figures about its commits.
+        meters: Metrics about its commits.
         recovering: What it took over, and what it still reads.
         sessions: The connected workers.
         store: Where its batches go.
-        watchers: Those who watch.
+        watchers: The open watches.
     """
 
     def __init__(
@@ -187,15 +187,15 @@ class Driver:
 
     @property
     def desired_slots(self) -> Mapping[str, int]:
-        """How many slots each pool wants, as last told."""
+        """Each pool's latest desired slots."""
         return self._delivery.desired
 
     def on_scaled(self, tell: Callable[[str, int], object]) -> None:
-        """Has `tell` called with a pool and its number, whenever that changes."""
+        """Registers `tell` to be called with a pool and its desired slots when they change."""
         self._delivery.on_scaled = tell
 
     def on_dispatched(self, tell: Callable[[Dispatch], object]) -> None:
-        """Has `tell` called with every dispatch as it goes out; to be said once."""
+        """Registers the one callback that is called with every dispatch as it is sent."""
         self._delivery.on_dispatched(tell)
 
     def _tell(self, event: Event) -> None:
@@ -207,7 +207,7 @@ class Driver:
         return detail
 
     async def recover(self) -> int:
-        """Loads what the store holds and makes durable what that changes; comes before `run`.
+        """Loads the stored state and commits recovery's changes; call it before `run`.
 
         Returns:
             How many live tasks were taken over.
@@ -254,7 +254,7 @@ class Driver:
     async def run(self) -> Ending:
         """Serves until it is stopped or its leadership ends.
 
-        An error that nobody foresaw is raised, after everything was torn down.
+        An unexpected error is raised, after everything was torn down.
         """
         assert self._recovered, "recover comes first"
         ending: Ending | None = None
@@ -280,12 +280,12 @@ class Driver:
         return ending
 
     def fence(self, lost: Fenced) -> None:
-        """Ends `run` at once as fenced: whoever keeps the leadership found it gone."""
+        """Ends `run` at once, because the leadership was found to be lost."""
         self._lost = lost
         self._wakeup.set()
 
     async def stop(self, grace: Duration) -> None:
-        """Stops in order: no attempt starts, running ones may report, then the last commit.
+        """Stops gracefully: no attempt starts, running ones may report, then the last commit.
 
         Until the running attempts have reported or the grace is over, every call is answered.
 
@@ -334,7 +334,7 @@ class Driver:
             await self._wakeup.wait()
 
     def _arm(self) -> None:
-        """Sees to it that the wakeup is set when the engine wants to be woken."""
+        """Arms the wake-up timer for the engine's `wake_at`."""
         rests = self._is_full() or self._is_backpressured()
         at = Now(NEVER, NEVER) if rests else self._wake_at
         if self._writer.busy or len(self._lookups):
@@ -406,7 +406,7 @@ class Driver:
             self._note(self._engine.step(events, now), now)
 
     def _note(self, step: Step, now: Now) -> None:
-        """Keeps what a step wants written and released."""
+        """Queues a step's mutations and effects."""
         if step.mutations:
             self._open_batch.add(step.mutations)
         if step.effects:
@@ -427,7 +427,7 @@ class Driver:
         return self._unreleased_effects >= self._settings.unreleased_max
 
     def _write_on(self, now: Now) -> bool:
-        """Sends what has formed on its way, if the way is free; whether something was sent."""
+        """Starts the next commit or check if none is in flight; returns whether it did."""
         if self._writer.busy:
             return False
         batch: Batch | None = self._open_batch
@@ -499,7 +499,7 @@ class Driver:
     # --- the end ---------------------------------------------------------------------------------
 
     async def _leave(self, ending: Ending | None) -> None:
-        """Lets go of everything: callers, watchers, workers, the leadership, the engine."""
+        """Tears down calls, watchers, sessions, the leadership and the engine."""
         refusal = STOPPING if ending is Ending.STOPPED else NOT_LEADER
         answered = [call for call, _ in self._answered()]
         self.inbox.close(refusal, answered)

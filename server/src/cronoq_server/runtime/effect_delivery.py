@@ -1,7 +1,7 @@
-"""What is done with each effect once its step is durable.
+"""Delivers each effect once its step is durable.
 
-Effects are performed in the order of their steps, in one go: whoever waits for several of them
-wakes up once and finds them together. Performing an effect never waits for anything.
+Effects are delivered in step order without yielding, so a receiver of several wakes only once.
+Delivery never blocks.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ log = logging.getLogger(__name__)
 
 
 class EffectDelivery:
-    """Hands effects to whom they concern.
+    """Routes effects to their receivers.
 
     Attributes:
-        desired: The number of slots that each pool wants, as last told.
-        on_scaled: Told of each change of it.
+        desired: Each pool's latest desired slots.
+        on_scaled: Called when those change.
     """
 
     __slots__ = ("_handlers", "desired", "on_scaled")
@@ -70,7 +70,7 @@ class EffectDelivery:
             self.on_scaled(effect.pool, effect.desired)
 
     def on_dispatched(self, tell: Callable[[Dispatch], object]) -> None:
-        """Has `tell` called with every dispatch as it goes out."""
+        """Registers the one callback that is called with every dispatch as it is sent."""
         deliver = self._handlers[Dispatch]
 
         def both(effect: Dispatch) -> None:
@@ -107,7 +107,7 @@ def _warn_of_journal(effect: JournalNearlyFull) -> None:
 
 
 def awaited_calls(effects: Iterable[Effect]) -> Iterable[int]:
-    """Calls that one of these effects would answer for good."""
+    """The calls that these effects would complete."""
     for effect in effects:
         if isinstance(effect, Reply | Watching) or (isinstance(effect, Results) and effect.last):
             yield effect.call

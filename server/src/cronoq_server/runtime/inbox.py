@@ -1,18 +1,18 @@
-"""How callers reach the engine: every call is an event with a number, and waits for its answer.
+"""The engine's inbox: each call is a numbered event that awaits its answer.
 
 Rules a change must keep:
 
 1. Events enter the engine in the order in which they arrived; nothing overtakes the reports of
    its own session.
-2. The queue is bounded, for calls and for facts apart. A call that finds it full is refused; a
-   session that reports too fast is asked to wait (`room`), whatever callers do.
+2. The queue is bounded, separately for calls and for workers' events. A call that finds it full is
+   refused; a session that reports too fast is asked to wait (`room`), whatever callers do.
 3. A refusal with `not_leader` or `stopping` means that nothing was executed. A call that entered
    the engine and whose answer was never released ends as `store_unavailable`: outcome unknown.
 4. A caller that goes away leaves nothing behind: its event is dropped if it still waits here, and
    the engine is told to forget it.
 
-An answer says nothing before it is durable: the driver gives it to `resolve` only then. Bytes
-that the engine does not keep are loaded from the store afterwards, by whoever waits for them.
+The driver passes an answer to `resolve` only once it is durable. Bytes that the engine does not
+keep are loaded from the store afterwards, in the caller's own task.
 """
 
 from __future__ import annotations
@@ -105,11 +105,11 @@ class _Call:
 
 
 class ResultStream:
-    """The ends of tasks, as they become known to one waiting caller.
+    """Streams task results to one waiting caller.
 
     Iterating gives `Results`, with outputs loaded; several that came together are one. Tasks that
     neither the engine nor the store knows are asked for once more, by a second event: one of them
-    may have been put back after the engine had left it to the store.
+    may have been redriven after the engine had left it to the store.
     """
 
     __slots__ = (
@@ -163,7 +163,7 @@ class ResultStream:
         self._numbers.append(self._number)
 
     def push(self, results: Results) -> None:
-        """Adds what one step told this call."""
+        """Adds one step's results for this call."""
         self._results += results.results
         self._refusals += results.refusals
         if results.unknown:
@@ -321,7 +321,7 @@ class Inbox:
         return answer
 
     def results(self, build: Callable[[int], Event], *, outputs: bool = True) -> ResultStream:
-        """Opens a call that is told the ends of tasks one after the other.
+        """Opens a call that receives task results as they arrive.
 
         Args:
             build: Makes the event (`Wait`) of the call number it is given.
@@ -355,7 +355,10 @@ class Inbox:
         return number
 
     def tell(self, event: Event) -> None:
-        """Queues a fact; never refused, never blocks, unheard once the leadership is over."""
+        """Queues an event that has no answer.
+
+        Never blocks or refuses; ignored once the leadership is over.
+        """
         if self._closed:
             return
         self._queue.append(event)

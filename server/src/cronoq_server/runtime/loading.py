@@ -1,8 +1,8 @@
-"""What an answer lacks, and getting it from the store for whoever waits.
+"""Completes the engine's answers with data that only the store holds.
 
 The engine keeps no outputs, and of finished tasks at most a slim entry. Where an answer says
-`FromStore`, `PartPage`, `unknown` or `fetch`, it is completed here: after its commit, on the way
-to its caller, so that a slow look-up holds up nobody else.
+`FromStore`, `PartPage`, `unknown` or `fetch`, it is completed here: after its commit, on the way to
+its caller, so that a slow look-up delays no other call.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Which events must first be looked up in the store, and holding them back until they were.
+"""Holds back events that need a store lookup until it is done.
 
-A store may know finished tasks by keys and ids that the engine has forgotten, and only it has
-their payloads. An event that needs such a one (`Engine.wants`) waits here while the steps go on;
-one query asks for all that wait. What puts ended tasks back is looked up only when everything
-that was decided before is durable, so that an end that a caller may have heard of is found.
+A store may know finished tasks by keys and ids that the engine has forgotten, and only it has their
+payloads. An event that needs such a one (`Engine.wants`) waits here while the steps go on; one
+query asks for all that wait. A redrive is looked up only after all earlier steps are durable, so
+that it finds any outcome that a caller may have seen.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Found: TypeAlias = dict[TaskRef, StoredTask]
 Page: TypeAlias = tuple[list[StoredTask], int, Found]
-"""Whole tasks, the cursor behind them, and their parents that have ended."""
+"""Whole tasks, the cursor after them, and their parents that have ended."""
 
 LOOKED_UP: Final = frozenset(
     kind for kind in get_args(Event) if "found" in kind.__struct_fields__ and kind is not Bulk
@@ -40,14 +40,14 @@ LOOKED_UP: Final = frozenset(
 """Types of events that carry what was found, by id and by key."""
 
 AFTER_COMMIT: Final = frozenset({Bulk, Delete, Redrive})
-"""Types of events about ends: those decided before must be durable before they are looked for."""
+"""Event types whose lookup must wait until all earlier steps are durable."""
 
 PARENTS_AT_ONCE: Final = 1000
-"""Parents of tasks to be put back that one query looks for."""
+"""Parents of tasks to be redriven that one query looks for."""
 
 
 class Lookups:
-    """Events that wait for the store's memory."""
+    """Events that wait for a store lookup."""
 
     def __init__(self, engine: Engine, store: Store, inbox: Inbox, clock: Clock) -> None:
         self._engine = engine
@@ -66,7 +66,7 @@ class Lookups:
         return len(self._held) + len(self._asked) + len(self._pages)
 
     def hold_back(self, events: list[Event], made: int, durable: int) -> list[Event]:
-        """Takes those out that must be held back, and adds in front those that were long enough.
+        """Removes events that need a lookup, and prepends those whose lookup is done.
 
         Args:
             events: What has arrived.
@@ -148,7 +148,7 @@ class Lookups:
         return found
 
     async def _parents_of(self, tasks: Sequence[StoredTask]) -> Found:
-        """Those that have ended of whom tasks to be put back depend on: edges are judged anew."""
+        """Loads the finished parents of tasks to be redriven, whose edges are checked again."""
         names = dict.fromkeys(edge.target for task in tasks for edge in task.spec.dependencies)
         targets = list(names)
         found: Found = {}
@@ -159,7 +159,7 @@ class Lookups:
         return found
 
     async def _page(self, event: Bulk) -> Page:
-        """A page of tasks to delete, or of whole tasks that could be put back."""
+        """A page of tasks to delete, or of whole tasks that could be redriven."""
         wanted = within(event.filter, event.scope)
         if event.action is BulkAction.DELETE:
             query = FinishedQuery(filter=wanted, after=event.after, limit=event.limit)

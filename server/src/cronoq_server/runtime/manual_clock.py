@@ -1,9 +1,9 @@
-"""A clock that is moved by hand: for tests, and for servers whose time tests of others move.
+"""A manual clock, for tests and for servers started with `--test-clock`.
 
 Rules a change must keep:
 
-1. Time passes only when somebody says so, and the wall obeys the same rules as a real one.
-2. Advancing stops at every alarm on the way, and goes on when all that follows has come to rest.
+1. Time passes only when it is advanced, and the wall obeys the same rules as a real one.
+2. Advancing stops at every alarm on the way, and continues once the resulting work has settled.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from cronoq_server.engine.model import SECOND, Duration, Instant, Now
 from cronoq_server.runtime.clock import Alarm, Clock, SteadyWall
 
 MANUAL_START: Final[Instant] = 1_700_000_000_000_000_000
-"""The wall instant (Unix nanoseconds) at which a manual clock stands unless told otherwise."""
+"""The wall instant (Unix nanoseconds) at which a manual clock stands by default."""
 
 SETTLE_TURNS = 30
-"""Turns of the event loop in which a driver over a store without input or output comes to rest."""
+"""Event loop turns that a driver over an in-memory store needs to settle."""
 
 
 async def settle(turns: int = SETTLE_TURNS) -> None:
@@ -71,7 +71,7 @@ class ManualClock(Clock):
         return alarm
 
     def set_wall(self, by: int) -> None:
-        """Somebody sets the wall clock forward, or back (negative), by so many nanoseconds."""
+        """Moves the wall clock forward, or back if negative, by this many nanoseconds."""
         self._raw += by
         self._ring_due()
 

@@ -1,4 +1,4 @@
-"""What a leadership measures of its own work, for whoever asks.
+"""Commit metrics of one leadership.
 
 Counting costs a few hundred nanoseconds per batch and nothing per task.
 """
@@ -13,10 +13,10 @@ COMMIT_TIMES: tuple[Duration, ...] = tuple(
     [step * MILLISECOND // 2 for step in (1, 2, 4, 10, 20, 40, 100, 200, 400)]
     + [step * SECOND // 2 for step in (1, 2, 4, 10, 20, 60)]
 )
-"""Classes of commit times, from half a millisecond to half a minute."""
+"""Histogram buckets for commit times, from half a millisecond to half a minute."""
 
 BATCH_SIZES = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 20_000)
-"""Classes of batch sizes, in mutations."""
+"""Histogram buckets for batch sizes, in mutations."""
 
 
 class Meters:

@@ -1,8 +1,8 @@
-"""When the store lets go of tasks that ended long ago: in small steps, so that commits never wait.
+"""Prunes old finished tasks from the store in small steps, so that commits are not delayed.
 
-Every interval one step is made. Steps follow each other without a pause while the oldest tasks
-that the store still shows are older than what is kept, those aside that stay whatever their age;
-each step is durable before the next one begins, so that other work comes between them.
+Every interval one step is made. Steps follow each other without a pause while the oldest tasks that
+the store still shows are older than what is kept, not counting those that must stay; each step is
+durable before the next one begins, so that other work comes between them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cronoq_server.stores.base import FinishedQuery, Store, StoreError
 log = logging.getLogger(__name__)
 
 LOOK: int = 100
-"""How many of the oldest ids are looked at to see whether there is more to let go."""
+"""How many of the oldest ids are looked at to see whether there is more to prune."""
 
 
 class PruneSettings(msgspec.Struct, frozen=True):
@@ -30,8 +30,8 @@ class PruneSettings(msgspec.Struct, frozen=True):
 
     Attributes:
         keep: How long after its end a task may still be found.
-        interval: Pause between looks.
-        batch: Most tasks that one step lets go.
+        interval: Pause between checks.
+        batch: Most tasks that one step deletes.
     """
 
     keep: Duration = 604_800 * SECOND

@@ -1,14 +1,13 @@
-"""What a new leader reads before it serves, and what it goes on reading while it does.
+"""Recovery: what a new leader loads before it serves, and what it loads in the background.
 
-What lives, what it depends on and what was set must be there first. Of what has ended within
-retention a store that answers look-ups need only give the newest first: the rest is read while
-the leader serves, piece by piece, each entering the engine as an event between two steps. Until
-then, and if that reading fails, look-ups find it.
+Live tasks, their parents and runtime settings are loaded first. If the store answers lookups, only
+the newest finished tasks are loaded up front; the rest follow while the leader serves, each chunk
+as an event. Until then, or if that fails, lookups find them.
 
 Rules a change must keep:
 
-1. Pieces go into the engine as they come and are not kept here.
-2. Nothing is read on after the leadership ended.
+1. Chunks go into the engine as they arrive and are not kept here.
+2. Loading stops when the leadership ends.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class Recovering:
         self._ring: Callable[[], None] = lambda: None
 
     async def load(self, horizon: Instant) -> None:
-        """Has the engine take over what must be there before it serves.
+        """Loads into the engine what it needs before it can serve.
 
         Args:
             horizon: Wall instant; ended tasks from then on are of interest.

@@ -35,10 +35,10 @@ WATCH_TOO_SLOW = Refusal(ErrorReason.WATCH_TOO_SLOW, "events came faster than th
 
 
 def unreachable(error: Exception) -> Refused:
-    """What a caller is told when a read finds the store out of reach."""
+    """The refusal for a read that cannot reach the store."""
     return Refused(Refusal(ErrorReason.STORE_UNAVAILABLE, f"the store can't be reached: {error}"))
 
 
 def task_unknown(target: TaskRef) -> Refusal:
-    """What a caller is told of a task that is not there, or not for it to see."""
+    """The refusal for a task that does not exist or is not visible to the caller."""
     return Refusal(ErrorReason.TASK_UNKNOWN, no_task_with(target))

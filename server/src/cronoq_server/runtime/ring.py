@@ -1,7 +1,6 @@
-"""The last events that were published, in order, for watchers that begin behind the present.
+"""A ring buffer of recently published events, from which watchers resume.
 
-The ring is complete from its floor on. It has no hole: when publishing stops for want of watchers
-and begins again, the ring begins anew.
+It has no gaps: if publishing stops because there are no watchers, the ring is reset.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ class Ring:
         return added
 
     def restart(self) -> None:
-        """Begins anew after events went by unpublished; cursors from before no longer fit."""
+        """Resets the ring after unpublished events; earlier cursors no longer match."""
         self._first = self.end
         self._entries.clear()
         self.index += 1

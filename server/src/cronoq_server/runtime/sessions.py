@@ -1,4 +1,4 @@
-"""Which workers are connected, and what waits to be sent to each.
+"""Connected worker sessions and their outbound queues.
 
 Rules a change must keep:
 
@@ -8,10 +8,10 @@ Rules a change must keep:
    while it is full is cut off: its stream ends, its leases are resumed or expire.
 4. Leases that cannot be handed over go back to the engine (`Unsent`), before it learns that the
    session is lost, so that they are offered again within the same attempt.
-5. A lease that ends while it is queued goes back likewise, with its abort: the worker hears of
+5. A lease that ends while it is queued goes back likewise, with its abort: the worker receives
    neither. So what is queued are leases and aborts of as many attempts as there are slots.
 
-The frames on the wire are the transport's business, and so is noticing that a stream broke.
+The transport handles the wire format and detects broken streams.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ TOKEN_BYTES = 16
 
 
 class ShutdownNotice(msgspec.Struct, frozen=True):
-    """The server tells its workers that it ends, or that it leads no more.
+    """Notifies workers of a shutdown or of lost leadership.
 
     Attributes:
-        reason: For people.
+        reason: Human-readable.
         not_leader: Whether the stream ends now; otherwise running attempts go on.
     """
 
@@ -154,10 +154,10 @@ class Session:
             self._inbox.tell(SlotsSet(self.number, slots))
 
     def lost(self, clean: bool, unsent: Sequence[int] = ()) -> None:
-        """Says that the stream has ended; told once, whoever notices first.
+        """Reports that the stream has ended; only the first call counts.
 
         Args:
-            clean: Whether the worker closed it in order, or cannot resume it.
+            clean: Whether the worker closed it gracefully, or cannot resume it.
             unsent: Leases taken from `outbound` that were not written.
         """
         if not clean and not self._over:
@@ -227,7 +227,7 @@ class Session:
         self._wake()
 
     def deliver_early(self, receipt: Receipt) -> None:
-        """Sends the beat that a receipt names now, and of reports only what is durable already."""
+        """Acknowledges a heartbeat at once, along with only the reports that are durable."""
         if self._joined and receipt.heartbeats > self._beat_seen:
             self._beat_seen = receipt.heartbeats
             self._receipt = Receipt(self.number, self._reports_durable, self._beat_seen)
@@ -240,7 +240,7 @@ class Session:
             self._wake()
 
     def _cancel_out(self, effect: CancelAttempt) -> CancelAttempt:
-        """Takes the leases that end before they left out of the queue; returns the other aborts."""
+        """Drops queued leases that were aborted before being sent; returns the other aborts."""
         queued = {lease for each in self._queue for lease in leases_of(each)}
         unsent = tuple(lease for lease, _ in effect.aborts if lease in queued)
         if not unsent:
@@ -342,7 +342,7 @@ class Sessions:
             session.deliver(self._notice)
 
     def deliver_early(self, receipt: Receipt) -> None:
-        """Answers a heartbeat ahead of the store: a sign of life writes nothing."""
+        """Answers a heartbeat ahead of the store: a heartbeat writes nothing."""
         session = self._open.get(receipt.session)
         if session is not None:
             session.deliver_early(receipt)

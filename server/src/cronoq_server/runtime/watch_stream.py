@@ -1,8 +1,8 @@
-"""One watcher: what it wants, where it stands, and how it gets from there to the present.
+"""One watcher's stream: its filter, its cursor, and catching up.
 
-A stream begins with what has ended already, goes on with ends from the store if its cursor lies
-behind the ring, catches up from the ring, and then listens. Between these stages nothing is lost:
-the ring is complete from the moment at which the watch began.
+A stream first reports tasks that have already ended. If its cursor is older than the ring, it reads
+terminal events from the store; then it catches up from the ring, and then goes live. Nothing is
+lost between stages, since the ring is complete from the start of the watch.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cronoq_server.runtime.watchers import Watchers
 
 BOOKMARK_EVERY: Duration = 10 * SECOND
-"""A watcher that asked for bookmarks hears this often that nothing happened."""
+"""Interval of bookmarks on an idle watch that asked for them."""
 
 CATCH_UP = 1000
 """Events read at once from the ring."""
@@ -53,10 +53,10 @@ class WatchFilter(msgspec.Struct, frozen=True):
 
 
 class WatchBatch(msgspec.Struct, frozen=True):
-    """What a watcher is told at once.
+    """One batch for a watcher.
 
     Attributes:
-        events: Events, each with the cursor behind it; none = a bookmark.
+        events: Events, each with the cursor after it; none = a bookmark.
         cursor: Where the watcher stands after them.
     """
 
@@ -149,7 +149,7 @@ class WatchStream:
         return await anext(self._source)
 
     async def aclose(self) -> None:
-        """Watches no more."""
+        """Closes the watch."""
         if not self._over:
             self._over = True
             self._watchers.leave(self)
@@ -179,7 +179,7 @@ class WatchStream:
                     yield bookmark
 
     def _start_cursor(self) -> bytes:
-        """Where the stream begins: before everything that it has still to tell."""
+        """The initial cursor, which precedes every event still to be sent."""
         watchers, ring = self._watchers, self._ring
         if self._resume is None and self._number >= ring.end:
             return watchers.present()

@@ -1,15 +1,15 @@
-"""Who watches, what they are told, and how long the engine goes on publishing for them.
+"""Publishes status events to watchers.
 
 Rules a change must keep:
 
 1. Only what is durable is published; a watcher sees events in the order of their steps.
 2. The end of a task is never missed: a watcher resumes exactly from the ring, or else from the
    store, where ends may come a second time.
-3. A cursor that is told lies before all that its watcher has not been told yet, the first one too.
+3. Every cursor sent, including the first, precedes all events not yet sent.
 4. Every buffer is bounded. A watcher that falls behind ends with `watch_too_slow`; one whose
    cursor cannot be honoured with `cursor_unknown`.
 5. The engine publishes only while somebody watches, and for a while after, so that a watcher whose
-   connection broke finds no hole.
+   connection broke finds no gap.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ class Watchers:
         return [*watching.ended, *more], refusals
 
     def _give_up(self, call: int) -> None:
-        """A watch that was asked for and does not become a stream."""
+        """Cleans up a requested watch that did not become a stream."""
         del self._starts[call]
         self._left()
 
@@ -200,7 +200,7 @@ class Watchers:
             self._left()
 
     def publish(self, publish: Publish) -> None:
-        """Tells events that have become durable."""
+        """Publishes events that have become durable."""
         entries = self.ring.add(publish.events)
         for stream in list(self._broad):
             for entry in entries:
@@ -217,7 +217,7 @@ class Watchers:
         self.ring.advance(position)
 
     def present(self) -> bytes:
-        """The cursor behind everything that was published."""
+        """The cursor after everything that was published."""
         return cursors.encode(self.epoch, self.ring.position, self.ring.index, whole=True)
 
     def listen(self, stream: WatchStream) -> None:

@@ -1,4 +1,4 @@
-"""What makes steps durable: one commit, or one check of the leadership, at a time.
+"""Makes steps durable, with one commit or leadership check in flight at a time.
 
 Rules a change must keep:
 
@@ -25,7 +25,7 @@ BACKOFF_MAX: Duration = 2 * SECOND
 
 
 class Writer:
-    """The one way from the driver to its store.
+    """The driver's only write path to its store.
 
     Attributes:
         begun: Mono instant at which the present work began.
@@ -56,7 +56,7 @@ class Writer:
         return self._work is not None
 
     def begin(self, batch: Batch | None, now: Instant) -> None:
-        """Begins to commit a batch, or to check the leadership (None); rings when decided."""
+        """Starts a commit, or a leadership check (None); wakes the driver when it is done."""
         assert self._work is None
         self.begun = now
         self._batch = batch

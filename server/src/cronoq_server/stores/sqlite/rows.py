@@ -4,9 +4,9 @@ A task has a spec row, often its group's, and a row when it ends. While it lives
 holds its last change, so that recovery reads what lives and nothing else. Submitted and dispatched
 in one batch it is one change fewer, submitted and ended in one batch it never is among the live.
 
-Rows go in many at a time: every statement lets go of the interpreter's lock once, and gets it back
-from a busy event loop only after a while. `sqlite3` binds int, str and bytearray directly and
-searches for an adapter for anything else, so frequent rows avoid bytes, enums and None.
+Rows go in many at a time: every statement releases the GIL once, and gets it back from a busy event
+loop only after a while. `sqlite3` binds int, str and bytearray directly and searches for an adapter
+for anything else, so frequent rows avoid bytes, enums and None.
 """
 
 from __future__ import annotations
@@ -256,7 +256,7 @@ def _statement(into: str, width: int, size: int) -> str:
 
 
 def _size(count: int) -> int:
-    """The next size of a statement: four of them up to the double, so that few rows are filled."""
+    """Rounds up to a statement size: four sizes per doubling, so that little padding is needed."""
     step = 1 << max(0, (count - 1).bit_length() - 3)
     return -(-count // step) * step
 

@@ -1,4 +1,4 @@
-"""The store of one host: a SQLite file, written by one thread under a lease in the file itself.
+"""The SQLite store: one file on one host, written by one thread under a lease in that file.
 
 Rules a change must keep:
 
