@@ -6,7 +6,7 @@ import os
 import sqlite3
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -67,6 +67,22 @@ async def test_acknowledged_commits_survive_a_separated_journal(path: Path, suff
             await store.commit(term, batch(2, inserted(2)))
     async with store_at(path if suffix else moved) as store:
         assert ids((await recovered(store, await lead(store))).live) == [1]
+
+
+@pytest.mark.parametrize("begin", ["BEGIN", "BEGIN IMMEDIATE"])
+async def test_a_journal_that_cannot_be_saved_is_reported(path: Path, begin: str) -> None:
+    """Another connection's transaction keeps the checkpoint from completing."""
+    store = SqliteStore(SqliteSettings(str(path), busy_timeout=0))
+    try:
+        term = await lead(store)
+        with closing(sqlite3.connect(path, isolation_level=None)) as other:
+            other.execute(begin)
+            other.execute("SELECT * FROM sqlite_master").fetchall()
+            move(path, path.with_name("moved.db"))
+            with pytest.raises(Fenced, match=r"only in the write-ahead log.*locked"):
+                await store.commit(term, batch(1, inserted(1)))
+    finally:
+        await store.close()
 
 
 async def test_only_one_leads_after_all_files_were_deleted(path: Path) -> None:

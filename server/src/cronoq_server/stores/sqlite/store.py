@@ -215,13 +215,9 @@ class SqliteStore:
         try:
             self._guard.verify()
         except (FileMoved, JournalLost) as error:
-            if not self._guard.has_foreign_journal():
-                # Acknowledged commits may be in the log alone, which is now apart from the
-                # database. The open descriptors still reach both.
-                with suppress(sqlite3.Error):
-                    with transaction(db):
-                        _release(db, term)
-                    db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            if not self._guard.has_foreign_journal() and (cause := _save_log(db, term)):
+                risk = "recent commits may be only in the write-ahead log, so keep it"
+                raise Fenced(f"{error}; {risk}: the checkpoint failed: {cause}") from error
             raise Fenced(str(error)) from error
         with transaction(db):
             yield
@@ -455,6 +451,21 @@ def read_lease(db: sqlite3.Connection) -> LeaseRow:
     found = db.execute("SELECT epoch, holder, expires_at, renewals, process FROM cronoq_leader")
     epoch, holder, expires_at, renewals, process = leader_row.required(found.fetchone())
     return LeaseRow(epoch, holder, expires_at, renewals, *decode_holder(process))
+
+
+def _save_log(db: sqlite3.Connection, term: SqliteLeadership) -> str:
+    """Releases the lease and checkpoints; returns why that failed, or an empty string.
+
+    Acknowledged commits may be only in the log, which is now separated from the database. The open
+    descriptors still reach both.
+    """
+    try:
+        with transaction(db):
+            _release(db, term)
+        ((is_busy, _, _),) = db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+    except sqlite3.Error as error:
+        return str(error)
+    return "database is locked" if is_busy else ""
 
 
 def _release(db: sqlite3.Connection, term: SqliteLeadership) -> None:
