@@ -161,7 +161,7 @@ class Driver:
         self._alarm_at = Now(NEVER, NEVER)
         self._tick = max(1, min(SECOND, settings.commit_timeout // 10))
         self._late = False
-        self._judged_at: Instant = clock.now().mono
+        self._lag_checked_at: Instant = clock.now().mono
         self._proven_at: Instant = clock.now().mono - PROOF_COUNTS
         self._lost: Fenced | None = None
         self._recovered = False
@@ -364,7 +364,7 @@ class Driver:
     def _turn(self) -> None:
         now = self._read_clock()
         self._settle(now)
-        self._judge_store(now)
+        self._check_store_lag(now)
         self._step(now)
         self._write_on(now)
 
@@ -471,7 +471,7 @@ class Driver:
 
     # --- a store that is late --------------------------------------------------------------------
 
-    def _judge_store(self, now: Now) -> None:
+    def _check_store_lag(self, now: Now) -> None:
         """Refuses callers that waited too long, and all new ones while the store is that late."""
         waits = self._writer.waits_since(now.mono)
         late = waits >= self._settings.commit_timeout
@@ -484,10 +484,10 @@ class Driver:
                 log.error("the store is late", extra={"action": "store_late"})
             else:
                 log.warning("the store has caught up", extra={"action": "store_recovered"})
-        looks = len(self._lookups) and now.mono - self._judged_at >= self._tick
+        looks = len(self._lookups) and now.mono - self._lag_checked_at >= self._tick
         if waits >= self._tick or looks:
             # Seldom while look-ups go on as they should: it looks at every call.
-            self._judged_at = now.mono
+            self._lag_checked_at = now.mono
             self.inbox.refuse_older(now.mono, self._settings.commit_timeout, self._answered())
 
     def _answered(self) -> Iterable[tuple[int, Instant]]:
