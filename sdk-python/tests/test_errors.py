@@ -8,7 +8,7 @@ from scripted_server import make_status
 
 from cronoq import ErrorReason, errors
 from cronoq._proto import errors_pb2
-from cronoq._transport import read_error_info, status_error
+from cronoq._status import read_error_info, status_error
 from cronoq.errors import CronoqError, UnavailableError, error_for
 
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import grpc
 
-from cronoq._transport import read_error_info
+from cronoq._status import read_error_info
 from cronoq.errors import NOT_EXECUTED_REASONS, ErrorReason
 from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
 from tests.campaigns._hosts_record import KEEPALIVE, STATUSES, Record, now

@@ -15,7 +15,8 @@ from typing import Any, Final
 
 from google.rpc import error_details_pb2, status_pb2
 
-from cronoq import _payload, _transport, errors
+from cronoq import _payload, errors
+from cronoq._status import error_info_of, status_error
 
 FOLDER: Final = Path(__file__).resolve().parents[2] / "conformance" / "vectors"
 PAYLOADS: Final = FOLDER / "payloads.json"
@@ -157,8 +158,8 @@ def payload_vectors() -> list[dict[str, Any]]:
 
 def error_vector(status: status_pb2.Status, place: str) -> dict[str, Any]:
     """The error that the SDK makes of a status inside a message."""
-    error = _transport.status_error(status, place)
-    reason, _ = _transport.error_info_of(status)
+    error = status_error(status, place)
+    reason, _ = error_info_of(status)
     family = next(kind for kind in type(error).__mro__ if errors.CronoqError in kind.__bases__)
     return {
         "status": base64.b64encode(status.SerializeToString(deterministic=True)).decode(),

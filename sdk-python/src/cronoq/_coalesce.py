@@ -32,7 +32,8 @@ from ._calls import (
 )
 from ._columns import EncodedTask, SpecEncoder, as_columns, as_rows
 from ._proto import task_pb2, tasks_pb2
-from ._transport import client_closed, status_error
+from ._status import status_error
+from ._transport import client_closed
 from .errors import (
     BatchTooLargeError,
     CronoqError,

@@ -1,4 +1,4 @@
-"""Opens gRPC connections and maps their failures to errors.
+"""Opens gRPC connections and makes calls on them.
 
 Uses gRPC's threaded stack, not its asyncio one, on purpose: a fork leaves the asyncio stack's
 poller behind, and a child that touches it hangs or crashes, while the threaded stack (with fork
@@ -27,26 +27,22 @@ from typing import Any, Generic, Protocol, TypeVar
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "1")
 
 import grpc
-from google.rpc import error_details_pb2, status_pb2
 
 from ._endpoint import Endpoint
 from ._gevent import prepare_grpc
 from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
+from ._status import call_error
 from ._trust import system_roots
 from .errors import (
     ClosedError,
     CronoqError,
-    ErrorReason,
     NotLeaderError,
     StoppingError,
     UnavailableError,
-    error_for,
 )
 from .options import ConnectOptions, TlsOptions, seconds
 
 SHARD_ENDPOINT_KEY = "cronoq-shard-endpoint"
-_STATUS_KEY = "grpc-status-details-bin"
-_ERROR_DOMAIN = "cronoq"
 # Messages a stream may be ahead of its reader; beyond it the server feels the back pressure.
 STREAM_BUFFER = 64
 # A connection is this old, in seconds, before a client leaves it because nobody leads there: so it
@@ -504,98 +500,6 @@ class ServerStream(Generic[Response]):
         """Ends the stream; its reader sees CANCELLED."""
         self._call.cancel()
         self._room.release(STREAM_BUFFER)
-
-
-def call_error(call: Any) -> CronoqError:
-    """Returns the exception for a call that failed."""
-    code: grpc.StatusCode = call.code()
-    message = call.details() or code.name.lower()
-    reason: ErrorReason | None = None
-    details: dict[str, str] = {}
-    is_answer = False
-    for key, value in _metadata_of(call):
-        if key == _STATUS_KEY and isinstance(value, bytes):
-            is_answer = True
-            reason, found = read_error_info(value)
-            details.update(found)
-        elif key.startswith("cronoq-"):
-            details[key] = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
-    if (
-        not is_answer
-        and code is grpc.StatusCode.RESOURCE_EXHAUSTED
-        and "larger than max" in message
-    ):
-        reason = ErrorReason.TOO_LARGE  # gRPC's own size limit: no retry can help.
-    # What has status details came from a server, whatever its text quotes.
-    executed = False if not is_answer and _was_never_sent(code, message) else None
-    return error_for(code.name, message, reason=reason, details=details, executed=executed)
-
-
-def _metadata_of(call: Any) -> Iterator[tuple[str, str | bytes]]:
-    yield from call.initial_metadata() or ()
-    yield from call.trailing_metadata() or ()
-
-
-def read_error_info(status: bytes) -> tuple[ErrorReason | None, dict[str, str]]:
-    """Returns reason and details of a serialized google.rpc.Status."""
-    from google.protobuf.message import DecodeError
-
-    try:
-        return error_info_of(status_pb2.Status.FromString(status))
-    except DecodeError:
-        return None, {}
-
-
-def error_info_of(status: status_pb2.Status) -> tuple[ErrorReason | None, dict[str, str]]:
-    """Returns reason and details of a google.rpc.Status; none when it carries none of ours."""
-    from google.protobuf.message import DecodeError
-
-    for detail in status.details:
-        info = error_details_pb2.ErrorInfo()
-        try:
-            is_info = detail.Unpack(info)
-        except DecodeError:
-            continue  # It says nothing; the status itself still says that the call failed.
-        if is_info and info.domain == _ERROR_DOMAIN:
-            return ErrorReason.from_wire(info.reason), dict(info.metadata)
-    return None, {}
-
-
-def status_error(status: status_pb2.Status, place: str = "") -> CronoqError:
-    """Returns the exception for a status that travels inside a message.
-
-    Args:
-        status: The status.
-        place: Where in the request the server says the fault is, such as `tasks[3].`. It is left
-            out: the caller knows of one task only, not of the request that carried it.
-    """
-    reason, details = error_info_of(status)
-    if place:
-        details.pop("index", None)
-        details = {name: text.removeprefix(place) for name, text in details.items()}
-    code = _CODE_NAMES.get(status.code, "UNKNOWN")
-    message = status.message.removeprefix(place)
-    return error_for(code, message, reason=reason, details=details)
-
-
-_CODE_NAMES: dict[int, str] = {code.value[0]: code.name for code in grpc.StatusCode}
-
-# What gRPC says when there was no connection to send the call on.
-_NEVER_SENT = (
-    "failed to connect to all addresses",
-    "connections to all backends failing",
-    "dns resolution failed",
-    "errors resolving",
-    "name resolution",
-    "connection refused",
-)
-
-
-def _was_never_sent(code: grpc.StatusCode, message: str) -> bool:
-    if code is not grpc.StatusCode.UNAVAILABLE:
-        return False
-    text = message.lower()
-    return any(mark in text for mark in _NEVER_SENT)
 
 
 def is_unavailable(error: CronoqError) -> bool:

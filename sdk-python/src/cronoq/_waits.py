@@ -17,7 +17,8 @@ from ._calls import WAIT, WAIT_MANY, BackoffSeries, Caller
 from ._convert import read_result, read_results
 from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from ._proto import tasks_pb2
-from ._transport import ServerStream, client_closed, is_unavailable, status_error
+from ._status import status_error
+from ._transport import ServerStream, client_closed, is_unavailable
 from .errors import CronoqError, DeadlineError, UnsupportedError
 from .options import checked_seconds
 from .views import TaskResult

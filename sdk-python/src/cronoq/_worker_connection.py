@@ -39,7 +39,8 @@ from ._reconnect import (
 )
 from ._running import RunningAttempt, Stop
 from ._session import Session
-from ._transport import SHARD_ENDPOINT_KEY, Channel, Dialer, Method, call_error
+from ._status import call_error
+from ._transport import SHARD_ENDPOINT_KEY, Channel, Dialer, Method
 from .errors import ErrorReason, UnavailableError
 
 logger = logging.getLogger("cronoq.worker")
