@@ -14,6 +14,7 @@ from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.console.history import History
 from cronoq_server.app import Server
 from cronoq_server.config import Address, Config, ServerConfig
+from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.testing.faults import Fault, FaultyStore
 from tests.api.conftest import Edge, reason_of, serving
@@ -23,7 +24,7 @@ AWAY = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 listener closed, but not handed on yet; clients read that like UNAVAILABLE.
 """
 
-QUICK = "[limits]\nrequest_timeout_s = 5\n[store]\ncommit_timeout_s = 0.2\n"
+QUICK = "[store]\ncommit_timeout_s = 0.2\n"
 
 
 def faulty() -> FaultyStore:
@@ -114,13 +115,18 @@ async def test_a_leadership_leaves_nothing_in_memory() -> None:
 
 async def test_late_store_is_told_and_outlived() -> None:
     """Callers hear that the store is late, new ones at once; afterwards all is as before."""
-    store = faulty()
-    async with serving(QUICK, store=store) as edge:
+    store, clock = faulty(), ManualClock()
+    async with serving(QUICK, store=store, clock=clock) as edge:
         task_id = await edge.submit()
         store.hold()
-        assert await reason(edge.submit()) == "STORE_UNAVAILABLE"
+        waiting = asyncio.create_task(reason(edge.submit()))
+        while not waiting.done():
+            await clock.advance(seconds=0.05)
+        assert await waiting == "STORE_UNAVAILABLE"
         assert await reason(edge.submit()) == "STORE_UNAVAILABLE"
         store.let_go()
+        while not edge.server.leader().store_answers:
+            await clock.advance(seconds=0.05)
         assert (await answered(edge, task_id)).id == task_id
         assert await edge.submit()
 

@@ -67,17 +67,17 @@ class Flat(Lives):
         return WorkerJoined(worker, "default", slots, f"w{worker}", (), (), 4, "", token)
 
 
-def measure(what: str, counts: Sequence[int], rounds: int) -> list[dict[str, Any]]:
+def measure(what: str, counts: Sequence[int], rounds: int, steps: int) -> list[dict[str, Any]]:
     """Returns a row for each size of what grows; all sizes take turns, round by round."""
     normal = {"waiting": WAITING, "workers": WORKERS, "schedules": 0}
     engines = {count: Flat(**{**normal, what: count}) for count in counts}
     for engine in engines.values():
         for _ in range(WARM_UP):
-            engine.round(STEPS_PER_ROUND)
+            engine.round(steps)
     played: dict[int, list[float]] = {count: [] for count in counts}
     for _ in range(rounds):
         for count, engine in engines.items():
-            played[count].append(1e6 * engine.round(STEPS_PER_ROUND))
+            played[count].append(1e6 * engine.round(steps))
     least = statistics.median(played[counts[0]])
     return [
         {
@@ -94,14 +94,15 @@ def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
     parser = argparse.ArgumentParser(prog="./justw bench flat", description=__doc__)
     parser.add_argument("--rounds", type=int, default=ROUNDS)
+    parser.add_argument("--steps", type=int, default=STEPS_PER_ROUND, help="per round")
     parser.add_argument("--waiting-max", type=int, default=max(WAITING_SIZES))
     parser.add_argument("--save", action="store_true", help="for the documentation")
     parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     sizes = [size for size in WAITING_SIZES if size <= options.waiting_max]
-    rows = measure("waiting", sizes, options.rounds)
-    rows += measure("workers", WORKER_COUNTS, options.rounds)
-    rows += measure("schedules", SCHEDULE_COUNTS, options.rounds)
+    rows = measure("waiting", sizes, options.rounds, options.steps)
+    rows += measure("workers", WORKER_COUNTS, options.rounds, options.steps)
+    rows += measure("schedules", SCHEDULE_COUNTS, options.rounds, options.steps)
     result = {**describe("flat"), "slots": SLOTS, "rounds": options.rounds, "rows": rows}
     if options.save:
         save(result, "flat")

@@ -89,7 +89,7 @@ def test_limits_are_measured_beside_the_same_without_them() -> None:
 
 def test_what_a_task_costs_is_measured_as_each_thing_grows() -> None:
     """What waits, who works, what recurs."""
-    result = result_of(bench("flat", "--rounds", "1", "--waiting-max", "1000"))
+    result = result_of(bench("flat", "--steps", "4", "--rounds", "1", "--waiting-max", "1000"))
 
     assert {row["grows"] for row in result["rows"]} == {"waiting", "workers", "schedules"}
     assert all(row["us_per_life"] > 0 for row in result["rows"])

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from cronoq import Client, TaskStatus, Worker
-from cronoq.errors import UnavailableError
+from cronoq.errors import DeadlineError, UnavailableError
 from tests.e2e.replicas import Balancer, Group, ReplicaProcess, first_that
 
 SHARDS = {"cpu": (1, "default"), "gpu": (2, "llm")}
@@ -68,7 +68,7 @@ async def answers(client: Client, pool: str) -> None:
     while True:
         try:
             await client.submit("greet", "?", pool=pool, call_deadline=2.0)
-        except UnavailableError:
+        except (DeadlineError, UnavailableError):
             continue
         return
 

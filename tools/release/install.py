@@ -142,4 +142,7 @@ def _crate(project: Path, script: str, env: dict[str, str], address: str) -> str
     if cache := os.environ.get("CRONOQ_CACHE"):
         env = env | {"CARGO_TARGET_DIR": f"{cache}/rust-target", "CARGO_INCREMENTAL": "0"}
     _shell(script, project, env)
+    # A crate's files have a fixed, old mtime: cargo would reuse the build of an earlier run.
+    for source in project.glob("third_party/**/*.rs"):
+        source.touch()
     return run("cargo", "run", "--quiet", cwd=project, env=env)

@@ -14,20 +14,19 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from types import TracebackType
+from typing import TYPE_CHECKING
 
-import httpx
 import msgspec
 
 from cronoq_server.engine.model import SECOND, Duration
 from cronoq_server.runtime.clock import Clock, after
 
+if TYPE_CHECKING:
+    import httpx
+
 REQUEST_TIMEOUT_S = 10.0
 PAUSE_MIN: Duration = SECOND
 PAUSE_MAX: Duration = 60 * SECOND
-
-FAILURES = (httpx.HTTPError, httpx.InvalidURL, ValueError, OverflowError, ExceptionGroup)
-"""What a request may raise. The last ones are about hosts, ports and tokens that can't be sent:
-some of them come as a group, out of the attempts to connect."""
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +59,8 @@ class Scalers:
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         """Args: `transport` replaces the network, for tests."""
+        import httpx  # slow to import, and most servers have no webhook
+
         self._client = httpx.AsyncClient(timeout=REQUEST_TIMEOUT_S, transport=transport)
         self._lines = {hook.pool: _Line(hook, self._client, clock) for hook in webhooks}
         self._tasks: list[asyncio.Task[None]] = []
@@ -121,13 +122,22 @@ class _Line:
 
     async def _tell(self, desired: int) -> bool:
         """Makes one request; whether the webhook took it."""
+        import httpx
+
         self._number += 1
         hook = self._hook
         headers = {"authorization": f"Bearer {hook.token}"} if hook.token else {}
         body = {"pool": hook.pool, "desired": desired, "number": self._number}
         try:
             answer = await self._client.post(hook.url, json=body, headers=headers)
-        except FAILURES as error:
+        except (
+            httpx.HTTPError,
+            httpx.InvalidURL,
+            ValueError,
+            OverflowError,
+            ExceptionGroup,
+        ) as error:
+            # The last three come from invalid hosts, ports and tokens.
             why = type(error).__name__
         else:
             if answer.is_success:
