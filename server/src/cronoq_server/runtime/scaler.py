@@ -1,10 +1,10 @@
-"""Tells a pool's webhook how many slots are wanted, newest wish only, one request at a time.
+"""Posts each pool's latest desired slot count to its webhook, one request at a time.
 
 Rules a change must keep:
 
-1. Requests to one webhook never overlap, so that a late answer can't undo a newer wish; each
+1. Requests to one webhook never overlap, so that a late answer can't undo a newer value; each
    carries a number that rises, for receivers behind a proxy that reorders.
-2. A wish that changed while a request was out is sent next; those in between are not sent.
+2. A value that changed while a request was out is sent next; those in between are not sent.
 3. A failure is logged and tried again with a growing pause; it never touches the engine.
 """
 
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 class Webhook(msgspec.Struct, frozen=True):
-    """Where one pool's wishes go.
+    """Where one pool's desired slots go.
 
     Attributes:
         pool: The pool.
@@ -45,7 +45,7 @@ class Webhook(msgspec.Struct, frozen=True):
     token: str = ""
 
     def __repr__(self) -> str:
-        """Says nothing of the token, nor of what a URL may carry."""
+        """Omits the token and any secrets in the URL."""
         return f"Webhook(pool={self.pool!r})"
 
 
@@ -88,7 +88,7 @@ class Scalers:
 
 
 class _Line:
-    """One webhook and the newest wish for it."""
+    """One webhook and the newest value for it."""
 
     def __init__(self, hook: Webhook, client: httpx.AsyncClient, clock: Clock) -> None:
         self._hook = hook
@@ -104,7 +104,7 @@ class _Line:
         self._changed.set()
 
     async def run(self) -> None:
-        """Sends each new wish until it is cancelled."""
+        """Sends each new value until it is cancelled."""
         pause = PAUSE_MIN
         while True:
             await self._changed.wait()
