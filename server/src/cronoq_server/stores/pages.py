@@ -30,9 +30,9 @@ FAILURE = f"status > {int(Status.SUCCEEDED)}"
 """The condition of the partial indexes; a statement must repeat it literally to use them."""
 
 SAMPLE = 2000
-"""Ends that show how densely ids have ended."""
+"""Ends in a window that looks up each one's spec; they also show how densely ids have ended."""
 
-SPEC_WINDOW = 15_000
+SPEC_WINDOW = 10_000
 """Ids in a window that is read along the specs; tasks with keys have a row each."""
 
 PAGE_S = 0.02
@@ -105,9 +105,10 @@ class Window:
         self._columns = ("position", "id") if query.is_by_end else ("id",)
         self._is_down = query.ended_until is not None if query.is_by_end else query.newest_first
         self._only_failures = bool(wanted.statuses) and Status.SUCCEEDED not in wanted.statuses
-        self._may_read_specs = (
-            not (query.is_by_end or self._only_failures or wanted.keys)
-            and replace(wanted, statuses=(), ended_since=None, ended_before=None) != TaskFilter()
+        on_specs = replace(wanted, statuses=(), ended_since=None, ended_before=None, signature="")
+        self._filters_specs = on_specs != TaskFilter()
+        self._may_read_specs = self._filters_specs and not (
+            query.is_by_end or self._only_failures or wanted.keys
         )
 
     def steps(self) -> Generator[Statement | FinishedPage, Any, None]:
@@ -126,12 +127,12 @@ class Window:
                 is_last = stop == end
                 tasks = yield self._along_specs(start, stop)
                 if self._wanted.text:  # only failures have messages
-                    tasks += yield self._along_ends(start, stop, only_failures=True)
+                    tasks += yield self._along_ends(start, stop, only_messages=True)
                     by_id = {task.task_id: task for task in tasks}
                     tasks = [by_id[i] for i in sorted(by_id, reverse=self._is_down)]
                 found += tasks
             else:
-                found += yield self._along_ends(start, stop, only_failures=self._only_failures)
+                found += yield self._along_ends(start, stop)
             if len(found) > limit:
                 yield _cut(found, self._query)
                 return
@@ -168,16 +169,18 @@ class Window:
         """Finds instant and key of the window's last end; no row if the range has fewer ends."""
         s = self._statement()
         source, where = self._source(s, start, end, self._only_failures)
-        size = SAMPLE if self._may_read_specs else LOOKED_AT_MAX
+        size = SAMPLE if self._filters_specs else LOOKED_AT_MAX
         return s.saying(
             f"SELECT e.at, {self._key()} FROM {source} WHERE {' AND '.join(where)} "
             f"ORDER BY {self._order()} LIMIT 1 OFFSET {size - 1}",
             is_probe=True,
         )
 
-    def _along_ends(self, start: Key, stop: Key, *, only_failures: bool) -> Statement:
+    def _along_ends(self, start: Key, stop: Key, *, only_messages: bool = False) -> Statement:
         s = self._statement()
-        source, where = self._source(s, start, stop, only_failures)
+        source, where = self._source(s, start, stop, only_messages or self._only_failures)
+        if only_messages:  # decided before the spec is looked up
+            where.append(s.mentions("e.change", fold_case(self._wanted.text), is_blob=True))
         where += _conditions(s, self._wanted, in_messages=True)
         return self._select(s, f"{source} {s.task_of_end}", where, self._order())
 
