@@ -153,3 +153,42 @@ async def test_the_same_file_with_another_token_in_the_environment_differs(monke
         await servers.refresh()
 
     assert servers.listing()[1].differing == ["auth.tokens"]
+
+
+async def test_reports_that_keep_failing_are_logged_once(caplog) -> None:
+    """Otherwise the only sign would be a list without standbys."""
+    tries: asyncio.Queue[None] = asyncio.Queue()
+
+    async def exchange(_name, _report):
+        tries.put_nowait(None)
+        raise OSError("read-only directory")
+
+    settings = config.parse(ANY_PORT)
+    servers = Servers(1, "1", settings, lambda: None, exchange, OSError)
+    running = asyncio.create_task(servers.run())
+    for _ in range(5):
+        await tries.get()
+        servers.reloaded(settings, ())
+    running.cancel()
+    await asyncio.wait([running])
+    assert caplog.text.count("read-only directory") == 1
+
+
+async def test_a_former_leader_is_no_standby_until_it_reports_as_one() -> None:
+    """Its last report is recent although it may be dead. A refused reload is reported too."""
+    reports, settings = {}, config.parse(ANY_PORT)
+
+    async def exchange(name: str, report: bytes | None):
+        reports[name] = report
+        return [(name, 0.0, report) for name, report in reports.items()]
+
+    def server(port: int, is_leading: bool) -> Servers:
+        return Servers(port, "1", settings, lambda: None, exchange, OSError, lambda: is_leading)
+
+    for was_leading in (True, False):
+        old, new = server(1, was_leading), server(2, True)
+        old.reload_failed()
+        await old.refresh()
+        await new.refresh()
+        shown = [(bool(one.blocker), one.reload_failed) for one in new.listing()]
+        assert shown == [(False, False), (was_leading, True)]

@@ -143,3 +143,17 @@ def test_a_worker_that_misses_a_heartbeat_shows_as_unresponsive(timeout) -> None
     assert [after(11), after(2)] == [False, True]
     world.step(events.HeartbeatsRead(session, [lease]))
     assert [after(11), after(2), after(60)] == [False, True, True]
+
+
+def test_tasks_that_no_worker_fits_are_found_behind_a_backlog() -> None:
+    """Until they end, or a worker for them joins."""
+    world = World(PoolSettings("default"))
+    world.join(kinds=("work",))
+    ids = world.add(*[spec()] * 5, *[spec("typo")] * 20, spec(labels=(("card", "h100"),)))
+    assert [(one.count, *one.waiting_for) for one in load(world).unserved] == [
+        (20, "kind typo: no worker serves it"),
+        (1, "label card=h100"),
+    ]
+    world.cancel(ids[-1])
+    world.join(kinds=("typo",))
+    assert not load(world).unserved

@@ -179,7 +179,7 @@ GetHistoryRequest: 1 span_s uint32
 GetHistoryResponse: 1 pools PoolHistory *, 2 unavailable_shards string *
 GetLoadRequest: 1 text string, 2 limit uint32
 GetLoadResponse: 1 tenants TenantLoad *, 2 resources Resource *, 3 kinds string *,
-    4 unavailable_shards string *
+    4 unavailable_shards string *, 5 unserved UnservedTasks *
 GetRecurringRequest: 1 name string, 2 pool string ?
 HistoryPoint: 1 at_unix_ns int64, 2 started double, 3 ended map<string,double>, 4 wait_s double,
     5 pending uint64
@@ -220,7 +220,7 @@ Resource: 1 name string, 2 kind string, 3 permits uint32, 4 rate double, 5 burst
     6 held uint64, 7 tokens double, 8 waiting uint64, 9 overridden bool, 10 per_value bool
 ResumePoolRequest: 1 pool string
 ServerInfo: 1 name string, 2 shard string, 3 version string, 4 leader bool, 5 blocker string,
-    6 age_s double, 7 restart_required string *, 8 differing string *
+    6 age_s double, 7 restart_required string *, 8 differing string *, 9 reload_failed bool
 SetResourceRequest: 1 name string, 2 permits uint32 ?, 3 rate double ?, 4 burst uint32 ?,
     5 restore bool
 SnapshotResponse: 1 pools PoolSnapshot *, 2 live_tasks uint64, 3 running uint64,
@@ -233,6 +233,7 @@ Totals: 1 submitted uint64, 2 dispatched uint64, 3 succeeded uint64, 4 failed ui
     10 retries uint64, 11 timeouts uint64, 12 lease_expiries uint64, 13 stale_completions uint64
 TriggerRecurringRequest: 1 name string, 3 pool string ?
 TriggerRecurringResponse: 1 task_id uint64
+UnservedTasks: 1 pool string, 2 kind string, 3 count uint64, 4 waiting_for string *
 WorkerGroup: 1 labels map<string,string>, 2 capacity uint32, 3 busy uint32
 WorkerInfo: 1 id uint64, 2 name string, 3 pool string, 4 labels map<string,string>,
     5 slots uint32, 6 busy uint32, 7 connected_unix_ns int64, 8 sdk string, 9 kinds string *,

@@ -2964,8 +2964,10 @@ type GetLoadResponse struct {
 	Kinds []string `protobuf:"bytes,3,rep,name=kinds,proto3" json:"kinds,omitempty"`
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,4,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers.
+	Unserved      []*UnservedTasks `protobuf:"bytes,5,rep,name=unserved,proto3" json:"unserved,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetLoadResponse) Reset() {
@@ -3026,6 +3028,86 @@ func (x *GetLoadResponse) GetUnavailableShards() []string {
 	return nil
 }
 
+func (x *GetLoadResponse) GetUnserved() []*UnservedTasks {
+	if x != nil {
+		return x.Unserved
+	}
+	return nil
+}
+
+// Live tasks of one kind that no connected worker can run.
+type UnservedTasks struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Their pool.
+	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	// Their kind.
+	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
+	// How many there are, ready or not.
+	Count uint64 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
+	// Human-readable reasons.
+	WaitingFor    []string `protobuf:"bytes,4,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnservedTasks) Reset() {
+	*x = UnservedTasks{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnservedTasks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnservedTasks) ProtoMessage() {}
+
+func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnservedTasks.ProtoReflect.Descriptor instead.
+func (*UnservedTasks) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *UnservedTasks) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *UnservedTasks) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *UnservedTasks) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *UnservedTasks) GetWaitingFor() []string {
+	if x != nil {
+		return x.WaitingFor
+	}
+	return nil
+}
+
 // How far to look back.
 type GetHistoryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3037,7 +3119,7 @@ type GetHistoryRequest struct {
 
 func (x *GetHistoryRequest) Reset() {
 	*x = GetHistoryRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3049,7 +3131,7 @@ func (x *GetHistoryRequest) String() string {
 func (*GetHistoryRequest) ProtoMessage() {}
 
 func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3062,7 +3144,7 @@ func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *GetHistoryRequest) GetSpanS() uint32 {
@@ -3091,7 +3173,7 @@ type HistoryPoint struct {
 
 func (x *HistoryPoint) Reset() {
 	*x = HistoryPoint{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3103,7 +3185,7 @@ func (x *HistoryPoint) String() string {
 func (*HistoryPoint) ProtoMessage() {}
 
 func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3116,7 +3198,7 @@ func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
 func (*HistoryPoint) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *HistoryPoint) GetAtUnixNs() int64 {
@@ -3167,7 +3249,7 @@ type PoolHistory struct {
 
 func (x *PoolHistory) Reset() {
 	*x = PoolHistory{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3179,7 +3261,7 @@ func (x *PoolHistory) String() string {
 func (*PoolHistory) ProtoMessage() {}
 
 func (x *PoolHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3192,7 +3274,7 @@ func (x *PoolHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolHistory.ProtoReflect.Descriptor instead.
 func (*PoolHistory) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PoolHistory) GetPool() string {
@@ -3222,7 +3304,7 @@ type GetHistoryResponse struct {
 
 func (x *GetHistoryResponse) Reset() {
 	*x = GetHistoryResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3234,7 +3316,7 @@ func (x *GetHistoryResponse) String() string {
 func (*GetHistoryResponse) ProtoMessage() {}
 
 func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3247,7 +3329,7 @@ func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetHistoryResponse) GetPools() []*PoolHistory {
@@ -3282,14 +3364,16 @@ type ServerInfo struct {
 	// Settings that changed in a reload and take effect only after a restart.
 	RestartRequired []string `protobuf:"bytes,7,rep,name=restart_required,json=restartRequired,proto3" json:"restart_required,omitempty"`
 	// Settings in which it differs from its leader.
-	Differing     []string `protobuf:"bytes,8,rep,name=differing,proto3" json:"differing,omitempty"`
+	Differing []string `protobuf:"bytes,8,rep,name=differing,proto3" json:"differing,omitempty"`
+	// Whether its last reload was refused; a restart may then fail too. Its log has the cause.
+	ReloadFailed  bool `protobuf:"varint,9,opt,name=reload_failed,json=reloadFailed,proto3" json:"reload_failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ServerInfo) Reset() {
 	*x = ServerInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3301,7 +3385,7 @@ func (x *ServerInfo) String() string {
 func (*ServerInfo) ProtoMessage() {}
 
 func (x *ServerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3314,7 +3398,7 @@ func (x *ServerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerInfo.ProtoReflect.Descriptor instead.
 func (*ServerInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ServerInfo) GetName() string {
@@ -3373,6 +3457,13 @@ func (x *ServerInfo) GetDiffering() []string {
 	return nil
 }
 
+func (x *ServerInfo) GetReloadFailed() bool {
+	if x != nil {
+		return x.ReloadFailed
+	}
+	return false
+}
+
 // The servers.
 type ListServersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3386,7 +3477,7 @@ type ListServersResponse struct {
 
 func (x *ListServersResponse) Reset() {
 	*x = ListServersResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3398,7 +3489,7 @@ func (x *ListServersResponse) String() string {
 func (*ListServersResponse) ProtoMessage() {}
 
 func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3411,7 +3502,7 @@ func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServersResponse.ProtoReflect.Descriptor instead.
 func (*ListServersResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListServersResponse) GetServers() []*ServerInfo {
@@ -3675,12 +3766,19 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\tsucceeded\x18\x06 \x01(\x04R\tsucceeded\x12\x16\n" +
 	"\x06failed\x18\a \x01(\x04R\x06failed\x12\x15\n" +
 	"\x06used_s\x18\b \x01(\x01R\x05usedS\x12\x19\n" +
-	"\brecent_s\x18\t \x01(\x01R\arecentS\"\xba\x01\n" +
+	"\brecent_s\x18\t \x01(\x01R\arecentS\"\xf0\x01\n" +
 	"\x0fGetLoadResponse\x12/\n" +
 	"\atenants\x18\x01 \x03(\v2\x15.cronoq.v1.TenantLoadR\atenants\x121\n" +
 	"\tresources\x18\x02 \x03(\v2\x13.cronoq.v1.ResourceR\tresources\x12\x14\n" +
 	"\x05kinds\x18\x03 \x03(\tR\x05kinds\x12-\n" +
-	"\x12unavailable_shards\x18\x04 \x03(\tR\x11unavailableShards\"*\n" +
+	"\x12unavailable_shards\x18\x04 \x03(\tR\x11unavailableShards\x124\n" +
+	"\bunserved\x18\x05 \x03(\v2\x18.cronoq.v1.UnservedTasksR\bunserved\"n\n" +
+	"\rUnservedTasks\x12\x12\n" +
+	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x12\n" +
+	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n" +
+	"\x05count\x18\x03 \x01(\x04R\x05count\x12\x1f\n" +
+	"\vwaiting_for\x18\x04 \x03(\tR\n" +
+	"waitingFor\"*\n" +
 	"\x11GetHistoryRequest\x12\x15\n" +
 	"\x06span_s\x18\x01 \x01(\rR\x05spanS\"\xeb\x01\n" +
 	"\fHistoryPoint\x12\x1c\n" +
@@ -3699,7 +3797,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x06points\x18\x02 \x03(\v2\x17.cronoq.v1.HistoryPointR\x06points\"q\n" +
 	"\x12GetHistoryResponse\x12,\n" +
 	"\x05pools\x18\x01 \x03(\v2\x16.cronoq.v1.PoolHistoryR\x05pools\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xe0\x01\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\x85\x02\n" +
 	"\n" +
 	"ServerInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
@@ -3709,7 +3807,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\ablocker\x18\x05 \x01(\tR\ablocker\x12\x13\n" +
 	"\x05age_s\x18\x06 \x01(\x01R\x04ageS\x12)\n" +
 	"\x10restart_required\x18\a \x03(\tR\x0frestartRequired\x12\x1c\n" +
-	"\tdiffering\x18\b \x03(\tR\tdiffering\"u\n" +
+	"\tdiffering\x18\b \x03(\tR\tdiffering\x12#\n" +
+	"\rreload_failed\x18\t \x01(\bR\freloadFailed\"u\n" +
 	"\x13ListServersResponse\x12/\n" +
 	"\aservers\x18\x01 \x03(\v2\x15.cronoq.v1.ServerInfoR\aservers\x12-\n" +
 	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards*x\n" +
@@ -3773,7 +3872,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -3813,25 +3912,26 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*GetLoadRequest)(nil),            // 35: cronoq.v1.GetLoadRequest
 	(*TenantLoad)(nil),                // 36: cronoq.v1.TenantLoad
 	(*GetLoadResponse)(nil),           // 37: cronoq.v1.GetLoadResponse
-	(*GetHistoryRequest)(nil),         // 38: cronoq.v1.GetHistoryRequest
-	(*HistoryPoint)(nil),              // 39: cronoq.v1.HistoryPoint
-	(*PoolHistory)(nil),               // 40: cronoq.v1.PoolHistory
-	(*GetHistoryResponse)(nil),        // 41: cronoq.v1.GetHistoryResponse
-	(*ServerInfo)(nil),                // 42: cronoq.v1.ServerInfo
-	(*ListServersResponse)(nil),       // 43: cronoq.v1.ListServersResponse
-	nil,                               // 44: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 45: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 46: cronoq.v1.HistoryPoint.EndedEntry
-	(*TaskSpec)(nil),                  // 47: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 48: cronoq.v1.Empty
+	(*UnservedTasks)(nil),             // 38: cronoq.v1.UnservedTasks
+	(*GetHistoryRequest)(nil),         // 39: cronoq.v1.GetHistoryRequest
+	(*HistoryPoint)(nil),              // 40: cronoq.v1.HistoryPoint
+	(*PoolHistory)(nil),               // 41: cronoq.v1.PoolHistory
+	(*GetHistoryResponse)(nil),        // 42: cronoq.v1.GetHistoryResponse
+	(*ServerInfo)(nil),                // 43: cronoq.v1.ServerInfo
+	(*ListServersResponse)(nil),       // 44: cronoq.v1.ListServersResponse
+	nil,                               // 45: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 46: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 47: cronoq.v1.HistoryPoint.EndedEntry
+	(*TaskSpec)(nil),                  // 48: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 49: cronoq.v1.Empty
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	5,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
-	44, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	45, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 2: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	6,  // 3: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	8,  // 4: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	47, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	48, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 6: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 7: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 8: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -3841,7 +3941,7 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	9,  // 12: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 13: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	8,  // 14: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	45, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	46, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
 	26, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 17: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 18: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
@@ -3852,57 +3952,58 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	31, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
 	36, // 24: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
 	8,  // 25: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
-	46, // 26: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
-	39, // 27: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
-	40, // 28: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
-	42, // 29: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	48, // 30: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	9,  // 31: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	10, // 32: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	48, // 33: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	48, // 34: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	12, // 35: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	14, // 36: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	15, // 37: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	17, // 38: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	19, // 39: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	48, // 40: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	21, // 41: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	22, // 42: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	48, // 43: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	23, // 44: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	48, // 45: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	33, // 46: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	33, // 47: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	35, // 48: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	38, // 49: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	48, // 50: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	7,  // 51: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	48, // 52: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 53: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	27, // 54: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	29, // 55: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	13, // 56: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	48, // 57: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	16, // 58: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	18, // 59: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	20, // 60: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	24, // 61: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	48, // 62: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	48, // 63: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	25, // 64: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	8,  // 65: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	32, // 66: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	34, // 67: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	34, // 68: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	37, // 69: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	41, // 70: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	43, // 71: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	51, // [51:72] is the sub-list for method output_type
-	30, // [30:51] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	38, // 26: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
+	47, // 27: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	40, // 28: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	41, // 29: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	43, // 30: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	49, // 31: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	9,  // 32: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	10, // 33: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	49, // 34: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	49, // 35: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	12, // 36: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	14, // 37: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	15, // 38: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	17, // 39: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	19, // 40: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	49, // 41: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	21, // 42: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	22, // 43: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	49, // 44: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	23, // 45: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	49, // 46: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	33, // 47: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	33, // 48: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	35, // 49: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	39, // 50: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	49, // 51: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	7,  // 52: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	49, // 53: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	11, // 54: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	27, // 55: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	29, // 56: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	13, // 57: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	49, // 58: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	16, // 59: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	18, // 60: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	20, // 61: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	24, // 62: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	49, // 63: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	49, // 64: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	25, // 65: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	8,  // 66: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	32, // 67: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	34, // 68: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	34, // 69: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	37, // 70: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	42, // 71: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	44, // 72: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	52, // [52:73] is the sub-list for method output_type
+	31, // [31:52] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -3929,7 +4030,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   43,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

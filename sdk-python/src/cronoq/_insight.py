@@ -99,4 +99,5 @@ def _read_server(server: admin_pb2.ServerInfo) -> ServerInfo:
         age_s=server.age_s,
         restart_required=tuple(server.restart_required),
         differing=tuple(server.differing),
+        reload_failed=server.reload_failed,
     )

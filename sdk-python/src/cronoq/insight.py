@@ -53,6 +53,7 @@ class ServerInfo(msgspec.Struct, frozen=True, kw_only=True):
         age_s: Seconds since its last report.
         restart_required: Reloaded settings that take effect only after a restart.
         differing: Settings in which it differs from its leader.
+        reload_failed: Whether its last reload was refused; its log has the cause.
     """
 
     name: str
@@ -63,3 +64,4 @@ class ServerInfo(msgspec.Struct, frozen=True, kw_only=True):
     age_s: float
     restart_required: Sequence[str]
     differing: Sequence[str]
+    reload_failed: bool = False

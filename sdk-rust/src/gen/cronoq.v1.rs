@@ -1444,6 +1444,25 @@ pub struct GetLoadResponse {
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="4")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers.
+    #[prost(message, repeated, tag="5")]
+    pub unserved: ::prost::alloc::vec::Vec<UnservedTasks>,
+}
+/// Live tasks of one kind that no connected worker can run.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnservedTasks {
+    /// Their pool.
+    #[prost(string, tag="1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Their kind.
+    #[prost(string, tag="2")]
+    pub kind: ::prost::alloc::string::String,
+    /// How many there are, ready or not.
+    #[prost(uint64, tag="3")]
+    pub count: u64,
+    /// Human-readable reasons.
+    #[prost(string, repeated, tag="4")]
+    pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// How far to look back.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1518,6 +1537,9 @@ pub struct ServerInfo {
     /// Settings in which it differs from its leader.
     #[prost(string, repeated, tag="8")]
     pub differing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether its last reload was refused; a restart may then fail too. Its log has the cause.
+    #[prost(bool, tag="9")]
+    pub reload_failed: bool,
 }
 /// The servers.
 #[derive(Clone, PartialEq, ::prost::Message)]

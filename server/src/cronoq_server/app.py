@@ -168,6 +168,7 @@ class Server:
             lambda: self._replica.takeover_blocker,
             getattr(self._store, "report_server", None),
             StoreError,
+            lambda: self._replica.leading,
         )
         self._defect: BaseException | None = None
         self.authenticator = Authenticator(config.auth)
@@ -263,6 +264,10 @@ class Server:
     def stop(self) -> None:
         """Asks for a graceful shutdown; `run` returns when it is done."""
         self._replica.stop()
+
+    def reload_failed(self) -> None:
+        """Shows in the list of servers that the configuration could not be read again."""
+        self._servers.reload_failed()
 
     def reload(self, read: Config) -> tuple[str, ...]:
         """Applies the parts of a reloaded configuration that need no restart.
@@ -495,6 +500,7 @@ def _reload(server: Server, reread: Callable[[], Config]) -> None:
     try:
         server.reload(reread())
     except (ConfigError, OSError, ssl.SSLError) as error:
+        server.reload_failed()
         log.error(
             "the configuration stays as it was: %s", error, extra={"action": "reload_refused"}
         )

@@ -53,6 +53,7 @@ ACTIONS = frozenset(
         "row_quarantined",
         "scaler_failed",
         "server_ready",
+        "server_report_failed",
         "server_starting",
         "server_stopped",
         "server_stopping",

@@ -1524,6 +1524,7 @@ class GetLoadResponse(_message.Message):
     RESOURCES_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    UNSERVED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantLoad]:
         """Shard by shard, the busiest first: by live tasks, then by recent slot time."""
@@ -1540,6 +1541,10 @@ class GetLoadResponse(_message.Message):
     def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of shards that are missing. Empty: none are."""
 
+    @_builtins.property
+    def unserved(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnservedTasks]:
+        """Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers."""
+
     def __init__(
         self,
         *,
@@ -1547,14 +1552,51 @@ class GetLoadResponse(_message.Message):
         resources: _abc.Iterable[Global___Resource] | None = ...,
         kinds: _abc.Iterable[_builtins.str] | None = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        unserved: _abc.Iterable[Global___UnservedTasks] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "resources", b"resources", "tenants", b"tenants", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "resources", b"resources", "tenants", b"tenants", "unavailable_shards", b"unavailable_shards", "unserved", b"unserved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
+
+@_typing.final
+class UnservedTasks(_message.Message):
+    """Live tasks of one kind that no connected worker can run."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """Their pool."""
+    kind: _builtins.str
+    """Their kind."""
+    count: _builtins.int
+    """How many there are, ready or not."""
+    @_builtins.property
+    def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Human-readable reasons."""
+
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        count: _builtins.int = ...,
+        waiting_for: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "kind", b"kind", "pool", b"pool", "waiting_for", b"waiting_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnservedTasks: _TypeAlias = UnservedTasks  # noqa: Y015
 
 @_typing.final
 class GetHistoryRequest(_message.Message):
@@ -1710,6 +1752,7 @@ class ServerInfo(_message.Message):
     AGE_S_FIELD_NUMBER: _builtins.int
     RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
     DIFFERING_FIELD_NUMBER: _builtins.int
+    RELOAD_FAILED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its host name and gRPC port."""
     shard: _builtins.str
@@ -1722,6 +1765,8 @@ class ServerInfo(_message.Message):
     """Why it could not take over. Empty: it could, or leads."""
     age_s: _builtins.float
     """Seconds since its last report."""
+    reload_failed: _builtins.bool
+    """Whether its last reload was refused; a restart may then fail too. Its log has the cause."""
     @_builtins.property
     def restart_required(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Settings that changed in a reload and take effect only after a restart."""
@@ -1741,10 +1786,11 @@ class ServerInfo(_message.Message):
         age_s: _builtins.float = ...,
         restart_required: _abc.Iterable[_builtins.str] | None = ...,
         differing: _abc.Iterable[_builtins.str] | None = ...,
+        reload_failed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "blocker", b"blocker", "differing", b"differing", "leader", b"leader", "name", b"name", "restart_required", b"restart_required", "shard", b"shard", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "blocker", b"blocker", "differing", b"differing", "leader", b"leader", "name", b"name", "reload_failed", b"reload_failed", "restart_required", b"restart_required", "shard", b"shard", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

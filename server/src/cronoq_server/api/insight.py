@@ -67,6 +67,10 @@ class InsightCalls:
                 used_s=one.used / SECOND,
                 recent_s=one.recent / SECOND,
             )
+        for group in view.unserved:
+            response.unserved.add(
+                pool=group.pool, kind=group.kind, count=group.count, waiting_for=group.waiting_for
+            )
         for resource in view.resources:
             admin.fill_resource(response.resources.add(), resource)
         return response

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 import hashlib
+import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -20,9 +21,13 @@ import msgspec
 from cronoq_server._proto import admin_pb2
 from cronoq_server.config import Config, TokenConfig, token_digest
 
+log = logging.getLogger(__name__)
+
 EVERY_S: Final = 10.0
 SILENT_AFTER_S: Final = 35.0
 ANSWER_WITHIN_S: Final = 2.0
+FAILURES_BEFORE_WARNING: Final = 3
+"""The first report can come before the store is open."""
 PER_HOST: Final = ("server.grpc_addr", "server.http_addr", "server.metrics_addr", "store.path")
 """Settings in which replicas differ as a rule."""
 
@@ -35,6 +40,8 @@ class _Report(msgspec.Struct, frozen=True):
     blocker: str = ""
     restart_required: tuple[str, ...] = ()
     settings: dict[str, str] = {}
+    is_leading: bool = False
+    reload_failed: bool = False
 
 
 class Servers:
@@ -48,6 +55,7 @@ class Servers:
         blocker: Callable[[], str | None],
         exchange: Exchange | None,
         store_error: type[Exception],
+        is_leading: Callable[[], bool] = lambda: False,
     ) -> None:
         """Reports nothing before `run`.
 
@@ -58,16 +66,19 @@ class Servers:
             blocker: Why it could not take over now, if so.
             exchange: Stores a report and returns all; None if the store has no such method.
             store_error: What `exchange` raises.
+            is_leading: Whether this server leads now.
         """
         self._name = f"{socket.gethostname()}:{port}"
         self._shard = config.server.shard or ""
         self._own = _Report(version)
         self._blocker = blocker
+        self._is_leading = is_leading
         self._exchange = exchange
         self._store_error = store_error
         self._others: list[tuple[str, float, _Report]] = []  # with the monotonic time of the report
         self._changed = asyncio.Event()
         self._fresh_until = 0.0
+        self._failures = 0
         self.reloaded(config, ())
 
     def reloaded(self, config: Config, restart_required: tuple[str, ...]) -> None:
@@ -75,16 +86,24 @@ class Servers:
         self._own = _Report(self._own.version, "", restart_required, dict(_digests(config, "")))
         self._changed.set()
 
+    def reload_failed(self) -> None:
+        """Notes a refused reload, until one succeeds."""
+        self._own = msgspec.structs.replace(self._own, reload_failed=True)
+        self._changed.set()
+
     async def run(self) -> NoReturn:
         """Reports until it is cancelled, then withdraws the report."""
         try:
             while True:
                 self._changed.clear()
-                is_well = self._blocker() is None
+                is_well, was_leading = self._blocker() is None, self._is_leading()
                 await self._report()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(EVERY_S if is_well else 1.0):
-                        await self._changed.wait()
+                for _ in range(round(EVERY_S) if is_well else 1):
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(1.0):
+                            await self._changed.wait()
+                    if self._changed.is_set() or self._is_leading() != was_leading:
+                        break
         finally:
             await self._send(None)
 
@@ -96,7 +115,9 @@ class Servers:
 
     async def _report(self) -> None:
         """Exchanges reports; if the store fails, the ones read before grow older."""
-        report = msgspec.structs.replace(self._own, blocker=self._blocker() or "")
+        report = msgspec.structs.replace(
+            self._own, blocker=self._blocker() or "", is_leading=self._is_leading()
+        )
         rows = await self._send(msgspec.json.encode(report))
         if rows is not None:
             now = time.monotonic()
@@ -107,11 +128,22 @@ class Servers:
             ]
 
     async def _send(self, report: bytes | None) -> list[Row] | None:
-        if self._exchange is not None:
-            with contextlib.suppress(self._store_error, TimeoutError):
-                async with asyncio.timeout(ANSWER_WITHIN_S):
-                    return await self._exchange(self._name, report)
-        return None
+        if self._exchange is None:
+            return None
+        try:
+            async with asyncio.timeout(ANSWER_WITHIN_S):
+                rows = await self._exchange(self._name, report)
+        except (self._store_error, TimeoutError) as error:
+            self._failures += 1
+            if self._failures == FAILURES_BEFORE_WARNING:
+                log.warning(
+                    "the list of servers is out of date: %s",
+                    str(error) or "the store did not answer in time",
+                    extra={"action": "server_report_failed"},
+                )
+            return None
+        self._failures = 0
+        return rows
 
     def listing(self) -> list[admin_pb2.ServerInfo]:
         """This server, then the others; only a leader is asked."""
@@ -129,14 +161,19 @@ class Servers:
         }
 
     def _info(self, name: str, age_s: float, report: _Report) -> admin_pb2.ServerInfo:
-        silent = "it has stopped reporting: it is down, or cannot reach the store"
+        blocker = report.blocker
+        if age_s > SILENT_AFTER_S:
+            blocker = "it has stopped reporting: it is down, or cannot reach the store"
+        elif report.is_leading and self._is_leading():
+            blocker = "it lost the leadership and has not reported since"
         own = self._own.settings
         return admin_pb2.ServerInfo(
             name=name,
             shard=self._shard,
             version=report.version,
             leader=name == self._name,
-            blocker=silent if age_s > SILENT_AFTER_S else report.blocker,
+            blocker=blocker,
+            reload_failed=report.reload_failed,
             age_s=max(0.0, age_s),
             restart_required=report.restart_required,
             differing=[path for path in own if report.settings.get(path, own[path]) != own[path]],

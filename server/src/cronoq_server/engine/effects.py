@@ -338,12 +338,22 @@ class TenantView(msgspec.Struct, frozen=True, gc=False):
     recent: int
 
 
+class UnservedView(msgspec.Struct, frozen=True, gc=False):
+    """Live tasks of one kind that no connected worker can run."""
+
+    pool: str
+    kind: str
+    waiting_for: tuple[str, ...]
+    count: int
+
+
 class LoadView(msgspec.Struct, frozen=True, gc=False):
     """The busiest tenants, the resources with their busiest values, and the kinds in use."""
 
     tenants: tuple[TenantView, ...]
     resources: tuple[ResourceView, ...]
     kinds: tuple[str, ...]
+    unserved: tuple[UnservedView, ...] = ()
 
 
 Answer: TypeAlias = (

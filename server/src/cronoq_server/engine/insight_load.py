@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from heapq import nlargest
 from itertools import chain, islice
 
 from cronoq_server.engine.capacity import account_view, configured_views
-from cronoq_server.engine.effects import LoadView, ResourceView, TenantView
+from cronoq_server.engine.effects import LoadView, ResourceView, TenantView, UnservedView
 from cronoq_server.engine.events import GetLoad
 from cronoq_server.engine.insight_tenants import TenantUsage
 from cronoq_server.engine.model import Instant, Status
@@ -14,6 +15,7 @@ from cronoq_server.engine.state import State
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 KINDS_MAX = 200
+UNSERVED_MAX = 20
 DEMANDS_MAX = 5000
 
 
@@ -32,7 +34,8 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
     kinds = sorted({kind for pool in pools for kind in _kinds(state, pool)})
     state.resources.advance(mono)
     resources = (*configured_views(state), *_busiest_values(state, text, event.limit))
-    unit.reply(event.call, LoadView(tenants, resources, tuple(kinds)))
+    unserved = tuple(one for pool in pools for one in _unserved(state, pool))
+    unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved))
 
 
 def _tenant_view(tenant: str, pool: str, usage: TenantUsage, mono: Instant) -> TenantView:
@@ -54,6 +57,20 @@ def _kinds(state: State, pool: str) -> list[str]:
     asked = (demand.kind for demand in islice(state.placement.demands(pool), DEMANDS_MAX))
     succeeded = islice(state.pools[pool].means, KINDS_MAX)
     return list(dict.fromkeys(chain(asked, succeeded)))[:KINDS_MAX]
+
+
+def _unserved(state: State, pool: str) -> list[UnservedView]:
+    reasons: dict[object, tuple[str, ...]] = {}
+    counts: Counter[tuple[str, tuple[str, ...]]] = Counter()
+    for demand in islice(state.placement.demands(pool), DEMANDS_MAX):
+        if not demand.refs or demand.excluding:  # such a variant repeats its tasks' own demand
+            continue
+        key = (demand.kind, demand.labels, demand.is_possible)
+        if key not in reasons:
+            reasons[key] = state.placement.unserved(demand)
+        if reasons[key]:
+            counts[demand.kind, reasons[key]] += demand.refs
+    return [UnservedView(pool, *group, count) for group, count in counts.most_common(UNSERVED_MAX)]
 
 
 def _busiest_values(state: State, text: str, limit: int) -> list[ResourceView]:

@@ -590,6 +590,20 @@ export interface GetLoadResponse {
   kinds: string[];
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
+  /** Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers. */
+  unserved: UnservedTasks[];
+}
+
+/** Live tasks of one kind that no connected worker can run. */
+export interface UnservedTasks {
+  /** Their pool. */
+  pool: string;
+  /** Their kind. */
+  kind: string;
+  /** How many there are, ready or not. */
+  count: bigint;
+  /** Human-readable reasons. */
+  waitingFor: string[];
 }
 
 /** How far to look back. */
@@ -651,6 +665,8 @@ export interface ServerInfo {
   restartRequired: string[];
   /** Settings in which it differs from its leader. */
   differing: string[];
+  /** Whether its last reload was refused; a restart may then fail too. Its log has the cause. */
+  reloadFailed: boolean;
 }
 
 /** The servers. */
@@ -4462,7 +4478,7 @@ export const TenantLoad: MessageFns<TenantLoad> = {
 };
 
 function createBaseGetLoadResponse(): GetLoadResponse {
-  return { tenants: [], resources: [], kinds: [], unavailableShards: [] };
+  return { tenants: [], resources: [], kinds: [], unavailableShards: [], unserved: [] };
 }
 
 export const GetLoadResponse: MessageFns<GetLoadResponse> = {
@@ -4478,6 +4494,9 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(34).string(v!);
+    }
+    for (const v of message.unserved) {
+      UnservedTasks.encode(v!, writer.uint32(42).fork()).join();
     }
     return writer;
   },
@@ -4527,6 +4546,14 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.unserved.push(UnservedTasks.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4548,6 +4575,101 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
     message.resources = object.resources?.map((e) => Resource.fromPartial(e)) || [];
     message.kinds = object.kinds?.map((e) => e) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.unserved = object.unserved?.map((e) => UnservedTasks.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseUnservedTasks(): UnservedTasks {
+  return { pool: "", kind: "", count: 0n, waitingFor: [] };
+}
+
+export const UnservedTasks: MessageFns<UnservedTasks> = {
+  encode(message: UnservedTasks, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.pool !== "") {
+      writer.uint32(10).string(message.pool);
+    }
+    if (message.kind !== "") {
+      writer.uint32(18).string(message.kind);
+    }
+    if (message.count !== 0n) {
+      if (BigInt.asUintN(64, message.count) !== message.count) {
+        throw new globalThis.Error("value provided for field message.count of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.count);
+    }
+    for (const v of message.waitingFor) {
+      writer.uint32(34).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): UnservedTasks {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseUnservedTasks();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.kind = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.count = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.waitingFor.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<UnservedTasks>): UnservedTasks {
+    return UnservedTasks.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<UnservedTasks>): UnservedTasks {
+    const message = createBaseUnservedTasks();
+    message.pool = object.pool ?? "";
+    message.kind = object.kind ?? "";
+    message.count = (object.count !== undefined && object.count !== null) ? BigInt(object.count) : 0n;
+    message.waitingFor = object.waitingFor?.map((e) => e) || [];
     return message;
   },
 };
@@ -4929,7 +5051,17 @@ export const GetHistoryResponse: MessageFns<GetHistoryResponse> = {
 };
 
 function createBaseServerInfo(): ServerInfo {
-  return { name: "", shard: "", version: "", leader: false, blocker: "", ageS: 0, restartRequired: [], differing: [] };
+  return {
+    name: "",
+    shard: "",
+    version: "",
+    leader: false,
+    blocker: "",
+    ageS: 0,
+    restartRequired: [],
+    differing: [],
+    reloadFailed: false,
+  };
 }
 
 export const ServerInfo: MessageFns<ServerInfo> = {
@@ -4957,6 +5089,9 @@ export const ServerInfo: MessageFns<ServerInfo> = {
     }
     for (const v of message.differing) {
       writer.uint32(66).string(v!);
+    }
+    if (message.reloadFailed !== false) {
+      writer.uint32(72).bool(message.reloadFailed);
     }
     return writer;
   },
@@ -5038,6 +5173,14 @@ export const ServerInfo: MessageFns<ServerInfo> = {
             message.differing.push(reader.string());
             continue;
           }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.reloadFailed = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5063,6 +5206,7 @@ export const ServerInfo: MessageFns<ServerInfo> = {
     message.ageS = object.ageS ?? 0;
     message.restartRequired = object.restartRequired?.map((e) => e) || [];
     message.differing = object.differing?.map((e) => e) || [];
+    message.reloadFailed = object.reloadFailed ?? false;
     return message;
   },
 };

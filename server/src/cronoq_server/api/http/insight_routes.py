@@ -74,12 +74,22 @@ class TenantLoad(Answer, kw_only=True):
     recent_s: Annotated[float, Meta(description="The same for the last five to ten minutes.")]
 
 
+class UnservedTasks(Answer, kw_only=True):
+    """Live tasks of one kind that no connected worker can run."""
+
+    pool: str
+    kind: str
+    count: Counted
+    waiting_for: list[str]
+
+
 class Load(Answer, kw_only=True):
     """The busiest tenants, the resources with their busiest values, and the kinds in use."""
 
     tenants: list[TenantLoad]
     resources: list[Resource]
     kinds: list[str]
+    unserved: list[UnservedTasks]
     unavailable_shards: Shards
 
 
@@ -118,6 +128,7 @@ class Server(Answer, kw_only=True):
     age_s: Annotated[float, Meta(description="Seconds since its last report.")]
     restart_required: Annotated[list[str], Meta(description="Settings awaiting a restart.")]
     differing: Annotated[list[str], Meta(description="Settings that differ from its leader's.")]
+    reload_failed: Annotated[bool, Meta(description="Its last reload was refused.")]
 
 
 class Servers(Answer, kw_only=True):
@@ -140,6 +151,7 @@ _TO_JSON: Final[dict[type, Callable[[Any], Answer]]] = {
         Load,
         tenants=each(converter(admin_pb2.TenantLoad, TenantLoad)),
         resources=each(serialize.resource),
+        unserved=each(converter(admin_pb2.UnservedTasks, UnservedTasks)),
     ),
     History: converter(
         admin_pb2.GetHistoryResponse,

@@ -140,6 +140,8 @@ class Middleware:
             return
         if not self._role.is_leading and path not in self.is_open:
             refusal = STOPPING if self._role.is_stopping else NOT_LEADER
+            if path == "/":
+                refusal = Refusal(refusal.reason, "only the leader serves the console")
             await answer(closing(answers.refusal(refusal)), scope, send)
             return
         scope[HEADERS] = headers = by_name(scope["headers"])

@@ -355,6 +355,14 @@ class Placement:
         """Returns what the tasks of a pool ask for."""
         return self._by_name[pool_name].gates
 
+    def unserved(self, demand: Demand) -> tuple[str, ...]:
+        """Returns why no connected worker fits a demand; empty if one does, or there are none."""
+        pool = self._pools[demand.pool]
+        workers = pool.workers
+        if not workers.members or not demand.is_possible or demand.fits & workers.connected:
+            return ()
+        return tuple(_lacking_worker(pool, demand))
+
     def newest_of_lowest_class(self, pool_name: str, above: int) -> WaitingTask | None:
         """Returns the newest waiting task of the lowest class below class `above`."""
         queues = self._by_name[pool_name].queues
