@@ -11,7 +11,7 @@ import typer
 from cronoq.cli.filters import moment
 from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal
-from tests.console.incident import CONFIG, incident, until
+from tests.console.incident import CONFIG, incident, retrying, until
 
 
 async def test_an_incident_is_explained_and_cleaned_up(capsys) -> None:
@@ -24,6 +24,12 @@ async def test_an_incident_is_explained_and_cleaned_up(capsys) -> None:
         assert (tax["count"], tax["tenants"]) == (300, {"shop-0": 150, "shop-1": 150})
         assert await me.ask("failures", "--before", "1h") == []
         assert "shop-0 (150)" in await me.type("failures")
+        await me.type("list")
+        assert "stopped at 50" in me.errors
+        await me.type("delete", "--kind", "invoice", "--signature", "", "--yes")
+        assert (me.code, "--signature is empty" in me.errors) == (2, True)
+        await retrying(client)
+        assert "shop-0 (1), no tenant (2)" in await me.type("failures", "--since", "1h")
         deleted = await me.ask("delete", "--signature", address["signature"], "--yes")
         assert deleted == {"matched": 3, "changed": 3}
 

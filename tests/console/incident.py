@@ -33,6 +33,20 @@ async def until(condition) -> None:
             pass
 
 
+async def retrying(client: Client) -> None:
+    """Three invoices, one with a tenant, fail once and wait an hour for their next attempt."""
+    late = RetryPolicy(initial_backoff=3600, max_backoff=3600, jitter=False)
+    await client.submit_batch(
+        [TaskSpec("invoice", 1, tenant=name, retry=late) for name in ("shop-0", "", "")]
+    )
+
+    async def have_failed() -> bool:
+        wanted = cronoq.TaskFilter(statuses=[cronoq.TaskStatus.RETRYING])
+        return len(await client.list(wanted).first()) == 3
+
+    await until(have_failed)
+
+
 def _look_up_tax(number: int) -> None:
     raise ConnectionError(f"tax service answered HTTP 503 for invoice {number}")
 

@@ -44,12 +44,14 @@ def task_filter(
         list[str] | None, typer.Option(metavar="NAME=VALUE", help="All of these.")
     ] = None,
     tenant: Annotated[list[str] | None, typer.Option(help="Any of these tenants.")] = None,
-    schedule: Annotated[str, typer.Option(help="Made by this schedule.")] = "",
-    text: Annotated[str, typer.Option(help="Part of a key, kind, tag or message.")] = "",
+    schedule: Annotated[str | None, typer.Option(help="Made by this schedule.")] = None,
+    text: Annotated[str | None, typer.Option(help="Part of a key, kind, tag or message.")] = None,
     since: Annotated[str | None, typer.Option(help=f"Ended since: {MOMENTS}.")] = None,
     before: Annotated[str | None, typer.Option(help="Ended before; written like --since.")] = None,
-    signature: Annotated[str, typer.Option(help="An error as `failures` shows it.")] = "",
-    resource: Annotated[str, typer.Option(help="Needs this resource, or NAME:VALUE.")] = "",
+    signature: Annotated[str | None, typer.Option(help="An error as `failures` shows it.")] = None,
+    resource: Annotated[
+        str | None, typer.Option(help="Needs this resource, or NAME:VALUE.")
+    ] = None,
 ) -> TaskFilter:
     """The filter that these options describe."""
     return TaskFilter(
@@ -59,12 +61,12 @@ def task_filter(
         keys=key or (),
         tags=pairs(tag, "--tag"),
         tenants=tenant or (),
-        schedule=schedule,
-        text=text,
+        schedule=schedule or "",
+        text=text or "",
         ended_since=None if since is None else moment(since, "--since"),
         ended_before=None if before is None else moment(before, "--before"),
-        signature=signature,
-        resource=resource,
+        signature=signature or "",
+        resource=resource or "",
     )
 
 
@@ -75,6 +77,9 @@ def with_filter(command: Callable[..., None]) -> Callable[..., None]:
     parameters = [*(one for one in own.values() if one.name != "chosen"), *options.values()]
 
     def run(**given: Any) -> None:
+        # An unset shell variable must not widen a change; those are the commands with --yes.
+        if "yes" in own and (empty := [name for name in options if given[name] == ""]):
+            raise typer.BadParameter(f"--{empty[0]} is empty")
         chosen = task_filter(**{name: given.pop(name) for name in options})
         command(chosen=chosen, **given)
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Annotated, Any, TypeVar
 
 import typer
+from msgspec.structs import replace
 
 from cronoq.client import Client
 from cronoq.insight import FailureGroup, ServerInfo, TenantLoad
 from cronoq.operations import Gathered
-from cronoq.spec import TaskFilter
+from cronoq.spec import TaskFilter, TaskStatus
 
 from .app import FAILED, app, session
 from .filters import with_filter
@@ -40,15 +42,21 @@ def failures(context: typer.Context, chosen: TaskFilter) -> None:
         named = [f"{name} ({n})" for name, n in Counter(group.tenants).most_common(TENANTS_NAMED)]
         if len(group.tenants) > TENANTS_NAMED:
             named.append(f"{len(group.tenants) - TENANTS_NAMED} more")
+        if named and (without := group.count - sum(group.tenants.values())):
+            named.append(f"no tenant ({without})")
         return group.count, group.kind, group.first_at, group.last_at, named, group.signature
 
-    async def work(client: Client) -> Gathered[FailureGroup]:
+    async def count(wanted: TaskFilter, client: Client) -> Gathered[FailureGroup]:
         with here.output.working(lambda: "counting failures"):
-            return await client.failures(chosen)
+            return await client.failures(wanted)
 
-    here = session(context)
-    found = here.run(work)
-    _show(here.output, found, ("tasks", "kind", "first", "last", "tenants", "signature"), row)
+    here, head = session(context), ("kind", "first", "last", "tenants", "signature")
+    _show(here.output, here.run(partial(count, chosen)), ("tasks", *head), row)
+    if not (here.output.as_json or chosen.statuses or chosen.ended_before):
+        ongoing = replace(chosen, statuses=[TaskStatus.RETRYING], ended_since=None)
+        if retrying := here.run(partial(count, ongoing)):
+            here.output.say("")
+            here.output.table(("retrying", *head), map(row, retrying))
 
 
 @app.command()
@@ -67,6 +75,8 @@ def tenants(
     counts = ("pending", "running", "succeeded", "failed")
     found = here.run(lambda client: client.tenants(text, limit=limit))
     _show(here.output, found, ("tenant", "pool", *counts, "recent slot time", "total"), row)
+    if found and not here.output.as_json:
+        here.output.error("totals count since the leader took over; a redrive does not lower them")
 
 
 @app.command()
@@ -86,14 +96,18 @@ def servers(
             one.shard or None,
             one.version,
             *settings,
+            None if one.leader else f"{duration(one.age_s)} ago",
             "leader" if one.leader else standby,
         )
 
     here = session(context)
     found = here.run(lambda client: client.servers())
-    _show(
-        here.output, found, ("name", "shard", "version", "differs in", "restart for", "role"), row
-    )
+    head = ("name", "shard", "version", "differs in", "restart for", "last report", "role")
+    _show(here.output, found, head, row)
+    if refused := [one.name for one in found if one.reload_failed]:
+        here.output.warn(f"the last reload failed on {', '.join(refused)}: see reload_refused logs")
+        if check:
+            raise typer.Exit(FAILED)
     covered = {one.shard for one in found if not (one.leader or one.blocker or one.differing)}
     if check and (found.unavailable_shards or any(one.shard not in covered for one in found)):
         here.output.warn("a leader has no ready standby with the same settings")

@@ -57,7 +57,8 @@ def show_schedule(context: typer.Context, name: Name, pool: InPool = None) -> No
         (
             ("name", info.name), ("cron", info.cron), ("zone", info.tz), ("pool", info.pool),
             ("kind", info.kind), ("overlap", info.overlap), ("gap", info.gap), ("fold", info.fold),
-            ("catch up", info.catch_up), ("paused", info.paused), ("next", info.next_at),
+            ("catch up", info.catch_up), ("paused", info.paused),
+            ("due" if info.paused else "next", info.next_at),
             ("last task", info.last_task_id), ("passed over", found.skipped),
             ("last skipped", info.skipped_at), ("because", info.skip_reason),
             ("chain broken", found.chain_broken),
@@ -250,6 +251,8 @@ def resource_row(one: ResourceInfo) -> tuple[Any, ...]:
         use, size = f"{one.tokens:.1f} tokens left", f"{one.rate:g}/s, burst {one.burst}"
         if one.per_value and ":" not in one.name:
             use = "per value"
+    if one.per_value and ":" not in one.name:
+        size += " each"
     return one.name, one.kind, use, size, one.waiting, one.overridden
 
 

@@ -85,6 +85,7 @@ class Output:
         """Keeps the progress line current while a block awaits the server."""
         loop = asyncio.get_running_loop()
         began = loop.time()
+        timer: asyncio.TimerHandle
 
         def show() -> None:
             nonlocal timer

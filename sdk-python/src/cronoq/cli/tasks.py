@@ -300,6 +300,8 @@ def list_tasks(
                     break
         if not here.output.as_json:
             here.output.table(TASK_HEAD, task_rows(found))
+            if limit and count == limit:
+                here.output.warn(f"stopped at {limit} tasks; --limit 0 lists all")
         here.output.missing(pages.unavailable_shards)
 
     here.run(work)
