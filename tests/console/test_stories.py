@@ -15,7 +15,7 @@ from cronoq import RetryPolicy, TaskFilter, TaskSpec, TaskStatus
 from cronoq_server.api import tasks
 from cronoq_server.engine import views
 from tests.console.conftest import Visit
-from tests.console.incident import CONFIG, incident, working
+from tests.console.incident import CONFIG, incident, retrying, working
 
 DEVICES = {
     "desktop": {"viewport": {"width": 1280, "height": 800}, "color_scheme": "light"},
@@ -190,6 +190,7 @@ async def test_search_and_delete_below_a_prefix_in_the_readers_zone(visit) -> No
         await page.get_by_label("missed").check()
         await page.get_by_label("Ended since").fill("2020-01-01T12:00")
         await Operator(tab, "phone").sees("filters")
+        await expect(page.get_by_role("button", name="Delete all")).to_be_disabled()
         await page.get_by_role("button", name="Apply").click()
         await expect(page).to_have_url(re.compile("failed&status=missed&since=2020-01-01T03"))
 
@@ -197,6 +198,7 @@ async def test_search_and_delete_below_a_prefix_in_the_readers_zone(visit) -> No
         await expect(page.locator("tbody tr")).to_have_count(1)
         await expect(page.locator("time").first).to_have_attribute("title", re.compile(r"GMT\+9"))
         await page.get_by_role("button", name="Delete all").click()
+        await expect(page.get_by_role("dialog")).to_contain_text("status: failed, missed")
         await page.get_by_role("button", name="Delete 1 task").click()
         await expect(page.get_by_role("status")).to_have_text("1 of 1 task deleted.")
         assert [task.key async for task in client.list()] == ["other"]
@@ -222,3 +224,22 @@ async def test_a_rare_search_goes_on_by_itself_and_shows_progress(visit, monkeyp
         await me.open_first_task()
         await me.sees("options", "7 attempts", "longest backoff 9 s", "Not before", "run time4 s")
     assert not tab.complaints
+
+
+async def test_the_overview_admits_a_hung_server_and_then_shows_ongoing_trouble(visit) -> None:
+    """Retries by cause, and tasks without a worker that are not the oldest."""
+    tab, held = await visit(), asyncio.Queue()
+    me = Operator(tab, "desktop")
+    async with working(tab.edge, asyncio.Event()) as client:
+        await retrying(client)
+        await client.submit_batch([TaskSpec("oldest"), TaskSpec("typo")])
+        await tab.page.clock.install()
+        await tab.page.route("**/v1/pools", lambda route: held.put_nowait(route))
+        await me.begin()
+        await held.get()
+        await tab.page.clock.fast_forward(13_000)
+        await me.sees("hung", "The server does not answer")
+        await tab.page.unroute("**/v1/pools")
+        await tab.page.clock.fast_forward(13_000)
+        await me.sees("ongoing", "3 retrying", "HTTP 503", "2 without a tenant", "typo cannot run")
+        await expect(me.main.get_by_role("alert")).to_have_count(0)

@@ -76,6 +76,7 @@ class History:
         self._samples: deque[Sample] = deque(maxlen=KEPT)
         self._minutes: deque[Sample] = deque(maxlen=MINUTES_KEPT)
         self._commits = Spread()
+        self.leading_since: Instant = 0
 
     def since(self, after: Instant) -> list[Sample]:
         """Samples later than an instant, oldest first."""
@@ -101,6 +102,7 @@ class History:
     async def run(self, driver: Driver) -> NoReturn:
         """Samples a leadership until it is cancelled; a leader that ends is asked in vain."""
         self._commits = driver.meters.commit_time.spread()
+        self.leading_since = driver.clock.now().wall
         while True:
             try:
                 view = await driver.inbox.ask(SnapshotQuery)

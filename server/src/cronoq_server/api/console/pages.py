@@ -94,6 +94,7 @@ class _Server(msgspec.Struct, frozen=True):
     commit_p99_s: float
     who: _Who
     shards: list[Shown]
+    leading_since_unix_ns: str
 
 
 class _Series(msgspec.Struct, frozen=True):
@@ -179,6 +180,7 @@ def routes(history: History, about: About, authenticator: Authenticator) -> Sequ
                     who.tenant,
                 ),
                 about.shards(who.pools),
+                str(history.leading_since),
             ),
         )
 

@@ -17,20 +17,39 @@ export class Refused extends Error {
     super(message);
     this.status = status;
     this.reason = reason;
+    this.isTransient = [0, 429, 502, 503, 504].includes(status);
   }
 }
 
-export async function call(path, { method = "GET", body, json = JSON.stringify(body), signal, raw = false } = {}) {
+const READ_TIMEOUT_MS = 12_000;
+const CHANGE_TIMEOUT_MS = 60_000;
+
+// A hung server keeps its connections open. Giving up closes this one, so that a load balancer
+// can send the next call to the new leader.
+export async function call(path, options = {}) {
+  const isRead = (options.method ?? "GET") === "GET";
+  const control = new AbortController();
+  const abort = () => control.abort();
+  options.signal?.throwIfAborted();
+  options.signal?.addEventListener("abort", abort);
+  const timer = setTimeout(abort, isRead ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS);
+  try {
+    return await send(path, { ...options, signal: control.signal });
+  } catch (error) {
+    if (error instanceof Refused || options.signal?.aborted) throw error;
+    const cause = control.signal.aborted ? "does not answer" : "can't be reached";
+    throw new Refused(0, "unreachable", `The server ${cause}. ${isRead ? "This page may be out of date." : "The change may have been made."}`);
+  } finally {
+    clearTimeout(timer);
+    options.signal?.removeEventListener("abort", abort);
+  }
+}
+
+async function send(path, { method = "GET", body, json = JSON.stringify(body), signal, raw = false }) {
   const headers = {};
   if (session.token) headers.authorization = `Bearer ${session.token}`;
   if (json !== undefined) headers["content-type"] = "application/json";
-  let answer;
-  try {
-    answer = await fetch(new URL(`.${path}`, ROOT), { method, headers, signal, body: json });
-  } catch (error) {
-    if (error.name === "AbortError") throw error;
-    throw new Refused(0, "unreachable", "The server can't be reached.");
-  }
+  const answer = await fetch(new URL(`.${path}`, ROOT), { method, headers, signal, body: json });
   if (!answer.ok) {
     const told = await answer.json().catch(() => null);
     const why = told?.error ?? { reason: "unknown", message: `The server answered ${answer.status}.` };

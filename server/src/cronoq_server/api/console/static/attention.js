@@ -3,7 +3,7 @@ import { html } from "./lib/preact.js";
 import { call, query } from "./api.js";
 import { count, counted, lacks, millis, nanos, seconds } from "./format.js";
 import { useLoad, usePoll } from "./hooks.js";
-import { FAILURES, Link, to } from "./links.js";
+import { FAILURES, Link, PENDING, to } from "./links.js";
 import { Choice, Time, Trouble } from "./parts.js";
 import { isUnserved } from "./tables.js";
 
@@ -11,6 +11,7 @@ const PERIODS = [[1, "1 hour"], [6, "6 hours"], [24, "24 hours"], [168, "7 days"
 const LONG_WAIT_S = 60;
 const FAILURES_MAX = 50_000;
 const SHOWN = 6;
+const TAKEOVER_SHOWN_MS = 3_600_000;
 
 function merge(groups, one) {
   const key = JSON.stringify([one.kind, one.signature]);
@@ -43,24 +44,51 @@ function Item({ level = "warn", label, href, title, children }) {
     ${href ? html`<${Link} href=${href}>${title}<//>` : title}<div class="dim">${children}</div></div></li>`;
 }
 
-function Failure({ group, since, pool }) {
-  const filter = { kind: group.kind, signature: group.signature, status: FAILURES, since, pool };
+function Failure({ group, since, pool, isRetrying }) {
+  const filter = { kind: group.kind, signature: group.signature, status: isRetrying ? "retrying" : FAILURES, since, pool };
   const tenants = [...group.tenants].sort((a, b) => b[1] - a[1]);
-  return html`<${Item} level="bad" label=${`${count(group.count)} failed`} href=${to.tasks(filter)} title=${html`<b>${group.kind}</b>: ${group.example}`}>
+  const without = tenants.reduce((left, [, tasks]) => left - tasks, group.count);
+  const title = html`<b>${group.kind}</b>: ${group.example}${group.count > 1 && group.example !== group.signature && html` <i>and similar</i>`}`;
+  return html`<${Item} level=${isRetrying ? "warn" : "bad"} label=${`${count(group.count)} ${isRetrying ? "retrying" : "failed"}`} href=${to.tasks(filter)} title=${title}>
     since <${Time} ns=${group.first_unix_ns}/>, last <${Time} ns=${group.last_unix_ns} relative/>
     ${tenants.length > 0 && (tenants[0][1] === group.count ? " · only tenant" : ` · ${counted(tenants.length, "tenant")}:`)}
     ${tenants.slice(0, 3).map(([tenant, tasks]) => html` <${Link} href=${to.tasks({ ...filter, tenant })}>${tenant}<//> (${count(tasks)})`)}
+    ${tenants.length > 0 && without > 0 && ` · ${count(without)} without a tenant`}
   <//>`;
 }
 
-function poolItems({ name, ready, retrying, paused, capacity, oldest_ready_s: oldest, waiting_for: reasons = [] }) {
+function poolItem({ name, ready, paused, capacity, oldest_ready_s: oldest, waiting_for: reasons = [] }) {
   const unserved = isUnserved(reasons);
   const problem = paused ? "is paused" : !capacity ? "has no workers" : unserved ? "has no suitable worker" : oldest >= LONG_WAIT_S && "is behind";
+  return ready > 0 && problem && html`<${Item} level=${!capacity || unserved ? "bad" : "warn"} label=${`${count(ready)} waiting`} href=${to.tasks({ pool: name, status: "ready" })} title=${`Pool ${name} ${problem}`}>
+      The oldest has waited ${seconds(Math.ceil(oldest))}${reasons.length > 0 && ` (${lacks(reasons)})`}. <${Link} href=${to.pool(name)}>Show the pool<//><//>`;
+}
+
+// One page is grouped, since finding all would scan the backlog; the pools' counts cover the rest.
+function useRetryItems(pools = [], pool, mayList) {
+  const affected = pools.filter((one) => one.retrying > 0);
+  const [page] = usePoll(mayList && affected.length > 0 && `/v1/failures${query({ pool, status: "retrying", limit: 500 })}`, 5000);
+  const groups = new Map();
+  for (const one of page?.groups ?? []) merge(groups, one);
+  const totals = groups.size && !page.next_after ? [] : affected;
   return [
-    ready > 0 && problem && html`<${Item} level=${!capacity || unserved ? "bad" : "warn"} label=${`${count(ready)} waiting`} href=${to.tasks({ pool: name, status: "ready" })} title=${`Pool ${name} ${problem}`}>
-      The oldest has waited ${seconds(Math.ceil(oldest))}${reasons.length > 0 && ` (${lacks(reasons)})`}. <${Link} href=${to.pool(name)}>Show the pool<//><//>`,
-    retrying > 0 && html`<${Item} label=${`${count(retrying)} retrying`} href=${to.tasks({ pool: name, status: "retrying" })} title=${`Attempts failed in pool ${name}`}/>`,
+    ...totals.map(({ name, retrying }) => html`<${Item} label=${`${count(retrying)} retrying`} href=${to.tasks({ pool: name, status: "retrying" })} title=${`Attempts failed in pool ${name}`}>
+      ${groups.size > 0 && "The oldest are grouped below."}<//>`),
+    ...[...groups.values()].map((group) => html`<${Failure} key=${group.key} group=${group} pool=${pool} isRetrying/>`),
   ];
+}
+
+// The pool's own entry explains only its oldest task.
+function unservedItem(one, pools) {
+  const pool = pools?.find(({ name }) => name === one.pool);
+  if (!pool || one.waiting_for.every((reason) => pool.waiting_for.includes(reason))) return null;
+  return html`<${Item} level="bad" label=${`${count(one.count)} waiting`} href=${to.tasks({ pool: one.pool, kind: one.kind, status: PENDING })}
+    title=${html`<b>${one.kind}</b> cannot run in pool ${one.pool}`}>${lacks(one.waiting_for)}<//>`;
+}
+
+function takeoverItem(server) {
+  const isRecent = server?.epoch > 1 && server.store !== "memory" && Date.now() - millis(server.leading_since_unix_ns) < TAKEOVER_SHOWN_MS;
+  return isRecent && html`<${Item} label="server" href="#/servers" title="The leader changed or restarted">at <${Time} ns=${server.leading_since_unix_ns}/><//>`;
 }
 
 function workerItem(one) {
@@ -90,6 +118,7 @@ function serverItems(one, _, all) {
   const hasStandby = all.some((other) => other.shard === one.shard && !other.leader && !other.blocker);
   return [
     one.blocker && !hasStandby && item("cannot take over", one.blocker),
+    one.reload_failed && item("refused its changed configuration", "A restart may fail too. See reload_refused in its log."),
     !one.blocker && one.differing.length > 0 && item("has other settings than its leader", one.differing.join(", ")),
     !one.blocker && one.restart_required.length > 0 && item("needs a restart", one.restart_required.join(", ")),
   ];
@@ -108,7 +137,7 @@ function Items({ items, noun }) {
 }
 
 // For all pools, or for the one named `pool`.
-export function Attention({ who, values, pools, resources = [], pool }) {
+export function Attention({ who, values, pools, resources = [], unserved = [], server, pool }) {
   const hours = PERIODS.find(([one]) => String(one) === values.get("hours"))?.[0] ?? 24;
   const isAdmin = who.role === "admin";
   const [failures, failuresError] = useFailures(isAdmin && hours, pool);
@@ -116,17 +145,19 @@ export function Attention({ who, values, pools, resources = [], pool }) {
   const [servers, serversError] = usePoll(!pool && "/v1/servers", 15_000);
   const [workers] = usePoll("/v1/workers", 5000);
   const [outboxes] = usePoll(!pool && isAdmin && !who.pools && "/v1/outboxes", 15_000);
+  const retryItems = useRetryItems(pools, pool, isAdmin);
   const scheduleItem = (one) => {
     const why = (!pool || one.pool === pool) && missed(one, Date.now() - hours * 3_600_000);
     return why && html`<${Item} label="missed" href=${to.schedule(one.name, one.pool)} title=${`Schedule ${one.name} did not run`}>${why}<//>`;
   };
   const sections = Object.entries({
     "failure group": failures?.groups.map((group) => html`<${Failure} key=${group.key} group=${group} since=${failures.since} pool=${pool}/>`),
-    "pool problem": pools?.flatMap(poolItems),
+    "retry group": retryItems,
+    "pool problem": [...(pools ?? []).map(poolItem), ...unserved.map((one) => unservedItem(one, pools))],
     worker: workers?.workers.filter((one) => one.unresponsive && (!pool || one.pool === pool)).map(workerItem),
     limit: resources.map(limitItem),
     schedule: schedules?.schedules.map(scheduleItem),
-    "server problem": servers?.servers.flatMap(serverItems),
+    "server problem": [takeoverItem(server), ...(servers?.servers ?? []).flatMap(serverItems)],
     "outbox problem": outboxes?.outboxes.map(outboxItem),
   }).map(([noun, items = []]) => ({ noun, items: items.filter(Boolean) }));
   const error = failuresError ?? schedulesError ?? serversError;

@@ -11,7 +11,7 @@ const ACTIONS = {
 const PAGE = 1000;
 
 // Give it the filter as its key: what was counted for one filter must not be done to another.
-export function Bulk({ filter, done }) {
+export function Bulk({ filter, description, disabled, done }) {
   const [job, setJob] = useState(null);
   const current = useRef({});
   const box = useRef(null);
@@ -46,9 +46,10 @@ export function Bulk({ filter, done }) {
   const { verb, past, effect, left } = ACTIONS[job?.action ?? "retry"];
   const changing = job?.busy && !job.counting;
   return html`<div class="row" role="group" aria-label="All matching tasks">
-    ${Object.entries(ACTIONS).map(([action, one]) => html`<button class=${action === "retry" ? "" : "danger"} onClick=${() => { run(action); box.current.showModal(); }}>${one.verb} all…</button>`)}
+    ${Object.entries(ACTIONS).map(([action, one]) => html`<button class=${action === "retry" ? "" : "danger"} disabled=${disabled} onClick=${() => { run(action); box.current.showModal(); }}>${one.verb} all…</button>`)}
     <dialog ref=${box} aria-labelledby="bulk-title" onClose=${stop}>
       <h2 id="bulk-title">${verb} all matching tasks</h2>
+      ${job && (description ? html`<p class="note">${description}</p>` : html`<p class="note warn">No filter is set: this covers every task.</p>`)}
       <p>${effect}</p>
       <p role="status"><b>${job && (job.counting
         ? `${counted(job.matched, "task")} ${job.busy || job.error ? "counted so far" : "found"}.`

@@ -55,7 +55,9 @@ export function Copy({ text, label }) {
   return html`<button aria-live="polite" onClick=${click}>${said ?? label}</button>`;
 }
 
-const Frame = ({ place, code }) => html`<div class="frame"><span class="dim">${place}</span>${code.map((line) => `\n${line}`)}</div>`;
+// Python marks columns with carets, which point nowhere once a line wraps.
+const CARETS = /^[\s~^]+$/;
+const Frame = ({ place, code }) => html`<div class="frame"><span class="dim">${place}</span>${code.map((line) => html`<div class=${CARETS.test(line) ? "hide-small" : ""}>${line}</div>`)}</div>`;
 
 export function Traceback({ text }) {
   const found = useMemo(() => exceptions(text), [text]);

@@ -5,10 +5,12 @@ import { call, query } from "./api.js";
 // A slow load is repeated less often, so that no tab keeps the server busy.
 const REST_FACTOR = 10;
 const REST_MAX_MS = 120_000;
+const POLL_REST_MAX_MS = 5000;
+export const RETRY_MS = 2000;
 
 // Runs `load(signal, showPartial)` again and again, never two at a time and not while the tab is
 // hidden. Returns [value, error, reload]. A new key drops the old value; a false one loads nothing.
-export function useLoad(key, load, everyMs) {
+export function useLoad(key, load, everyMs, restMaxMs = REST_MAX_MS) {
   const [state, setState] = useState({});
   const again = useRef(() => {});
   useEffect(() => {
@@ -28,11 +30,12 @@ export function useLoad(key, load, everyMs) {
       try {
         show(await load(signal, loaded ? () => {} : show));
         loaded = true;
-        rest = Math.max(everyMs, Math.min(REST_MAX_MS, REST_FACTOR * (performance.now() - began)));
+        rest &&= Math.max(everyMs, Math.min(restMaxMs, REST_FACTOR * (performance.now() - began)));
       } catch (error) {
+        if (error.isTransient) rest = RETRY_MS;
         if (!signal.aborted) setState((old) => ({ key, value: old.key === key ? old.value : null, error }));
       }
-      if (!signal.aborted && everyMs) timer = setTimeout(run, rest);
+      if (!signal.aborted && rest) timer = setTimeout(run, rest);
     }
     again.current = run;
     run();
@@ -45,7 +48,7 @@ export function useLoad(key, load, everyMs) {
 }
 
 export function usePoll(path, everyMs) {
-  return useLoad(path, (signal) => call(path, { signal }), everyMs);
+  return useLoad(path, (signal) => call(path, { signal }), everyMs, POLL_REST_MAX_MS);
 }
 
 // Ids are consecutive, except for large jumps between leaders and between shards.

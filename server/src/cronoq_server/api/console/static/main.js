@@ -2,6 +2,7 @@
 
 import { html, render, useEffect, useState } from "./lib/preact.js";
 import { call, session } from "./api.js";
+import { RETRY_MS } from "./hooks.js";
 import { Allowed } from "./links.js";
 import { Pool } from "./pages/pool.js";
 import { Tenants } from "./pages/tenants.js";
@@ -137,6 +138,7 @@ function App() {
     } catch (error) {
       if (error.status === 401) setAsked(true);
       else setProblem(error);
+      if (error.isTransient) setTimeout(look, RETRY_MS);
     }
   }
   useEffect(() => {

@@ -41,7 +41,7 @@ export function TaskTable({ page, label = "Tasks" }) {
     ${page.scanned > 0 && ` ${count(page.tasks.length)} found in about ${count(Number(page.scanned.toPrecision(2)))} tasks so far.`}</p>`;
   if (progress && !page.tasks.length) return progress;
   return html`${progress}<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty="No tasks." columns=${[
-    ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id}>${task.id.length > 8 ? `…${task.id.slice(-7)}` : task.id}</a>`, "mono short bare"],
+    ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id}>${task.id}</a>`, "mono short bare"],
     ["Status", (task) => html`<${Status} of=${task.status}/>`, "bare"],
     ["Kind", (task) => html`<${Named} of="kind" name=${task.kind}/>`, "text bare"],
     ["Pool", (task) => html`<${Named} of="pool" name=${task.pool}/>`],

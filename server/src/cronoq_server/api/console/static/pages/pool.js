@@ -11,6 +11,7 @@ export function Pool({ who, values }) {
   const name = values.get("name") ?? "";
   const [view, error, again] = usePoll("/v1/pools", 2000);
   const [workers] = usePoll("/v1/workers", 3000);
+  const [load] = usePoll("/v1/load?limit=1", 5000);
   const pools = view?.pools.filter((one) => one.name === name);
   useTitle(`Pool ${name}`);
   return html`
@@ -19,7 +20,7 @@ export function Pool({ who, values }) {
     <${Missing} shards=${view?.unavailable_shards}/>
     <section class="card"><${PoolTable} pools=${pools} who=${who} changed=${again}/></section>
     ${pools?.length > 0 && html`
-      <${Attention} who=${who} values=${values} pools=${pools} pool=${name}/>
+      <${Attention} who=${who} values=${values} pools=${pools} unserved=${load?.unserved} pool=${name}/>
       <section class="card"><h2>Workers</h2><${WorkerTable} workers=${workers?.workers.filter((one) => one.pool === name)}/></section>
       ${who.role === "admin" && ["running", "ready"].map((status) => html`<${Oldest} filter=${{ pool: name, status }}/>`)}
       <${Charts} pool=${name}/>`}`;

@@ -30,7 +30,7 @@ export function Resources({ who, values }) {
     <section class="card">
       <${Table} label="Resources" rows=${rows} id=${(one) => one.name} empty=${text ? "No resource matches." : "No resources are configured."} columns=${[
         ["Name", (one) => html`${one.name} ${one.overridden && html`<span class="badge warn">resized</span>`} ${one.isSum && html`<span class="badge">per value</span>`}`, "text bare whole"],
-        ["In use", use],
+        ["Now", use],
         ["Size", (one) => `${one.kind === "semaphore" ? count(one.permits) : `${one.rate}/s, burst ${one.burst}`}${one.isSum ? " each" : ""}`, "number"],
         ["Waiting", (one) => html`<${Counted} value=${one.waiting} what=${`waiting for ${one.name}`} filter=${{ resource: one.name, status: "ready" }}/>`, "number"],
         who.role === "admin" && !who.pools && ["Actions", (one) => html`<${Resize} of=${one} done=${again}/>`, "bare actions"],

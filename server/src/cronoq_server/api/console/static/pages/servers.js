@@ -3,7 +3,7 @@ import { html } from "../lib/preact.js";
 import { seconds } from "../format.js";
 import { usePoll, useTitle } from "../hooks.js";
 import { Named } from "../links.js";
-import { Missing, Trouble } from "../parts.js";
+import { Missing, Time, Trouble } from "../parts.js";
 import { Table } from "../tables.js";
 
 const badge = (level, text) => html`<span class=${`badge ${level}`}>${text}</span>`;
@@ -29,7 +29,8 @@ export function Servers({ who }) {
         ["Role", role, "text bare"],
         ["Version", (one) => one.version],
         ["Settings", (one) => (one.differing.length ? html`${badge("warn", "differ")} ${one.differing.join(", ")}` : one.leader ? null : "same as the leader's"), "text"],
-        ["Restart", (one) => (one.restart_required.length ? html`${badge("warn", "needed")} ${one.restart_required.join(", ")}` : "not needed"), "text"],
+        ["Restart", (one) => (one.reload_failed ? html`${badge("bad", "may fail")} the last reload was refused`
+          : one.restart_required.length ? html`${badge("warn", "needed")} ${one.restart_required.join(", ")}` : "not needed"), "text"],
         ["Last report", (one) => (one.leader ? null : `${seconds(Math.ceil(one.age_s))} ago`), "short"],
       ]}/>
       ${alone.length > 0 && html`<p class="dim">No standby has reported for ${alone.map((one) => one.name).join(", ")}.</p>`}</section>`}
@@ -38,6 +39,7 @@ export function Servers({ who }) {
       <dt>Store</dt><dd>${view.store}</dd>
       <dt>gRPC</dt><dd class="mono">${view.grpc_addr}</dd>
       <dt>Epoch</dt><dd>${view.epoch}</dd>
+      <dt>Leads since</dt><dd><${Time} ns=${view.leading_since_unix_ns}/></dd>
       <dt>Commits</dt><dd>${view.commit_p50_s ? `p50 ${seconds(view.commit_p50_s)}, p99 ${seconds(view.commit_p99_s)}` : "none lately"}</dd>
     </dl></section>`}
     ${view?.shards.length > 0 && html`<section class="card"><h2>Shards</h2><${Table} label="Shards" rows=${view.shards} id=${(one) => one.name} columns=${[

@@ -1,5 +1,5 @@
 // Searching for tasks. The filter lives in the address, so that it can be sent to somebody else.
-import { html, useState } from "../lib/preact.js";
+import { html, useLayoutEffect, useState } from "../lib/preact.js";
 import { call } from "../api.js";
 import { Bulk } from "../bulk.js";
 import { instant, nanos, words } from "../format.js";
@@ -39,10 +39,17 @@ export function Tasks({ who, values }) {
   const [listing, filter] = requests(given);
   const [page, error, again] = useTasks({ ...listing, after, newest_first: true }, LIMIT, after ? 0 : 3000);
   const active = FIELDS.filter((field) => given[field].length).map((field) => [field, described(field, given[field])]);
+  // Bulk changes wait until the filter in effect is the one on the screen.
+  const unknown = [...values.keys()].filter((name) => name !== "after" && !FIELDS.includes(name));
+  const [isEdited, setEdited] = useState(false);
+  useLayoutEffect(() => setEdited(false), [to.tasks(given)]);
   useTitle(...active.map(([, text]) => text), "Tasks");
   return html`
-    <div class="head"><h1>Tasks</h1><${Bulk} key=${to.tasks(given)} filter=${filter} done=${again}/></div>
-    <${Search} key=${to.tasks(given)} given=${given} who=${who} tasks=${page?.tasks ?? []}/>
+    <div class="head"><h1>Tasks</h1><${Bulk} key=${to.tasks(given)} filter=${filter} done=${again}
+      description=${active.map(([, text]) => text).join("; ")} disabled=${isEdited || unknown.length > 0}/></div>
+    <${Search} key=${to.tasks(given)} given=${given} who=${who} tasks=${page?.tasks ?? []} setEdited=${setEdited}/>
+    ${isEdited && html`<p class="dim">The changed filter is not applied yet.</p>`}
+    ${unknown.length > 0 && html`<p class="note warn">Unknown in the address, and ignored: ${unknown.join(", ")}. Filters are ${FIELDS.join(", ")}.</p>`}
     ${active.length > 0 && html`<p class="chips">${active.map(([field, text]) => html`
       <a class="badge tag" href=${to.tasks({ ...given, [field]: [] })} aria-label=${`Remove filter ${text}`}>${text} ×</a>`)}<a href="#/tasks">Clear</a></p>`}
     <${Trouble} error=${error}/>
@@ -66,7 +73,7 @@ function useKnown(mayAsk, tasks) {
   return (field) => [...new Set([...(known[field] ?? []), ...tasks.map((task) => task[field])])].filter(Boolean).sort();
 }
 
-function Search({ given, who, tasks }) {
+function Search({ given, who, tasks, setEdited }) {
   const [open, setOpen] = useState(false);
   const known = useKnown(open && who.role === "admin", tasks);
   async function search(event) {
@@ -78,8 +85,9 @@ function Search({ given, who, tasks }) {
     const [, sign, digits] = /^(#?)(\d{1,20})$/.exec(next.text[0] ?? "") ?? [];
     const isId = sign || (digits?.length > 9 && await call(`/v1/tasks/${digits}`).catch(() => null));
     location.hash = isId ? to.task(digits) : to.tasks({ ...next, signature: given.signature });
+    setEdited(false);
   }
-  return html`<form role="search" onSubmit=${search}>
+  return html`<form role="search" onSubmit=${search} onInput=${() => setEdited(true)}>
     <div class="row tight">
       <input class="grow" type="search" name="text" aria-label="Search" placeholder="Part of a key, kind, tag or message, or #id" defaultValue=${given.text[0] ?? ""}/>
       <button type="button" aria-expanded=${String(open)} aria-controls="filters" onClick=${() => setOpen(!open)}>Filters</button>

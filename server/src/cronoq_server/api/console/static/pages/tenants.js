@@ -18,5 +18,5 @@ export function Tenants({ values }) {
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
     <section class="card"><${TenantTable} tenants=${view?.tenants} most=${SHOWN}/>
-      <p class="dim">Up to ${SHOWN}, the busiest first. Totals count since the leader took over; recent means the last five to ten minutes.</p></section>`;
+      <p class="dim">Up to ${SHOWN}, the busiest first. Tasks without a tenant are left out. Totals count since the leader took over, and a redrive does not lower them; recent means the last five to ten minutes.</p></section>`;
 }
