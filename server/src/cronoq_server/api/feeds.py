@@ -33,7 +33,7 @@ END_WAIT: Final = 30 * SECOND
 """How long the wait for a task's end stands before readers have to renew it."""
 
 POLL_POSITIONS_MAX: Final = 1000
-POLL_COST_S: Final = 1e-6
+POLL_COST_S: Final = 1.5e-6
 POLL_IDLE_S = 5.0
 """A feed that has been silent for this long is cheaper to wait for than to poll."""
 

@@ -13,7 +13,7 @@ from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block
 from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
 
-BLOCK_COST_S: Final = 4e-6
+BLOCK_COST_S: Final = 5e-6
 
 BLOCK_BYTES_MAX: Final = 512 * 1024
 ENTRY_BYTES_MAX: Final = 128 * 1024

@@ -13,7 +13,7 @@ from typing import Final
 
 PAUSE_S: Final = 0.001
 SLICE_S: Final = 0.0004
-SLICE_MAX_S: Final = 0.004
+SLICE_MAX_S: Final = 0.002
 SHARE: Final = 0.3
 """On a busy loop a pause takes longer, and slices grow to keep this share of the time."""
 

@@ -47,6 +47,8 @@ class Readers:
 
     def wake(self, feed: int, key: Key) -> None:
         """Makes the readers of a feed due."""
+        if not self._waiting:
+            return
         for event in self._waiting.get((feed, key), ()):
             self._due[event] = None
         if self._due and not self._is_waking:

@@ -20,7 +20,7 @@ POLL_EVERY_S: Final = 0.05
 POSITIONS_PER_CALL: Final = 200
 """Few enough that an answer is still fresh when its last stream is written."""
 
-WRITE_COST_S: Final = 25e-6
+WRITE_COST_S: Final = 35e-6
 
 Polled: TypeAlias = asyncio.Future[tuple[int, bytes] | None]
 _Waiting: TypeAlias = tuple[int, int, int, Polled]
