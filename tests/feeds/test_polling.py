@@ -9,8 +9,9 @@ import pytest
 import cronoq
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api import feeds as feed_calls
-from cronoq_server.api.http import feed_shapes
-from cronoq_server.feeds.pacing import slices
+from cronoq_server.api.http import feed_poller, feed_shapes
+from cronoq_server.api.http.connection import Connection
+from cronoq_server.feeds import pacing
 from tests.api.conftest import serving
 from tests.api.web import browsing
 from tests.feeds.test_reading import refusal
@@ -126,6 +127,32 @@ async def test_many_readers_share_polls_through_a_gap_a_retry_and_the_end(reads,
         assert await each_gets() is None
 
 
+async def test_a_polled_stream_survives_an_empty_chunk_and_a_full_socket(edge, web, monkeypatch):
+    """The first must not end the body; with the second, the stream's own task waits and writes."""
+    writes, try_write = asyncio.Queue(), Connection.try_write
+
+    def observed(connection, content):
+        written = try_write(connection, content)
+        writes.put_nowait((connection, written))
+        return written
+
+    monkeypatch.setattr(Connection, "try_write", observed)
+    monkeypatch.setattr(feed_poller, "STREAMS_MIN", 1)
+    task, writer = await running(edge)
+    async with web.stream("GET", f"/v1/tasks/{task}/live?format=text&follow=true") as answer:
+        pieces = answer.aiter_text()
+        await writer.send(block(task, LIVE, 1, "a"))
+        assert await anext(pieces) == "a"
+        await writer.send(block(task, LIVE, 2, [""]))
+        connection, _ = await writes.get()
+        connection.pause_writing()
+        await writer.send(block(task, LIVE, 3, "b"))
+        assert await writes.get() == (connection, False)
+        connection.resume_writing()
+        await writer.complete()
+        assert [piece async for piece in pieces] == ["b"]
+
+
 @pytest.mark.parametrize(
     "fields",
     [
@@ -142,10 +169,12 @@ def test_polled_chunks_make_the_same_events(fields):
     assert feed_shapes.chunk_events(*chunks) == feed_shapes.events(feed_shapes.entries_of(*chunks))
 
 
-async def test_slices_cover_everything_and_let_others_run():
+async def test_slices_cover_everything_and_let_others_run(monkeypatch):
     """The loop has a turn after each."""
+    monkeypatch.setattr(pacing, "SLICE_S", 0)
+    monkeypatch.setattr(pacing, "SLICE_MAX_S", 0)
     seen = []
-    async for some in slices(3, item_cost_s=1.0):
-        seen += "abc"[some]
+    async for some in pacing.slices(5, 2, lambda: False):
+        seen += "abcde"[some]
         asyncio.get_running_loop().call_soon(seen.append, "-")
-    assert "".join(seen) == "a-b-c"
+    assert "".join(seen) == "ab-cd-e"

@@ -35,12 +35,13 @@ class Poller:
         self.followers = 0
         self._caller = caller
         self._loop = asyncio.get_running_loop()
+        self._polled_at = self._loop.time()
         self._waiting: list[_Waiting] = []
         self._task: asyncio.Task[None] | None = None
 
     async def next(self, last: tasks_pb2.FeedPart) -> tasks_pb2.FeedPart | None:
         """The part that directly follows another; None = use `ReadFeed`."""
-        if self.followers < FOLLOWERS_MIN or not 0 < len(last.entries) <= PART_BYTES_MAX:
+        if self.followers < FOLLOWERS_MIN or len(last.entries) > PART_BYTES_MAX:
             return None
         polled: _Polled = self._loop.create_future()
         self._waiting.append((last.task_id, last.attempt, last.first + last.count - 1, polled))
@@ -55,7 +56,8 @@ class Poller:
 
     async def _run(self) -> None:
         while self._waiting:
-            await asyncio.sleep(POLL_EVERY_S)
+            await asyncio.sleep(self._polled_at + POLL_EVERY_S - self._loop.time())
+            self._polled_at = self._loop.time()
             waiting, self._waiting = self._waiting, []
             for start in range(0, len(waiting), POSITIONS_MAX):
                 await self._poll(waiting[start : start + POSITIONS_MAX])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from datetime import datetime
 from typing import Any
 
@@ -73,10 +73,10 @@ async def read_logs(
 ) -> AsyncIterator[LogLine]:
     """See `Client.logs`."""
     request = _request(target, task_pb2.FEED_LOG, after, attempt, last)
-    async for head, entry, _ in _entries(caller, request, attempt, follow=follow):
-        yield LogLine(
-            *head, LEVELS.get(entry.level, "info"), entry.content.decode(errors="replace")
-        )
+    async for part, _ in _parts(caller, request, attempt, follow=follow):
+        for head, entry in _entries(part):
+            text = entry.content.decode(errors="replace")
+            yield LogLine(*head, LEVELS.get(entry.level, "info"), text)
 
 
 async def read_chunks(
@@ -93,9 +93,12 @@ async def read_chunks(
     request = _request(target, task_pb2.FEED_LIVE, after, attempt, last)
     decode = caller.options.codec.decode
     with following(caller) as poller:
-        entries = _entries(caller, request, attempt, poller if follow else None, follow=follow)
-        async for head, entry, first in entries:
-            yield Chunk(*head, first, decode(entry.content, entry.content_type, as_type))
+        parts = _parts(caller, request, attempt, poller if follow else None, follow=follow)
+        async for part, restarts in parts:
+            first = restarts
+            for head, entry in _entries(part):
+                yield Chunk(*head, first, decode(entry.content, entry.content_type, as_type))
+                first = False
 
 
 def _request(
@@ -115,30 +118,37 @@ def _request(
     return request
 
 
-async def _entries(
+def _entries(
+    part: tasks_pb2.FeedPart,
+) -> Iterator[tuple[tuple[str, int, int, datetime, int], task_pb2.FeedEntry]]:
+    """Each entry with the fields of `_Entry`."""
+    attempt, missed = part.attempt, part.missed
+    entries = task_pb2.FeedEntries.FromString(part.entries).entries[:]  # a list iterates faster
+    for number, entry in enumerate(entries, part.first):
+        yield (f"{attempt}-{number}", attempt, number, instant_of(entry.at_unix_ns), missed), entry
+        missed = 0
+
+
+async def _parts(
     caller: Caller,
     request: tasks_pb2.ReadFeedRequest,
     only_attempt: int,
     poller: Poller | None = None,
     *,
     follow: bool,
-) -> AsyncIterator[tuple[tuple[str, int, int, datetime, int], task_pb2.FeedEntry, bool]]:
-    """Each entry with the fields of `_Entry`, and whether the output starts again with it."""
-    part = tasks_pb2.FeedPart()
+) -> AsyncIterator[tuple[tasks_pb2.FeedPart, bool]]:
+    """Each part that has entries, and whether the output starts again with it."""
     while True:
-        polled = await poller.next(part) if poller else None
-        part = polled or await (_wait_for_part if follow else _read_part)(caller, request)
+        part = await (_wait_for_part if follow else _read_part)(caller, request)
         request.task.id, request.last = part.task_id, 0
-        attempt, missed = part.attempt, part.missed
+        attempt = part.attempt
         if part.count:
             if 0 < only_attempt < attempt:
                 return
-            first = not part.continues and (attempt != request.attempt or not request.after)
-            entries = task_pb2.FeedEntries.FromString(part.entries).entries
-            for number, entry in enumerate(entries, part.first):
-                at = instant_of(entry.at_unix_ns)
-                yield (f"{attempt}-{number}", attempt, number, at, missed), entry, first
-                missed, first = 0, False
+            yield part, not part.continues and (attempt != request.attempt or not request.after)
+            while poller and not part.ended and (polled := await poller.next(part)):
+                part = polled
+                yield part, False
             request.attempt, request.after = attempt, part.first + part.count - 1
         if part.ended or not (follow or part.count):
             return

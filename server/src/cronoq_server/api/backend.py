@@ -25,8 +25,10 @@ class Backend(NamedTuple):
         calls: Methods with one response.
         streams: Methods with a stream of responses.
         check_worker: Refuses the calling worker if it may not serve this pool at this server.
+        is_busy: Whether this server is answering a request, which bulk work should yield to.
     """
 
     calls: Mapping[str, Call]
     streams: Mapping[str, Stream]
     check_worker: Callable[[str], None]
+    is_busy: Callable[[], bool] = lambda: False

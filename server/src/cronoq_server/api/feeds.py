@@ -33,7 +33,7 @@ END_WAIT: Final = 30 * SECOND
 """How long the wait for a task's end stands before readers have to renew it."""
 
 POLL_POSITIONS_MAX: Final = 1000
-POLL_COST_S: Final = 1.5e-6
+POSITIONS_PER_STEP: Final = 64
 POLL_IDLE_S = 5.0
 """A feed that has been silent for this long is cheaper to wait for than to poll."""
 
@@ -101,7 +101,7 @@ class FeedCalls:
         sees_all = who.pools is None and who.tenant is None
         active_since, room = time.monotonic() - POLL_IDLE_S, poll_bytes_max(self._engine.limits)
         indexes, counts, entries, declined = [], [], [], []
-        async for some in slices(len(positions), POLL_COST_S):
+        async for some in slices(len(positions), POSITIONS_PER_STEP, self._feeds.is_busy):
             for index, (task_id, attempt, after) in enumerate(positions[some], some.start):
                 task = self._awaited.get(task_id)
                 if task is None or not (sees_all or task.is_visible_to(who)):

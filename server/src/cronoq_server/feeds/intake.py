@@ -13,7 +13,7 @@ from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block
 from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
 
-BLOCK_COST_S: Final = 5e-6
+BLOCKS_PER_STEP: Final = 16
 
 BLOCK_BYTES_MAX: Final = 512 * 1024
 ENTRY_BYTES_MAX: Final = 128 * 1024
@@ -48,7 +48,7 @@ class Intake:
         A malformed block is dropped: ending the stream would only make the worker send it again.
         """
         feeds, blocks, has_lines = self._feeds, message.blocks, False
-        async for some in slices(len(blocks), BLOCK_COST_S):
+        async for some in slices(len(blocks), BLOCKS_PER_STEP, feeds.is_busy):
             if feeds.enabled:
                 has_lines |= self._add(blocks[some])
         if not feeds.enabled:

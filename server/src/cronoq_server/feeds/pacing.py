@@ -1,31 +1,32 @@
-"""Spreads a burst of feed work over time, so that other calls run in between.
+"""Cuts a burst of feed work into slices, so that other calls run in between.
 
-A submit needs several turns of the event loop and two other threads. Yielding alone would put a
-slice before each of those turns and keep the GIL from the threads, so the pauses are real sleeps.
+A submit needs several turns of the event loop and the store's thread. Yielding alone would put a
+slice before each of those turns and keep the GIL from the thread, so while a request is in progress
+the pause is a real sleep.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from time import perf_counter
 from typing import Final
 
 PAUSE_S: Final = 0.001
-SLICE_S: Final = 0.0004
-SLICE_MAX_S: Final = 0.002
+SLICE_S = 0.00015
+SLICE_MAX_S = 0.004
 SHARE: Final = 0.3
-"""On a busy loop a pause takes longer, and slices grow to keep this share of the time."""
+"""A slice may take this fraction of the pause before it, so a busy loop does not starve feeds."""
 
 
-async def slices(count: int, item_cost_s: float) -> AsyncIterator[slice]:
-    """Slices that cover `count` items of an estimated cost, with a pause between two."""
-    start, work_s = 0, SLICE_S
-    while start < count:
-        if start:
-            paused_at = time.perf_counter()
-            await asyncio.sleep(PAUSE_S)
-            work_s = min(max(SLICE_S, (time.perf_counter() - paused_at) * SHARE), SLICE_MAX_S)
-        stop = start + max(1, int(work_s / item_cost_s))
-        yield slice(start, stop)
-        start = stop
+async def slices(count: int, step: int, is_busy: Callable[[], bool]) -> AsyncIterator[slice]:
+    """Covers `count` items, `step` at a time, and pauses whenever a slice's time is used up."""
+    until = perf_counter() + SLICE_S
+    for start in range(0, count, step):
+        if start and (paused_at := perf_counter()) >= until:
+            await asyncio.sleep(0)
+            if is_busy():
+                await asyncio.sleep(PAUSE_S)
+            now = perf_counter()
+            until = now + min(max(SLICE_S, (now - paused_at) * SHARE), SLICE_MAX_S)
+        yield slice(start, start + step)

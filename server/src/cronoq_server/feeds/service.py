@@ -37,11 +37,13 @@ class Feeds:
     """Disabled and empty outside of `serving`.
 
     Attributes:
+        is_busy: Whether the server is answering a request; see `pacing`.
         readers: Those who wait for entries.
         unconfirmed: What to call, and with which number, once all lines so far are stored.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
+        self.is_busy = is_busy
         self.readers = Readers()
         self._reset(FeedsConfig(enabled=False), None)
 

@@ -43,6 +43,9 @@ CHUNK_COST_MAX: Final = 16
 CERTIFICATE_NAMES: Final = "cronoq.certificate_names"
 """Where a request's scope has the DNS names of the client's certificate."""
 
+TRY_WRITE: Final = "cronoq.try_write"
+"""Scope key of `Connection.try_write`."""
+
 _MALFORMED: Final = (400, "invalid_field", "this is not a request of HTTP/1.1")
 _HEAD_TOO_LARGE: Final = (
     431,
@@ -249,6 +252,7 @@ class Connection(HttpToolsProtocol):
         if self._is_last:
             cycle.keep_alive = False
         scope[CERTIFICATE_NAMES] = self._certificate_names
+        scope[TRY_WRITE] = self.try_write
         joined = Joined(self.transport)
 
         async def send_joined(message: Any) -> None:
@@ -268,6 +272,20 @@ class Connection(HttpToolsProtocol):
         finally:
             if self._answering is cycle:
                 self._task = self._answering = None
+
+    def try_write(self, content: bytes) -> bool:
+        """Appends to a streamed body that has begun, without waking the task that serves it.
+
+        Returns False if nothing was written and the content has to go through `send`.
+        """
+        cycle, transport = self._answering, self.transport
+        if cycle is None or not cycle.chunked_encoding:
+            return False
+        if self.flow.write_paused or transport.is_closing():
+            return False
+        if content:  # an empty chunk would end the body
+            transport.write(b"%x\r\n%s\r\n" % (len(content), content))
+        return True
 
     def on_response_complete(self) -> None:
         """An answer is written: the next request may come, or the end."""

@@ -1,14 +1,20 @@
-"""Lets the live streams of one credential share `PollLive` calls, as the SDKs' followers do."""
+"""Lets the live streams of one credential share `PollLive` calls, as the SDKs' followers do.
+
+The poller writes to the sockets itself: waking each stream's task would cost more than the write.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable, Iterator
+import time
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final, TypeAlias
 
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.api.backend import Call
+from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import CallContext, call_context, current
 from cronoq_server.feeds.pacing import slices
 from cronoq_server.runtime.refusals import Refused
@@ -20,33 +26,63 @@ POLL_EVERY_S: Final = 0.05
 POSITIONS_PER_CALL: Final = 200
 """Few enough that an answer is still fresh when its last stream is written."""
 
-WRITE_COST_S: Final = 35e-6
+WRITES_PER_STEP: Final = 3
 
-Polled: TypeAlias = asyncio.Future[tuple[int, bytes] | None]
-_Waiting: TypeAlias = tuple[int, int, int, Polled]
+Render: TypeAlias = Callable[[int, int, bytes], bytes]
+"""Formats serialized chunks, given their attempt and their first number."""
+
+
+@dataclass(slots=True, eq=False)
+class _Stream:
+    task_id: int
+    attempt: int
+    after: int
+    render: Render
+    try_write: Callable[[bytes], bool]
+    released: asyncio.Future[None]
+    written_at: float = 0.0
+
+    def write(self, count: int, entries: bytes) -> None:
+        if self.released.done():
+            return
+        if self.try_write(self.render(self.attempt, self.after + 1, entries)):
+            self.after += count
+            self.written_at = time.monotonic()
+        else:
+            self.release()
+
+    def release(self) -> None:
+        if not self.released.done():
+            self.released.set_result(None)
 
 
 class Poller:
     """Polls for the streams of one credential while any of them waits."""
 
-    def __init__(self, poll_live: Call, context: CallContext) -> None:
+    def __init__(self, backend: Backend, context: CallContext) -> None:
         self.streams = 0
-        self._poll_live = poll_live
+        self._backend = backend
         self._context = context
         self._loop = asyncio.get_running_loop()
-        self._waiting: list[_Waiting] = []
+        self._waiting: dict[_Stream, None] = {}
         self._task: asyncio.Task[None] | None = None
 
-    def next(self, task_id: int, attempt: int, after: int) -> Polled:
-        """The count and the entries that directly follow a position; None = use `ReadFeed`."""
-        polled: Polled = self._loop.create_future()
+    async def forward(
+        self, request: tasks_pb2.ReadFeedRequest, render: Render, try_write: Callable[[bytes], bool]
+    ) -> None:
+        """Writes chunks until a poll or a write is declined, and moves the request past them."""
         if self.streams < STREAMS_MIN:
-            polled.set_result(None)
-        else:
-            self._waiting.append((task_id, attempt, after, polled))
-            if self._task is None or self._task.done():
-                self._task = asyncio.create_task(self._run(), name="feed poller")
-        return polled
+            return
+        position = (request.task.id, request.attempt, request.after)
+        stream = _Stream(*position, render, try_write, self._loop.create_future())
+        self._waiting[stream] = None
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run(), name="feed poller")
+        try:
+            await stream.released
+        finally:
+            del self._waiting[stream]
+        request.after = stream.after
 
     def close(self) -> None:
         """Stops polling; no stream is left."""
@@ -56,35 +92,40 @@ class Poller:
     async def _run(self) -> None:
         current.set(self._context)
         due = self._loop.time() + POLL_EVERY_S
-        while self._waiting:
-            await asyncio.sleep(due - self._loop.time())
-            due = self._loop.time() + POLL_EVERY_S
-            waiting, self._waiting = self._waiting, []
-            for start in range(0, len(waiting), POSITIONS_PER_CALL):
-                await self._poll(waiting[start : start + POSITIONS_PER_CALL])
-            self._waiting[:0] = [one for one in waiting if not one[3].done()]
-
-    async def _poll(self, waiting: list[_Waiting]) -> None:
-        ids, attempts, afters, futures = zip(*waiting, strict=True)
-        request = tasks_pb2.PollLiveRequest(task_ids=ids, attempts=attempts, afters=afters)
         try:
-            answer = await self._poll_live(request)
+            while self._waiting:
+                await asyncio.sleep(due - self._loop.time())
+                due = self._loop.time() + POLL_EVERY_S
+                streams = list(self._waiting)
+                async for some in slices(len(streams), POSITIONS_PER_CALL, self._backend.is_busy):
+                    await self._poll(streams[some])
         except Refused:
-            answer = tasks_pb2.PollLiveResponse(declined=range(len(waiting)))
-        results: list[tuple[int, object]] = [(index, None) for index in answer.declined]
-        results += zip(answer.indexes, zip(answer.counts, answer.entries, strict=True), strict=True)
-        async for some in slices(len(results), WRITE_COST_S):
-            for index, result in results[some]:
-                if not futures[index].done():
-                    futures[index].set_result(result)
-        await asyncio.sleep(0)  # the last slice is written before the next call
+            pass  # `ReadFeed` tells each stream why
+        finally:
+            for stream in self._waiting:
+                stream.release()
+
+    async def _poll(self, streams: list[_Stream]) -> None:
+        streams.sort(key=attrgetter("written_at"))  # a full answer leaves out the last positions
+        request = tasks_pb2.PollLiveRequest(
+            task_ids=[one.task_id for one in streams],
+            attempts=[one.attempt for one in streams],
+            afters=[one.after for one in streams],
+        )
+        answer = await self._backend.calls["PollLive"](request)
+        for index in answer.declined:
+            streams[index].release()
+        rows = list(zip(answer.indexes[:], answer.counts[:], answer.entries[:], strict=True))
+        async for some in slices(len(rows), WRITES_PER_STEP, self._backend.is_busy):
+            for index, count, entries in rows[some]:
+                streams[index].write(count, entries)
 
 
 class Pollers:
     """One poller for each credential that has streams."""
 
-    def __init__(self, poll_live: Call) -> None:
-        self._poll_live = poll_live
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
         self._pollers: dict[Hashable, Poller] = {}
 
     @contextmanager
@@ -93,7 +134,7 @@ class Pollers:
         who, authorization = call_context().who, call_context().authorization
         key = (who.name, who.pools, who.tenant, authorization)
         if key not in self._pollers:
-            self._pollers[key] = Poller(self._poll_live, CallContext(who, authorization))
+            self._pollers[key] = Poller(self._backend, CallContext(who, authorization))
         poller = self._pollers[key]
         poller.streams += 1
         try:

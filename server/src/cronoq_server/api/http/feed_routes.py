@@ -15,7 +15,7 @@ from cronoq_server.api.access.auth import UNAUTHENTICATED
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers, names
 from cronoq_server.api.http import feed_shapes as shapes
-from cronoq_server.api.http.feed_poller import Poller, Pollers
+from cronoq_server.api.http.feed_poller import Pollers, Render
 from cronoq_server.api.http.feed_shapes import FeedEntry, LiveQuery, LogQuery
 from cronoq_server.api.http.payload import TEXT_TYPE
 from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Route
@@ -111,7 +111,7 @@ class _Format(NamedTuple):
 
     media: str
     entries: Callable[[list[FeedEntry]], bytes]
-    chunks: Callable[[int, int, bytes], bytes]
+    chunks: Render
     end: Callable[[str | None], bytes]
     error: Callable[[Refusal], bytes]
 
@@ -217,7 +217,7 @@ async def _stream(
                 await asyncio.sleep(0)  # neither a read from memory nor a write has to yield
                 await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
                 if follow and cursor.may_poll:
-                    await _write_polled(poller, cursor.request, form, write)
+                    await poller.forward(cursor.request, form.chunks, call.try_write)
             last = form.end(cursor.ended)
         except Refused as refused:
             last = form.error(refused.refusal)
@@ -227,18 +227,6 @@ async def _stream(
             task.uncancel()
             last = form.error(UNAUTHENTICATED)
     await write(last)
-
-
-async def _write_polled(
-    poller: Poller, request: tasks_pb2.ReadFeedRequest, form: _Format, write: Write
-) -> None:
-    """Writes chunks for as long as polling delivers them, and moves the request past them."""
-    task_id, attempt, after = request.task.id, request.attempt, request.after
-    while polled := await poller.next(task_id, attempt, after):
-        count, entries = polled
-        await write(form.chunks(attempt, after + 1, entries))
-        after += count
-    request.after = after
 
 
 def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
@@ -253,7 +241,7 @@ def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
         ("tasks/{id}/live", LiveQuery, "live output of a task", chunk),
         ("task-by-key/live", shapes.KeyLiveQuery, "live output of a task by its key", chunk),
     ]
-    pollers = Pollers(lambda request: backend.calls["PollLive"](request))
+    pollers = Pollers(backend)
     return [
         Route(
             method="GET",

@@ -18,6 +18,7 @@ from starlette.responses import Response
 from cronoq_server.api.access.auth import Principal, require
 from cronoq_server.api.call_context import missing_metadata
 from cronoq_server.api.http import answers, parse
+from cronoq_server.api.http.connection import TRY_WRITE
 from cronoq_server.api.http.middleware import BODY, HEADERS, HOLDING, WHO, Holding, Unreadable
 from cronoq_server.api.http.requests import NoQuery
 from cronoq_server.api.messages import validators
@@ -60,6 +61,12 @@ class Call:
         """The path as it was asked for."""
         path: str = self._scope["path"]
         return path
+
+    @property
+    def try_write(self) -> Callable[[bytes], bool]:
+        """See `Connection.try_write`."""
+        write: Callable[[bytes], bool] = self._scope[TRY_WRITE]
+        return write
 
     def pairs(self) -> list[tuple[str, str]]:
         """The query, in order.
