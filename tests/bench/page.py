@@ -360,12 +360,22 @@ def _console() -> str:
         ("tasks on the screen", f"{result['list_shown_s']:.2f} s", ""),
     ]
     text = f"{_table(rows)}\n\n{_origin(result)}"
-    if not (RESULTS / "console-calls.json").exists():
-        return text
-    timed = _load("console-calls")
-    pages = [(f"page, with {timed['backlog']} tasks (`--rounds 0`)", "slowest call")]
-    pages += [(f"`{page}`", f"{max(ms.values()):.0f} ms") for page, ms in timed["call_ms"].items()]
-    return f"{text}\n\n{_table(pages)}\n\n{_origin(timed)}"
+    for name, what in (
+        ("console-calls", "10 % ended (`--rounds 0`)"),
+        ("console-calls-ended", "90 % ended, with keys (`--rounds 0 --mostly-ended`)"),
+    ):
+        if (RESULTS / f"{name}.json").exists():
+            text += f"\n\n{_console_calls(_load(name), what)}"
+    return text
+
+
+def _console_calls(timed: dict[str, Any], what: str) -> str:
+    rows = [(f"page, with {timed['backlog']} tasks, {what}", "slowest call")]
+    for page, ms in timed["call_ms"].items():
+        seconds = timed.get("complete_s", {}).get(page, 0)
+        whole = f"; complete after {seconds:.0f} s" if seconds >= 2 else ""
+        rows.append((f"`{page}`", f"{max(ms.values()):.0f} ms{whole}"))
+    return f"{_table(rows)}\n\n{_origin(timed)}"
 
 
 def _faults() -> str:

@@ -44,13 +44,13 @@ function Item({ level = "warn", label, href, title, children }) {
     ${href ? html`<${Link} href=${href}>${title}<//>` : title}<div class="dim">${children}</div></div></li>`;
 }
 
-function Failure({ group, since, pool, isRetrying }) {
+function Failure({ group, since, pool, isRetrying, isPartial }) {
   const filter = { kind: group.kind, signature: group.signature, status: isRetrying ? "retrying" : FAILURES, since, pool };
   const tenants = [...group.tenants].sort((a, b) => b[1] - a[1]);
   const without = tenants.reduce((left, [, tasks]) => left - tasks, group.count);
   const title = html`<b>${group.kind}</b>: ${group.example}${group.count > 1 && group.example !== group.signature && html` <i>and similar</i>`}`;
-  return html`<${Item} level=${isRetrying ? "warn" : "bad"} label=${`${count(group.count)} ${isRetrying ? "retrying" : "failed"}`} href=${to.tasks(filter)} title=${title}>
-    since <${Time} ns=${group.first_unix_ns}/>, last <${Time} ns=${group.last_unix_ns} relative/>
+  return html`<${Item} level=${isRetrying ? "warn" : "bad"} label=${`${count(group.count)}${isPartial ? "+" : ""} ${isRetrying ? "retrying" : "failed"}`} href=${to.tasks(filter)} title=${title}>
+    since <${Time} ns=${group.first_unix_ns}/>${isPartial && " or earlier"}, last <${Time} ns=${group.last_unix_ns} relative/>
     ${tenants.length > 0 && (tenants[0][1] === group.count ? " · only tenant" : ` · ${counted(tenants.length, "tenant")}:`)}
     ${tenants.slice(0, 3).map(([tenant, tasks]) => html` <${Link} href=${to.tasks({ ...filter, tenant })}>${tenant}<//> (${count(tasks)})`)}
     ${tenants.length > 0 && without > 0 && ` · ${count(without)} without a tenant`}
@@ -74,7 +74,7 @@ function useRetryItems(pools = [], pool, mayList) {
   return [
     ...totals.map(({ name, retrying }) => html`<${Item} label=${`${count(retrying)} retrying`} href=${to.tasks({ pool: name, status: "retrying" })} title=${`Attempts failed in pool ${name}`}>
       ${groups.size > 0 && "The oldest are grouped below."}<//>`),
-    ...[...groups.values()].map((group) => html`<${Failure} key=${group.key} group=${group} pool=${pool} isRetrying/>`),
+    ...[...groups.values()].map((group) => html`<${Failure} key=${group.key} group=${group} pool=${pool} isRetrying isPartial=${Boolean(page.next_after)}/>`),
   ];
 }
 
@@ -151,7 +151,7 @@ export function Attention({ who, values, pools, resources = [], unserved = [], s
     return why && html`<${Item} label="missed" href=${to.schedule(one.name, one.pool)} title=${`Schedule ${one.name} did not run`}>${why}<//>`;
   };
   const sections = Object.entries({
-    "failure group": failures?.groups.map((group) => html`<${Failure} key=${group.key} group=${group} since=${failures.since} pool=${pool}/>`),
+    "failure group": failures?.groups.map((group) => html`<${Failure} key=${group.key} group=${group} since=${failures.since} pool=${pool} isPartial=${failures.more}/>`),
     "retry group": retryItems,
     "pool problem": [...(pools ?? []).map(poolItem), ...unserved.map((one) => unservedItem(one, pools))],
     worker: workers?.workers.filter((one) => one.unresponsive && (!pool || one.pool === pool)).map(workerItem),
