@@ -34,4 +34,6 @@ def headline(message: str) -> str:
 
 def signature(message: str) -> str:
     """The headline with numbers, ids and mail addresses replaced by `#`."""
+    if not message:  # nearly every live task that a search passes
+        return NO_MESSAGE
     return _VARIABLE.sub(lambda found: found["kept"] or "#", headline(message))
