@@ -86,7 +86,8 @@ def found(folder: str, with_: str = "", without: str | None = None) -> list[str]
 # This part reinstalls node_modules, which others build with.
 TYPESCRIPT = "sdk-typescript"
 
-# In the order in which they start.
+# In starting order. Parts that mostly wait alternate with parts that compute, and those that take
+# cargo's lock are kept apart.
 PARTS = (
     check("fmt", "just", "fmt", "--check"),
     check("lint", "just", "lint"),
@@ -97,33 +98,33 @@ PARTS = (
     check("proto breaking", "just", "proto-breaking"),
     check(TYPESCRIPT, "just", "sdk-typescript"),
     check("sdk-rust", "just", "sdk-rust"),
-    check("sdk-go", "just", "sdk-go"),
     suite("e2e", "tests/e2e"),
-    Part("conformance", ("just", "conformance", "--quiet"), counts_tests=True, after=TYPESCRIPT),
-    suite("deploy", "tests/deploy", after=TYPESCRIPT),
-    suite("campaigns", "tests/campaigns"),
-    check("install", "just", "install-check"),
-    suite("released", "tests/released", after=TYPESCRIPT),
-    suite("integrations", "tests/integrations", after=TYPESCRIPT),
-    suite("docs", "tests/docs"),
-    suite("sdk-python", "sdk-python/tests", "tests/cli"),
-    suite("api", "tests/api"),
-    suite("outbox", "tests/outbox"),
-    suite("feeds", "tests/feeds"),
+    check("sdk-go", "just", "sdk-go"),
     suite("sim", "tests/sim"),
+    Part("conformance", ("just", "conformance", "--quiet"), counts_tests=True, after=TYPESCRIPT),
+    check("install", "just", "install-check"),
     suite("stores postgres", *found("tests/stores", with_="postgres")),
+    suite("api", "tests/api"),
+    suite("integrations", "tests/integrations", after=TYPESCRIPT),
+    suite("sdk-python", "sdk-python/tests", "tests/cli"),
     suite("console", "tests/console"),
-    suite("bench", "tests/bench"),
+    suite("deploy", "tests/deploy", after=TYPESCRIPT),
     suite("engine", "tests/engine"),
+    suite("campaigns", "tests/campaigns"),
     suite("sharding", "tests/sharding"),
-    suite("stores", *found("tests/stores", without="postgres")),
+    suite("docs", "tests/docs"),
+    suite("released", "tests/released", after=TYPESCRIPT),
+    suite("bench", "tests/bench"),
+    suite("feeds", "tests/feeds"),
     suite("tidy", "tests/tidy"),
-    suite("new language", "tests/conformance"),
-    suite("parsers", "tests/parsers"),
-    check("history", "just", "history"),
+    suite("stores", *found("tests/stores", without="postgres")),
+    suite("outbox", "tests/outbox"),
     suite("server", *found("tests")),
     suite("runtime", "tests/runtime"),
+    suite("new language", "tests/conformance"),
+    suite("parsers", "tests/parsers"),
     suite("ha", "tests/ha"),
+    check("history", "just", "history"),
 )
 
 
