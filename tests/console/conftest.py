@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import pytest_asyncio
 from playwright.async_api import Browser, Page, async_playwright, expect
 
 from tests.api.conftest import Edge, serving
@@ -68,9 +69,15 @@ def axe() -> str:
     return find_axe()
 
 
-@pytest.fixture
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Runs this directory's tests in the event loop of the shared browser."""
+    if pytest_asyncio.is_async_test(item):
+        item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
+
+
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def browser(browser_path: str) -> AsyncIterator[Browser]:
-    """A browser without a window."""
+    """One headless browser; each page has its own context, with its own cookies and storage."""
     async with async_playwright() as player:
         browser = await player.chromium.launch(executable_path=browser_path, args=SWITCHES)
         yield browser
@@ -114,7 +121,7 @@ class Visit:
         await self.page.get_by_role("heading", name=heading, level=1).first.wait_for()
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def visit(browser: Browser) -> AsyncIterator[Callable[..., Any]]:
     """Opens a tab on a server with this configuration."""
     async with AsyncExitStack() as stack:
