@@ -13,7 +13,7 @@ def test_top_once_names_missing_shards(monkeypatch, capsys):
     """A partial table must not pass for the whole."""
     view = SimpleNamespace(pools=(), unavailable_shards=("gpu",))
     monkeypatch.setattr(Session, "run", Mock(return_value=view))
-    assert run(["top", "--once"]) == 5
+    assert run(["top", "--once"]) == 0
     assert "gpu" in capsys.readouterr().err
 
 

@@ -236,15 +236,15 @@ async def test_changes_that_need_a_missing_shard_are_refused(cluster: Cluster) -
     assert (await edge.tasks.Cancel(by_number)).cancelled
 
 
-async def test_the_command_fails_when_a_shard_is_left_out(cluster: Cluster, capsys) -> None:
-    """It still does its work in the others; a filter that avoids the shard succeeds."""
+async def test_a_bulk_command_fails_when_a_shard_is_left_out(cluster: Cluster, capsys) -> None:
+    """It still does its work in the others; a listing only warns."""
     edge = cluster.edges["cpu"]
     await edge.submit(pool="site")
     await cluster.stop("gpu")
     await cluster.agree("gpu")
-    for line, code in (("list", 5), ("list --pool site", 0), ("cancel --status ready -y", 5)):
+    for line, code in (("list", 0), ("list --pool site", 0), ("cancel --status ready -y", 5)):
         words = ["--endpoint", str(edge.server.address), *line.split()]
         assert await asyncio.to_thread(run, words) == code
         out, errors = capsys.readouterr()
-        assert ("answer: gpu" in errors) == bool(code)
+        assert ("answer: gpu" in errors) == ("--pool" not in line)
     assert "1 of 1 cancelled" in out

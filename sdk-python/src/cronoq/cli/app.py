@@ -164,7 +164,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return _told(error)
     if isinstance(code, int) and code:
         return code
-    return UNAVAILABLE if output.missing_shards else 0
+    return UNAVAILABLE if output.is_incomplete else 0
 
 
 def _told(error: Exception) -> int:

@@ -78,7 +78,9 @@ def with_filter(command: Callable[..., None]) -> Callable[..., None]:
 
     def run(**given: Any) -> None:
         # An unset shell variable must not widen a change; those are the commands with --yes.
-        if "yes" in own and (empty := [name for name in options if given[name] == ""]):
+        # Scripts for the first release may pass --schedule '', which was its default.
+        empty = [name for name in options if given[name] == "" and name != "schedule"]
+        if empty and "yes" in own:
             raise typer.BadParameter(f"--{empty[0]} is empty")
         chosen = task_filter(**{name: given.pop(name) for name in options})
         command(chosen=chosen, **given)

@@ -50,12 +50,12 @@ class Output:
         as_json: Whether they are for programs.
         console: Standard output.
         errors: Standard error.
-        missing_shards: Shards that an answer lacked.
+        is_incomplete: Whether a bulk change left out a shard.
     """
 
     def __init__(self, *, as_json: bool) -> None:
         self.as_json = as_json
-        self.missing_shards: set[str] = set()
+        self.is_incomplete = False
         self._has_progress = False
         # Texts of users are never read as markup, and no output is cut for a file or a pipe.
         self.console = Console(markup=False, highlight=False, soft_wrap=True)
@@ -106,7 +106,6 @@ class Output:
     def missing(self, shards: Iterable[str]) -> None:
         """Names shards that an answer lacks."""
         names = sorted(shards)
-        self.missing_shards.update(names)
         if names:
             self.warn(f"not included, because they don't answer: {', '.join(names)}")
 

@@ -383,6 +383,7 @@ async def _bulk(
         if after and changed:
             output.warn(f"stopped early: at least {changed} tasks were {DONE[action]}")
     output.missing(missing)
+    output.is_incomplete = bool(missing)
     return matched, changed
 
 
