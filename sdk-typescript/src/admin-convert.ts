@@ -1,4 +1,4 @@
-/** Decides how what operators are told, and schedules, stand on the wire. */
+/** Converts admin responses and schedules to and from protobuf. */
 
 import {
   instantOf,

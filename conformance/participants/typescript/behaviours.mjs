@@ -1,4 +1,4 @@
-// Decides what handlers of the participant do: behaviours of the participant protocol.
+// What handlers of the participant do: behaviours of the participant protocol.
 
 import { Cancel, Permanent, Reject, Retryable } from "../../../sdk-typescript/dist/esm/index.js";
 import { threadHandler } from "../../../sdk-typescript/dist/esm/thread.js";

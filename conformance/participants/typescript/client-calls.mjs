@@ -1,4 +1,4 @@
-// Decides which call of the client each command of the participant protocol makes.
+// Which call of the client each command of the participant protocol makes.
 
 import { Client, TaskHandle } from "../../../sdk-typescript/dist/esm/index.js";
 import { ms, sized, told, toldError, toOptions, toSchedule, toSpec, toTarget, toValue } from "./values.mjs";

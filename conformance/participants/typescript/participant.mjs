@@ -1,4 +1,4 @@
-// Decides nothing: runs a worker and a client of the SDK as commands say, and tells facts. Knows no
+// Runs a worker and a client of the SDK as commands say, and reports events. Knows no
 // scenario. The protocol is in conformance/PROTOCOL.md.
 
 import { createInterface } from "node:readline";

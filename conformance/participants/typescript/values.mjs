@@ -1,4 +1,4 @@
-// Decides how JSON values of the participant protocol become values of the SDK, and back.
+// How JSON values of the participant protocol become values of the SDK, and back.
 
 import { CronoqError, TaskFailedError } from "../../../sdk-typescript/dist/esm/index.js";
 

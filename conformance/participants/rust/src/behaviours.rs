@@ -1,4 +1,4 @@
-//! Decides what handlers of the Rust participant do: behaviours of the participant protocol.
+//! What handlers of the Rust participant do: behaviours of the participant protocol.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Decides which call of the Rust client each command of the participant protocol makes.
+//! Which call of the Rust client each command of the participant protocol makes.
 
 use std::sync::Mutex;
 

@@ -1,4 +1,4 @@
-//! Decides nothing: runs a worker and a client of the Rust SDK as commands say, and tells facts.
+//! Runs a worker and a client of the Rust SDK as commands say, and reports events.
 //!
 //! Knows no scenario. The protocol is in conformance/PROTOCOL.md.
 

@@ -1,4 +1,4 @@
-//! Decides how JSON values of the participant protocol become values of the Rust SDK, and back.
+//! How JSON values of the participant protocol become values of the Rust SDK, and back.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,4 @@
-"""What the console is served from: files of the package, and two answers about this server."""
+"""Serves the console: its static files, and two endpoints about this server."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ INSTANT_MAX: Final = (1 << 63) - 1
 
 
 class Shown(msgspec.Struct, frozen=True):
-    """What the console is told of a shard.
+    """A shard as the console shows it.
 
     Attributes:
         name: Its name; empty without shards.
@@ -146,7 +146,7 @@ def routes(history: History, about: About, authenticator: Authenticator) -> Sequ
     Args:
         history: What its charts are drawn from.
         about: What this server is.
-        authenticator: Whether callers are asked who they are.
+        authenticator: Says whether authentication is on.
     """
     files = _load()
 
