@@ -6,7 +6,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -75,13 +75,27 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def browser(browser_path: str) -> AsyncIterator[Browser]:
-    """One headless browser; each page has its own context, with its own cookies and storage."""
+@asynccontextmanager
+async def _launch(browser_path: str) -> AsyncIterator[Browser]:
+    """A headless browser; each page has its own context, with its own cookies and storage."""
     async with async_playwright() as player:
         browser = await player.chromium.launch(executable_path=browser_path, args=SWITCHES)
         yield browser
         await browser.close()
+
+
+@pytest.fixture
+async def browser(browser_path: str) -> AsyncIterator[Browser]:
+    """A browser for one test in another directory, which has its own event loop."""
+    async with _launch(browser_path) as launched:
+        yield launched
+
+
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
+async def shared_browser(browser_path: str) -> AsyncIterator[Browser]:
+    """The browser of this directory's tests."""
+    async with _launch(browser_path) as launched:
+        yield launched
 
 
 class Visit:
@@ -122,14 +136,14 @@ class Visit:
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def visit(browser: Browser) -> AsyncIterator[Callable[..., Any]]:
+async def visit(shared_browser: Browser) -> AsyncIterator[Callable[..., Any]]:
     """Opens a tab on a server with this configuration."""
     async with AsyncExitStack() as stack:
 
         async def open_tab(text: str = "", **options: Any) -> Visit:
             edge = await stack.enter_async_context(serving(text))
             # Nothing fades: a contrast that is measured halfway through is neither colour's.
-            page = await browser.new_page(reduced_motion="reduce", **options)
+            page = await shared_browser.new_page(reduced_motion="reduce", **options)
             stack.push_async_callback(page.close)
             return Visit(page, edge)
 

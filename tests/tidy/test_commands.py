@@ -74,7 +74,14 @@ def run_pytest_part(folder: Path, source: str) -> tuple[int, int, int]:
     file.write_text(source, encoding="utf-8")
     config = folder / "pytest.ini"
     config.write_text("[pytest]\n", encoding="utf-8")
-    command = (*PARTS[-1].command[:4], "-p", "no:cacheprovider", "-c", str(config), str(file))
+    command = (
+        *run_all.suite("sample").command,
+        "-p",
+        "no:cacheprovider",
+        "-c",
+        str(config),
+        str(file),
+    )
     outcome = run_part(Part("sample", command, counts_tests=True), folder)
     return outcome.passed, outcome.failed, outcome.skipped
 
