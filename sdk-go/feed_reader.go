@@ -190,7 +190,7 @@ func (r *feedReader) fetch(ctx context.Context) (*pb.FeedPart, error) {
 		slice, cancel := context.WithTimeout(ctx, c.options.MaxWait+sliceRoom)
 		part, err := call(slice, c, "read feed", c.tasks.ReadFeed, r.request, true)
 		cancel()
-		isTransient := errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDeadline)
+		isTransient := errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDeadline) || errors.Is(err, ErrTooManyRequests)
 		if !isTransient || !c.pause(ctx, series.next(err)) {
 			return part, err
 		}

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use crate::calls::{Delays, FOREVER, rpc};
 use crate::client::Client;
 use crate::convert::{instant_of, missing, write_ref};
-use crate::errors::{Error, Result};
+use crate::errors::{Error, ErrorReason, Result};
 use crate::feed_poller::Poller;
 use crate::log::LogLevel;
 use crate::payload::{self, Codec};
@@ -254,10 +254,35 @@ async fn fetch(
     let mut delays = Delays::new(&client.caller.options);
     loop {
         match client.ask("read_feed", rpc!(tasks, read_feed), request.clone(), true).await {
-            Err(error) if follows && (error.is_unavailable() || error.is_deadline()) => {
+            Err(error) if follows && is_transient(&error) => {
                 tokio::time::sleep(delays.next(Some(&error))).await;
             }
             answer => return answer,
         }
+    }
+}
+
+fn is_transient(error: &Error) -> bool {
+    let is_busy = error.reason() == Some(ErrorReason::TooManyRequests);
+    is_busy || error.is_unavailable() || error.is_deadline()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::ClientOptions;
+    use crate::scripted::{ScriptedServer, refusal, soon};
+
+    #[tokio::test]
+    async fn following_outlasts_a_busy_server() {
+        let server = ScriptedServer::start().await;
+        let busy = refusal(tonic::Code::ResourceExhausted, "too_many_requests");
+        server.reply::<proto::FeedPart>("read_feed", Err(busy));
+        let ended = proto::TaskStatus::Succeeded.into();
+        server.reply("read_feed", Ok(proto::FeedPart { ended, ..Default::default() }));
+        let options = ClientOptions { endpoint: server.endpoint(), ..Default::default() };
+        let client = Client::new(options).unwrap();
+        assert!(soon(client.follow::<String>(1).next()).await.is_none());
+        assert_eq!(server.requests::<proto::ReadFeedRequest>("read_feed").len(), 2);
     }
 }
