@@ -9,9 +9,12 @@ import pytest
 import cronoq
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api import feeds as feed_calls
+from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.http import feed_poller, feed_shapes
 from cronoq_server.api.http.connection import Connection
 from cronoq_server.feeds import pacing
+from cronoq_server.feeds.memory import Memory
+from cronoq_server.runtime.refusals import TOO_MANY, Refused
 from tests.api.conftest import serving
 from tests.api.web import browsing
 from tests.feeds.test_reading import refusal
@@ -55,6 +58,22 @@ async def test_a_poll_continues_output_and_declines_everything_else(edge, monkey
     assert await poll(edge, [(task, 1, 7), (task, 2, 1)]) == [None, ""]
     monkeypatch.setattr(feed_calls, "POLL_IDLE_S", -1)
     assert await poll(edge, [(task, 2, 1)]) == [None]
+
+
+async def test_a_refused_wait_is_not_passed_on_to_later_readers(edge, monkeypatch):
+    """The wait for the task's end is refused at the moment when a chunk becomes readable."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LIVE, 1, "a"))
+    with monkeypatch.context() as busy:
+
+        def refuse_once(*_, **__):
+            busy.undo()
+            raise Refused(TOO_MANY)
+
+        busy.setattr(Memory, "read", lambda *_: None)
+        busy.setattr(EngineClient, "results", refuse_once)
+        assert (await read(edge, task, LIVE)).count == 1
+    assert (await read(edge, task, LIVE, attempt=1, after=1, wait_s=0)).count == 0
 
 
 async def test_malformed_polls_are_refused(edge):

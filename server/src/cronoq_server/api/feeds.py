@@ -145,7 +145,7 @@ class FeedCalls:
                         part.missed += self._feeds.may_lack_output(
                             key, task.created_at, position, block
                         )
-                        if wait_s and not task.ended:
+                        if wait_s and not task.ended and task.refusal is None:
                             self._await_end(task)  # a follower may poll next
                     return part
                 if task.refusal is not None:
