@@ -61,7 +61,7 @@ layers:
 # Run everything in CI order, or only the named parts; ends with "N passed, N failed"
 [no-exit-message]
 test *parts:
-    @python -m tools.run_all "$@"
+    @MYPY_CACHE_DIR="$CRONOQ_CACHE/mypy" CARGO_INCREMENTAL=0 python -m tools.run_all "$@"
 
 # Run Python tests, all or those under a path
 [no-exit-message]
