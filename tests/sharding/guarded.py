@@ -207,6 +207,8 @@ def heard(
     there = permissions.expected(who, method, pool)
     if there in ("ROLE_NOT_ALLOWED", "POOL_NOT_ALLOWED"):
         return Heard(there, there)
+    if method == "PollLive":  # it declines the positions it cannot reach, and does not fail
+        return Heard(there, there)
     asked = ELSEWHERE[pool]
     about = ABOUT[OPERATIONS[method]](pool)
     owner: str | None = OWNERS.get(pool)
