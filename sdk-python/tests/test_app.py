@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import datetime
+import inspect
 import json
 from typing import Any, assert_type
 
@@ -118,7 +119,7 @@ def test_options_of_one_call_replace_those_of_the_decorator() -> None:
 
 
 async def _run(task: Any, spec: Any, **fields: Any) -> Any:
-    run = run_handler if asyncio.iscoroutinefunction(task.function) else _run_blocking
+    run = run_handler if inspect.iscoroutinefunction(task.function) else _run_blocking
     outcome = await run(task.handler(), json.loads(spec.payload), **fields)
     return outcome.value(task.returns) if outcome.failure is None else outcome.failure
 

@@ -6,7 +6,10 @@ import asyncio
 import functools
 import importlib
 import sys
-from typing import Any
+from typing import Any, TypeAlias
+
+_State: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
+_IDLE: _State = (None, None)
 
 
 def _is_patched() -> bool:
@@ -38,36 +41,46 @@ def run_loop(loop: asyncio.AbstractEventLoop) -> None:
     switcher.run(greenlet.getcurrent(), loop)
 
 
+def _swap(state: _State) -> _State:
+    """Sets this thread's running loop and current task, and returns the previous ones."""
+    loop: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
+    task = None
+    if loop is not None and (task := asyncio.current_task(loop)) is not None:
+        asyncio.tasks._leave_task(loop, task)
+    next_loop, next_task = state
+    asyncio._set_running_loop(next_loop)
+    if next_loop is not None and next_task is not None:
+        asyncio.tasks._enter_task(next_loop, next_task)
+    return loop, task
+
+
 class _LoopSwitcher:
     """Shows a background loop as running only within its own greenlet.
 
-    asyncio keeps the running loop per native thread. Other greenlets would see ours: a second
-    client could not start, and libraries that refuse to block inside a loop would raise.
+    asyncio keeps the running loop per native thread, and since 3.14 the current task too. Other
+    greenlets would see ours: a second client could not start, and libraries that refuse to block
+    inside a loop would raise.
     """
 
     def __init__(self, next_tracer: Any) -> None:
         self._next_tracer = next_tracer
-        self._loops: dict[object, asyncio.AbstractEventLoop] = {}
-        self._outer: asyncio.AbstractEventLoop | None = None
+        self._states: dict[object, _State] = {}
+        self._outer: _State = _IDLE
 
     def run(self, current: object, loop: asyncio.AbstractEventLoop) -> None:
-        self._loops[current] = loop
-        self._enter(None)
+        self._states[current] = _IDLE
+        self._outer = _swap(_IDLE)
         try:
             loop.run_forever()
         finally:
-            del self._loops[current]
-            asyncio._set_running_loop(self._outer)
-
-    def _enter(self, loop: asyncio.AbstractEventLoop | None) -> None:
-        self._outer = asyncio._get_running_loop()
-        asyncio._set_running_loop(loop)
+            del self._states[current]
+            _swap(self._outer)
 
     def __call__(self, event: str, greenlets: tuple[object, object]) -> None:
         origin, target = greenlets
-        if origin in self._loops:
-            asyncio._set_running_loop(self._outer)
-        if target in self._loops:
-            self._enter(self._loops[target])
+        if origin in self._states:
+            self._states[origin] = _swap(self._outer)
+        if target in self._states:
+            self._outer = _swap(self._states[target])
         if self._next_tracer is not None:
             self._next_tracer(event, greenlets)
