@@ -308,13 +308,25 @@ def need(program: str) -> str:
     return found
 
 
+def _generator_python() -> str:
+    """A Python that the pinned grpcio-tools has wheels for; compiling it takes very long."""
+    versions = ("3.14", "3.13", "3.12", "3.11")
+    if f"{sys.version_info.major}.{sys.version_info.minor}" in versions:
+        return sys.executable
+    finder = PROTO.parent / "tools" / "find-python"
+    found = subprocess.check_output([finder, *versions], text=True).strip()
+    if not Path(found).name.endswith(versions):
+        raise ToolError("the protobuf generator needs a Python from 3.11 to 3.14: install one")
+    return found
+
+
 def python_tools() -> Path:
     """Makes or finds the interpreter whose packages generate the Python code."""
     pins = (PROTO / "requirements.txt").read_text()
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
 
     def install(root: Path) -> None:
-        run([sys.executable, "-m", "venv", root])
+        run([_generator_python(), "-m", "venv", root])
         pip: Command = [root / "bin" / "python", "-m", "pip", "install", "--quiet"]
         run([*pip, "--disable-pip-version-check", "-r", PROTO / "requirements.txt"])
 
