@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -204,6 +205,9 @@ class Session:
         try:
             with urllib.request.urlopen(f"http://{self._ports[1]}{path}") as answer:
                 return is_told(answer.read())
+        except urllib.error.HTTPError as refused:
+            refused.close()
+            return False
         except OSError:
             return False
 
