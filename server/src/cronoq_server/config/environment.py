@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import difflib
 import re
-import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Any, NamedTuple
@@ -47,7 +46,7 @@ class Text(NamedTuple):
             return self.text.lower() == "true"
         try:
             return toml_text.loads(f"value = {self.text}")["value"]
-        except tomllib.TOMLDecodeError as error:
+        except toml_text.InvalidToml as error:
             # The parser's own message may hold what it read.
             raise ValueError("is neither a text that fits nor a value of TOML") from error
 

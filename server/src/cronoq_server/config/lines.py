@@ -6,7 +6,6 @@ the paths it sets.
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Iterator
 from typing import Any
 
@@ -56,7 +55,7 @@ def _statements(text: str) -> Iterator[tuple[int, str]]:
 def _is_whole(statement: str) -> bool:
     try:
         toml_text.loads(statement)
-    except tomllib.TOMLDecodeError:
+    except toml_text.InvalidToml:
         return False
     return True
 

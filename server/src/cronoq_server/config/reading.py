@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import tomllib
 from collections.abc import Mapping
 from dataclasses import MISSING, fields
 from pathlib import Path
@@ -57,7 +56,7 @@ def parse(
     text = text.removeprefix("\ufeff")
     try:
         document = toml_text.loads(text)
-    except tomllib.TOMLDecodeError as error:
+    except toml_text.InvalidToml as error:
         what, _, where = str(error).rpartition(" (at ")
         path = where.rstrip(")") if what else "TOML"
         raise ConfigError(source, [Problem(path, what or str(error))]) from error

@@ -13,22 +13,26 @@ DEPTH_MAX = 64
 """Most tables and lists around a value."""
 
 
+class InvalidToml(ValueError):
+    """A text that is not TOML, or exceeds the limits."""
+
+
 def loads(text: str) -> dict[str, Any]:
     """Reads a TOML text.
 
     Raises:
-        tomllib.TOMLDecodeError: It is invalid or exceeds the limits.
+        InvalidToml: It is invalid or exceeds the limits.
     """
     try:
         document = tomllib.loads(text)
-    except tomllib.TOMLDecodeError:
-        raise
+    except tomllib.TOMLDecodeError as error:
+        raise InvalidToml(str(error)) from error
     except RecursionError:
-        raise tomllib.TOMLDecodeError("is nested too deeply") from None
+        raise InvalidToml("is nested too deeply") from None
     except ValueError as error:  # int() does not say where it stood
-        raise tomllib.TOMLDecodeError("holds a number of too many digits") from error
+        raise InvalidToml("holds a number of too many digits") from error
     if _is_deep(document):
-        raise tomllib.TOMLDecodeError(f"is nested deeper than {DEPTH_MAX}")
+        raise InvalidToml(f"is nested deeper than {DEPTH_MAX}")
     return document
 
 
