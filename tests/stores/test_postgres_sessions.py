@@ -10,6 +10,7 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -23,7 +24,13 @@ from cronoq_server.stores.base import (
     Unusable,
 )
 from cronoq_server.stores.postgres import PostgresStore
-from cronoq_server.stores.postgres.session import PostgresSettings, connect, quoted, session_name
+from cronoq_server.stores.postgres.session import (
+    ManagedConnection,
+    PostgresSettings,
+    connect,
+    quoted,
+    session_name,
+)
 from cronoq_server.testing.builders import batch, changed, inserted, output
 from cronoq_server.testing.store_suite import (
     acquire,
@@ -447,3 +454,18 @@ async def test_look_ups_share_a_bounded_number_of_connections(
         session_name(place.settings.schema, None),
     )
     assert len(rows) == most
+
+
+async def test_a_connection_that_opens_after_the_close_is_ended():
+    """It would do its work for a closed store, and then stay open."""
+    connection, work = Mock(), AsyncMock()
+
+    async def open_late():
+        managed.close()
+        return connection
+
+    managed = ManagedConnection(open_late)
+    with pytest.raises(Unavailable, match="closed"):
+        await managed.run(work)
+    connection.terminate.assert_called_once()
+    work.assert_not_called()

@@ -320,10 +320,12 @@ class ManagedConnection:
                 raise
 
     async def _attempt(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        if self._closed:
-            raise Unavailable("this store was closed")
-        if self._connection is None or self._connection.is_closed():
+        if not self._closed and (self._connection is None or self._connection.is_closed()):
+            self.drop()
             self._connection = await self._open()
+        if self._closed or self._connection is None:  # also if closed while it was connecting
+            self.drop()
+            raise Unavailable("this store was closed")
         is_clean = False
         try:
             result = await work(self._connection)
