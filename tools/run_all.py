@@ -103,7 +103,11 @@ PARTS = (
     suite("sim", "tests/sim"),
     Part("conformance", ("just", "conformance", "--quiet"), counts_tests=True, after=TYPESCRIPT),
     check("install", "just", "install-check"),
-    suite("stores postgres", *found("tests/stores", with_="postgres")),
+    # These tests cut connections at any point. Under load a socket has outlived its event loop,
+    # which is a warning here and an error in all other parts.
+    suite(
+        "stores postgres", "-Wdefault::ResourceWarning", *found("tests/stores", with_="postgres")
+    ),
     suite("api", "tests/api"),
     suite("integrations", "tests/integrations", after=TYPESCRIPT),
     suite("sdk-python", "sdk-python/tests", "tests/cli"),
