@@ -9,8 +9,11 @@ from contextlib import asynccontextmanager
 
 from tests.e2e.accepting import accepting
 
-COMMITTED = b"C\x00\x00\x00\x0bCOMMIT\x00"
-"""How PostgreSQL says that a transaction is committed."""
+COMMITTED = (
+    b"C\x00\x00\x00\x0bCOMMIT\x00",
+    b"D\x00\x00\x00\x06\x00\x00C\x00\x00\x00\x0dSELECT 1\x00Z",
+)
+"""How PostgreSQL confirms a transaction, and a small batch: by one row without columns."""
 
 
 class LossyRelay:
@@ -63,7 +66,7 @@ class LossyRelay:
 
     async def _answer(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         while content := await source.read(65_536):
-            if self._lose and COMMITTED in content:
+            if self._lose and any(answer in content for answer in COMMITTED):
                 self._lose = False
                 self._lost.set()
                 return  # and the connection ends

@@ -137,13 +137,34 @@ class Plan:
                     kind, content = output.content_type or None, output.output
                 add((segment, signed(task_id), position, end.at, status, blob, kind, content))
 
+    def inserts(self) -> list[tuple[str, tuple[str, ...], list[tuple[Any, ...]]]]:
+        """The new rows, with their table and columns."""
+        tables = (
+            ("cronoq_tasks", _TASKS, self.tasks),
+            ("cronoq_tasks", _GROUPS, self.groups),
+            ("cronoq_starts", _STARTS, self.starts),
+            ("cronoq_changes", _CHANGES, self.changes),
+            ("cronoq_ends", _ENDS, self.ends),
+        )
+        return [(table, columns, rows) for table, columns, rows in tables if rows]
+
+    @property
+    def only_appends(self) -> bool:
+        """Whether `inserts` and `altered` are all of the batch, and need no check."""
+        needs_more = self.begins or self.returned or self.outputs or self._may_duplicate
+        return not (needs_more or self._batch.journal or self._batch.others)
+
+    @property
+    def _may_duplicate(self) -> bool:
+        return bool(self._new) and min(self._new) <= self._ledger.top
+
     async def write(self, connection: Connection, schema: str) -> None:
         """Executes the plan in the open transaction.
 
         Raises:
             Rejected: A new task already exists, or one that is changed is not.
         """
-        if self._new and min(self._new) <= self._ledger.top:
+        if self._may_duplicate:
             known = await reads.stored(connection, self._ledger.segments, self._new)
             if known:
                 raise duplicate(min(known))
@@ -152,18 +173,12 @@ class Plan:
             await begin_segment(connection, segment, first_id)
             await _keep_filter(connection, self._ledger)
         await self._take_back(connection)
-        for table, columns, rows in (
-            ("cronoq_tasks", _TASKS, self.tasks),
-            ("cronoq_tasks", _GROUPS, self.groups),
-            ("cronoq_starts", _STARTS, self.starts),
-            ("cronoq_changes", _CHANGES, self.changes),
-            ("cronoq_ends", _ENDS, self.ends),
-        ):
+        for table, columns, rows in self.inserts():
             if len(rows) >= _COPY_MIN:
                 await connection.copy_records_to_table(
                     table, records=rows, columns=columns, schema_name=schema
                 )
-            elif rows:
+            else:
                 marks = ", ".join(f"${n + 1}" for n in range(len(columns)))
                 await connection.executemany(
                     f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({marks})", rows

@@ -392,8 +392,8 @@ async def transaction(connection: Connection, mode: str = "") -> AsyncIterator[N
     await commit(connection)
 
 
-async def commit(connection: Connection) -> None:
-    """Commits the open transaction.
+async def commit(connection: Connection, statement: str = "COMMIT", *values: object) -> str:
+    """Commits the open transaction, or runs a statement that is its own; returns the status.
 
     Raises:
         Unavailable: The wait for a synchronous standby was cancelled. PostgreSQL then reports
@@ -407,8 +407,9 @@ async def commit(connection: Connection) -> None:
 
     connection.add_log_listener(note)
     try:
-        await connection.execute("COMMIT")
+        status: str = await connection.execute(statement, *values)
     finally:
         connection.remove_log_listener(note)
     if "SyncRepWaitForLSN" in sources:
         raise Unavailable("PostgreSQL committed locally, but no synchronous standby confirmed it")
+    return status

@@ -54,7 +54,7 @@ from cronoq_server.stores.codec import signed, signed_list
 from cronoq_server.stores.migrations import MIGRATING
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
-from cronoq_server.stores.postgres import reads
+from cronoq_server.stores.postgres import reads, small_batch
 from cronoq_server.stores.postgres.leader import (
     LockSession,
     begin_term,
@@ -354,6 +354,12 @@ class PostgresStore:
             await self._reload(term)
         ledger = term.ledger
         plan = Plan(batch, self._base, ledger, self._settings.segment_rows)
+        if small_batch.fits(plan):
+            if await small_batch.write(db, term.epoch, term.holder, batch.position, plan):
+                _advance(ledger, batch.position, plan, [])
+            else:
+                await self._confirm(db, term, batch.position)
+            return []
         if not await self._claim(db, term, batch.position, plan):
             await db.execute("ROLLBACK")
             await self._confirm(db, term, batch.position)

@@ -1,0 +1,83 @@
+"""Commits a small batch in one statement: one round trip instead of four or more.
+
+Every write selects from `claim`, the update of the leader row. So it runs after that row is locked,
+and does nothing if the term is over or the batch is already there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import count
+from typing import Any, TypeAlias
+
+from cronoq_server.stores.codec import signed
+from cronoq_server.stores.postgres.ledger import block_bytes
+from cronoq_server.stores.postgres.rows import Plan
+from cronoq_server.stores.postgres.session import Connection, commit
+
+ROWS_MAX = 64
+"""For more rows COPY is cheaper than arrays."""
+
+_CLAIM = (
+    "WITH claim AS (UPDATE cronoq_leader SET position = $1, high_water = $2, segment_rows = $3 "
+    "WHERE epoch = $4 AND holder = $5 AND position = $1::bigint - 1 RETURNING 1)"
+)
+_BLOCKS = "cronoq_blocks"
+_TYPES = {
+    column: kind
+    for kind, columns in (
+        ("integer", "segment status"),
+        ("bigint", "id first_id block position created_at at"),
+        ("text", "key pool kind tenant schedule priorities content_type"),
+        ("bytea", "spec payload payloads change changes output alive"),
+    )
+    for column in columns.split()
+}
+
+_Insert: TypeAlias = tuple[str, tuple[str, ...]]
+
+
+def fits(plan: Plan) -> bool:
+    """Whether `write` can commit this plan."""
+    return plan.only_appends and sum(len(rows) for _, _, rows in plan.inserts()) <= ROWS_MAX
+
+
+async def write(db: Connection, epoch: int, holder: str, position: int, plan: Plan) -> bool:
+    """Commits a plan; False if the leader row did not match, and nothing was written."""
+    top = signed(plan.top) if plan.top else None
+    values: list[Any] = [position, top, plan.rows, epoch, holder]
+    inserts = plan.inserts()
+    if alive := [(block, block_bytes(bits)) for block, bits in plan.altered.items() if bits]:
+        inserts.append((_BLOCKS, ("block", "alive"), alive))
+    empty = [block for block, bits in plan.altered.items() if not bits]
+    # Arrays cost both sides more than plain values.
+    arrays = len(empty) > 1 or any(len(rows) > 1 for _, _, rows in inserts)
+    for _, _, rows in inserts:
+        values += zip(*rows, strict=True) if arrays else rows[0]
+    if empty:
+        values.append(empty if arrays else empty[0])
+    shape = tuple((table, columns) for table, columns, _ in inserts)
+    statement = _statement(shape, deletes=bool(empty), arrays=arrays)
+    return await commit(db, statement, *values) == "SELECT 1"
+
+
+@lru_cache(maxsize=256)
+def _statement(inserts: tuple[_Insert, ...], *, deletes: bool, arrays: bool) -> str:
+    numbers = count(6)
+    writes = [_insert(table, columns, numbers, arrays=arrays) for table, columns in inserts]
+    if deletes:
+        blocks = f"ANY(${next(numbers)})" if arrays else f"${next(numbers)}"
+        writes.append(f"DELETE FROM {_BLOCKS} USING claim WHERE block = {blocks}")
+    parts = "".join(f", write_{index} AS ({write})" for index, write in enumerate(writes))
+    return f"{_CLAIM}{parts} SELECT FROM claim"
+
+
+def _insert(table: str, columns: tuple[str, ...], numbers: Iterator[int], *, arrays: bool) -> str:
+    marks = [f"${next(numbers)}::{_TYPES[column]}" for column in columns]
+    if arrays:
+        marks = [f"unnest({mark}[])" for mark in marks]
+    text = f"INSERT INTO {table} ({', '.join(columns)}) SELECT {', '.join(marks)} FROM claim"
+    if table == _BLOCKS:
+        text += " ON CONFLICT (block) DO UPDATE SET alive = EXCLUDED.alive"
+    return text
