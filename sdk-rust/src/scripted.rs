@@ -385,6 +385,14 @@ play! {
         type WatchStream = Many<proto::StatusEvent>;
         type WaitManyStream = Many<proto::TaskResults>;
         type WatchBatchesStream = Many<proto::StatusEvents>;
+        type SubmitStreamStream = Many<proto::SubmitManyResponse>;
+
+        async fn submit_stream(
+            &self,
+            _: Request<tonic::Streaming<proto::SubmitStreamRequest>>,
+        ) -> Result<Response<Self::SubmitStreamStream>, Status> {
+            Err(Status::unimplemented("this SDK does not use it"))
+        }
     }
     submit(SubmitRequest) -> proto::SubmitResponse;
     submit_batch(SubmitBatchRequest) -> proto::SubmitBatchResponse;

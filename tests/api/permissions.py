@@ -20,6 +20,7 @@ TARGETS = (MINE, OTHER, NOWHERE)
 NAMES_POOL = frozenset(
     {
         *("Submit", "SubmitBatch", "SubmitMany", "ListTasks", "Bulk", "Watch", "WatchBatches"),
+        "SubmitStream",
         *("ListFailures", "SubmitColumns", "Work", "AddRecurring", "PausePool", "ResumePool"),
     }
 )

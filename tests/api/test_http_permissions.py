@@ -20,7 +20,8 @@ from tests.api.web import browsing
 OFFERED = tuple(
     method
     for method in methods()
-    if method not in ("Work", "GetOutput", "GetJournal", "SubmitColumns", "PollLive")
+    if method
+    not in ("Work", "GetOutput", "GetJournal", "SubmitColumns", "SubmitStream", "PollLive")
 )
 """Workers and columns have no route."""
 

@@ -107,7 +107,7 @@ class Grpc:
             answer = await self._answer(method, token, target)
         except grpc.aio.AioRpcError as error:
             return reason_of(error)[0]
-        if method == "SubmitMany" and answer.outcomes[0].HasField("error"):
+        if method in ("SubmitMany", "SubmitStream") and answer.outcomes[0].HasField("error"):
             return _reason(answer.outcomes[0].error)
         if method in ("WaitMany", "SubmitColumns") and answer.errors:
             return _reason(answer.errors[0].status)
@@ -126,6 +126,12 @@ class Grpc:
             stream = await joining(stub, register, bearer(token))
             answer = await stream.read()
             await stream.done_writing()
+        elif method == "SubmitStream":
+            stream = stub(metadata=bearer(token))
+            await stream.read()
+            await stream.write(tasks_pb2.SubmitStreamRequest(tasks=[{"pool": target.pool}]))
+            answer = await stream.read()
+            stream.cancel()
         elif method in ("Watch", "WatchBatches", "WaitMany", "GetJournal"):
             stream = stub(request(method, target), metadata=bearer(token))
             answer = await stream.read()

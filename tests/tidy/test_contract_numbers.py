@@ -105,6 +105,7 @@ SubmitColumnsRequest: 1 specs TaskSpec *, 2 spec_indexes uint32 *, 3 payloads by
 SubmitColumnsResponse: 1 ids uint64 *, 2 duplicates uint32 *, 3 errors SubmitError *
 SubmitError: 1 index uint32, 2 status google.rpc.Status
 SubmitManyRequest: 1 tasks TaskSpec *
+SubmitStreamRequest: 1 tasks TaskSpec *, 2 timeout_s double
 SubmitManyResponse: 1 outcomes SubmitOutcome *
 SubmitOutcome: 1 response SubmitResponse |, 2 error google.rpc.Status |
 SubmitRequest: 1 task TaskSpec, 2 wait bool, 3 wait_timeout_s double ?
@@ -312,6 +313,7 @@ Retry: RetryRequest -> RetryResponse
 Signal: SignalRequest -> SignalResponse
 Submit: SubmitRequest -> SubmitResponse
 SubmitBatch: SubmitBatchRequest -> SubmitBatchResponse
+SubmitStream: stream SubmitStreamRequest -> stream SubmitManyResponse
 SubmitColumns: SubmitColumnsRequest -> SubmitColumnsResponse
 SubmitMany: SubmitManyRequest -> SubmitManyResponse
 Wait: WaitRequest -> TaskResult

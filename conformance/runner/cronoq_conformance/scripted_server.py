@@ -277,7 +277,7 @@ class Peer(grpc.GenericRpcHandler):
         name = path.rpartition("/")[2]
         if path not in METHODS or (self.is_old and name not in OLD_METHODS):
             return None
-        if name == "SubmitColumns" and not self._has_columns:
+        if name == "SubmitStream" or (name == "SubmitColumns" and not self._has_columns):
             return None
         request = message_factory.GetMessageClass(METHODS[path].input_type)
         return grpc.stream_stream_rpc_method_handler(

@@ -355,6 +355,61 @@ func (x *SubmitManyRequest) GetTasks() []*TaskSpec {
 	return nil
 }
 
+// One SubmitMany on a stream.
+type SubmitStreamRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in SubmitManyRequest.
+	Tasks []*TaskSpec `protobuf:"bytes,1,rep,name=tasks,proto3" json:"tasks,omitempty"`
+	// Seconds until the caller's deadline, at which it cancels the stream; 0 = it has none.
+	TimeoutS      float64 `protobuf:"fixed64,2,opt,name=timeout_s,json=timeoutS,proto3" json:"timeout_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubmitStreamRequest) Reset() {
+	*x = SubmitStreamRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubmitStreamRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubmitStreamRequest) ProtoMessage() {}
+
+func (x *SubmitStreamRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubmitStreamRequest.ProtoReflect.Descriptor instead.
+func (*SubmitStreamRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *SubmitStreamRequest) GetTasks() []*TaskSpec {
+	if x != nil {
+		return x.Tasks
+	}
+	return nil
+}
+
+func (x *SubmitStreamRequest) GetTimeoutS() float64 {
+	if x != nil {
+		return x.TimeoutS
+	}
+	return 0
+}
+
 // The outcomes of a SubmitMany.
 type SubmitManyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -366,7 +421,7 @@ type SubmitManyResponse struct {
 
 func (x *SubmitManyResponse) Reset() {
 	*x = SubmitManyResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[5]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -378,7 +433,7 @@ func (x *SubmitManyResponse) String() string {
 func (*SubmitManyResponse) ProtoMessage() {}
 
 func (x *SubmitManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[5]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -391,7 +446,7 @@ func (x *SubmitManyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitManyResponse.ProtoReflect.Descriptor instead.
 func (*SubmitManyResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{5}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SubmitManyResponse) GetOutcomes() []*SubmitOutcome {
@@ -417,7 +472,7 @@ type SubmitOutcome struct {
 
 func (x *SubmitOutcome) Reset() {
 	*x = SubmitOutcome{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[6]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -429,7 +484,7 @@ func (x *SubmitOutcome) String() string {
 func (*SubmitOutcome) ProtoMessage() {}
 
 func (x *SubmitOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[6]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -442,7 +497,7 @@ func (x *SubmitOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitOutcome.ProtoReflect.Descriptor instead.
 func (*SubmitOutcome) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{6}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubmitOutcome) GetOutcome() isSubmitOutcome_Outcome {
@@ -499,7 +554,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[7]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -511,7 +566,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[7]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -524,7 +579,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{7}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CancelRequest) GetTask() *TaskRef {
@@ -545,7 +600,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[8]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -557,7 +612,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[8]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -570,7 +625,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{8}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CancelResponse) GetCancelled() bool {
@@ -591,7 +646,7 @@ type RetryRequest struct {
 
 func (x *RetryRequest) Reset() {
 	*x = RetryRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[9]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -603,7 +658,7 @@ func (x *RetryRequest) String() string {
 func (*RetryRequest) ProtoMessage() {}
 
 func (x *RetryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[9]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -616,7 +671,7 @@ func (x *RetryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryRequest.ProtoReflect.Descriptor instead.
 func (*RetryRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{9}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RetryRequest) GetTask() *TaskRef {
@@ -637,7 +692,7 @@ type RetryResponse struct {
 
 func (x *RetryResponse) Reset() {
 	*x = RetryResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[10]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -649,7 +704,7 @@ func (x *RetryResponse) String() string {
 func (*RetryResponse) ProtoMessage() {}
 
 func (x *RetryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[10]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -662,7 +717,7 @@ func (x *RetryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryResponse.ProtoReflect.Descriptor instead.
 func (*RetryResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{10}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RetryResponse) GetRetried() bool {
@@ -706,7 +761,7 @@ type TaskFilter struct {
 
 func (x *TaskFilter) Reset() {
 	*x = TaskFilter{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[11]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -718,7 +773,7 @@ func (x *TaskFilter) String() string {
 func (*TaskFilter) ProtoMessage() {}
 
 func (x *TaskFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[11]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -731,7 +786,7 @@ func (x *TaskFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskFilter.ProtoReflect.Descriptor instead.
 func (*TaskFilter) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{11}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TaskFilter) GetPools() []string {
@@ -841,7 +896,7 @@ type BulkRequest struct {
 
 func (x *BulkRequest) Reset() {
 	*x = BulkRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[12]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -853,7 +908,7 @@ func (x *BulkRequest) String() string {
 func (*BulkRequest) ProtoMessage() {}
 
 func (x *BulkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[12]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -866,7 +921,7 @@ func (x *BulkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BulkRequest.ProtoReflect.Descriptor instead.
 func (*BulkRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{12}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *BulkRequest) GetFilter() *TaskFilter {
@@ -928,7 +983,7 @@ type BulkResponse struct {
 
 func (x *BulkResponse) Reset() {
 	*x = BulkResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[13]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -940,7 +995,7 @@ func (x *BulkResponse) String() string {
 func (*BulkResponse) ProtoMessage() {}
 
 func (x *BulkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[13]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1008,7 @@ func (x *BulkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BulkResponse.ProtoReflect.Descriptor instead.
 func (*BulkResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{13}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BulkResponse) GetMatched() uint64 {
@@ -995,7 +1050,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[14]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1007,7 +1062,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[14]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1020,7 +1075,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{14}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteRequest) GetTask() *TaskRef {
@@ -1041,7 +1096,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[15]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1053,7 +1108,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[15]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1066,7 +1121,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{15}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteResponse) GetDeleted() bool {
@@ -1087,7 +1142,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[16]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1099,7 +1154,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[16]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1112,7 +1167,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{16}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GetRequest) GetTask() *TaskRef {
@@ -1163,7 +1218,7 @@ type ListTasksRequest struct {
 
 func (x *ListTasksRequest) Reset() {
 	*x = ListTasksRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[17]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1230,7 @@ func (x *ListTasksRequest) String() string {
 func (*ListTasksRequest) ProtoMessage() {}
 
 func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[17]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1243,7 @@ func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksRequest.ProtoReflect.Descriptor instead.
 func (*ListTasksRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{17}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListTasksRequest) GetPools() []string {
@@ -1313,7 +1368,7 @@ type ListTasksResponse struct {
 
 func (x *ListTasksResponse) Reset() {
 	*x = ListTasksResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[18]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1325,7 +1380,7 @@ func (x *ListTasksResponse) String() string {
 func (*ListTasksResponse) ProtoMessage() {}
 
 func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[18]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1338,7 +1393,7 @@ func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksResponse.ProtoReflect.Descriptor instead.
 func (*ListTasksResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{18}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListTasksResponse) GetTasks() []*TaskInfo {
@@ -1382,7 +1437,7 @@ type WaitRequest struct {
 
 func (x *WaitRequest) Reset() {
 	*x = WaitRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[19]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1394,7 +1449,7 @@ func (x *WaitRequest) String() string {
 func (*WaitRequest) ProtoMessage() {}
 
 func (x *WaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[19]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1407,7 +1462,7 @@ func (x *WaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitRequest.ProtoReflect.Descriptor instead.
 func (*WaitRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{19}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WaitRequest) GetTask() *TaskRef {
@@ -1444,7 +1499,7 @@ type WaitManyRequest struct {
 
 func (x *WaitManyRequest) Reset() {
 	*x = WaitManyRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[20]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1456,7 +1511,7 @@ func (x *WaitManyRequest) String() string {
 func (*WaitManyRequest) ProtoMessage() {}
 
 func (x *WaitManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[20]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1469,7 +1524,7 @@ func (x *WaitManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitManyRequest.ProtoReflect.Descriptor instead.
 func (*WaitManyRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{20}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WaitManyRequest) GetIds() []uint64 {
@@ -1522,7 +1577,7 @@ type TaskResults struct {
 
 func (x *TaskResults) Reset() {
 	*x = TaskResults{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[21]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1589,7 @@ func (x *TaskResults) String() string {
 func (*TaskResults) ProtoMessage() {}
 
 func (x *TaskResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[21]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1602,7 @@ func (x *TaskResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskResults.ProtoReflect.Descriptor instead.
 func (*TaskResults) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{21}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *TaskResults) GetResults() []*TaskResult {
@@ -1584,7 +1639,7 @@ type WaitError struct {
 
 func (x *WaitError) Reset() {
 	*x = WaitError{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[22]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1596,7 +1651,7 @@ func (x *WaitError) String() string {
 func (*WaitError) ProtoMessage() {}
 
 func (x *WaitError) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[22]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1609,7 +1664,7 @@ func (x *WaitError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitError.ProtoReflect.Descriptor instead.
 func (*WaitError) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{22}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *WaitError) GetTask() *TaskRef {
@@ -1651,7 +1706,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[23]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1663,7 +1718,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[23]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1676,7 +1731,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{23}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *WatchRequest) GetPools() []string {
@@ -1736,7 +1791,7 @@ type StatusEvents struct {
 
 func (x *StatusEvents) Reset() {
 	*x = StatusEvents{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[24]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1748,7 +1803,7 @@ func (x *StatusEvents) String() string {
 func (*StatusEvents) ProtoMessage() {}
 
 func (x *StatusEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[24]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1761,7 +1816,7 @@ func (x *StatusEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusEvents.ProtoReflect.Descriptor instead.
 func (*StatusEvents) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{24}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StatusEvents) GetEvents() []*StatusEvent {
@@ -1797,7 +1852,7 @@ type SubmitColumnsRequest struct {
 
 func (x *SubmitColumnsRequest) Reset() {
 	*x = SubmitColumnsRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1809,7 +1864,7 @@ func (x *SubmitColumnsRequest) String() string {
 func (*SubmitColumnsRequest) ProtoMessage() {}
 
 func (x *SubmitColumnsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1822,7 +1877,7 @@ func (x *SubmitColumnsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitColumnsRequest.ProtoReflect.Descriptor instead.
 func (*SubmitColumnsRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{25}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SubmitColumnsRequest) GetSpecs() []*TaskSpec {
@@ -1875,7 +1930,7 @@ type SubmitColumnsResponse struct {
 
 func (x *SubmitColumnsResponse) Reset() {
 	*x = SubmitColumnsResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +1942,7 @@ func (x *SubmitColumnsResponse) String() string {
 func (*SubmitColumnsResponse) ProtoMessage() {}
 
 func (x *SubmitColumnsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +1955,7 @@ func (x *SubmitColumnsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitColumnsResponse.ProtoReflect.Descriptor instead.
 func (*SubmitColumnsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{26}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SubmitColumnsResponse) GetIds() []uint64 {
@@ -1937,7 +1992,7 @@ type SubmitError struct {
 
 func (x *SubmitError) Reset() {
 	*x = SubmitError{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1949,7 +2004,7 @@ func (x *SubmitError) String() string {
 func (*SubmitError) ProtoMessage() {}
 
 func (x *SubmitError) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1962,7 +2017,7 @@ func (x *SubmitError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitError.ProtoReflect.Descriptor instead.
 func (*SubmitError) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{27}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SubmitError) GetIndex() uint32 {
@@ -1994,7 +2049,7 @@ type ResultColumns struct {
 
 func (x *ResultColumns) Reset() {
 	*x = ResultColumns{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2006,7 +2061,7 @@ func (x *ResultColumns) String() string {
 func (*ResultColumns) ProtoMessage() {}
 
 func (x *ResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2019,7 +2074,7 @@ func (x *ResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultColumns.ProtoReflect.Descriptor instead.
 func (*ResultColumns) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{28}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResultColumns) GetIds() []uint64 {
@@ -2063,7 +2118,7 @@ type SignalRequest struct {
 
 func (x *SignalRequest) Reset() {
 	*x = SignalRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2075,7 +2130,7 @@ func (x *SignalRequest) String() string {
 func (*SignalRequest) ProtoMessage() {}
 
 func (x *SignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2088,7 +2143,7 @@ func (x *SignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
 func (*SignalRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{29}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SignalRequest) GetTask() *TaskRef {
@@ -2137,7 +2192,7 @@ type SignalResponse struct {
 
 func (x *SignalResponse) Reset() {
 	*x = SignalResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2149,7 +2204,7 @@ func (x *SignalResponse) String() string {
 func (*SignalResponse) ProtoMessage() {}
 
 func (x *SignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2162,7 +2217,7 @@ func (x *SignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalResponse.ProtoReflect.Descriptor instead.
 func (*SignalResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{30}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SignalResponse) GetDuplicate() bool {
@@ -2195,7 +2250,7 @@ type ReadFeedRequest struct {
 
 func (x *ReadFeedRequest) Reset() {
 	*x = ReadFeedRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2207,7 +2262,7 @@ func (x *ReadFeedRequest) String() string {
 func (*ReadFeedRequest) ProtoMessage() {}
 
 func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2220,7 +2275,7 @@ func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadFeedRequest.ProtoReflect.Descriptor instead.
 func (*ReadFeedRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{31}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReadFeedRequest) GetTask() *TaskRef {
@@ -2297,7 +2352,7 @@ type FeedPart struct {
 
 func (x *FeedPart) Reset() {
 	*x = FeedPart{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2309,7 +2364,7 @@ func (x *FeedPart) String() string {
 func (*FeedPart) ProtoMessage() {}
 
 func (x *FeedPart) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2322,7 +2377,7 @@ func (x *FeedPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeedPart.ProtoReflect.Descriptor instead.
 func (*FeedPart) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{32}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *FeedPart) GetAttempt() uint32 {
@@ -2396,7 +2451,7 @@ type PollLiveRequest struct {
 
 func (x *PollLiveRequest) Reset() {
 	*x = PollLiveRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2408,7 +2463,7 @@ func (x *PollLiveRequest) String() string {
 func (*PollLiveRequest) ProtoMessage() {}
 
 func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2421,7 +2476,7 @@ func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollLiveRequest.ProtoReflect.Descriptor instead.
 func (*PollLiveRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PollLiveRequest) GetTaskIds() []uint64 {
@@ -2464,7 +2519,7 @@ type PollLiveResponse struct {
 
 func (x *PollLiveResponse) Reset() {
 	*x = PollLiveResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2476,7 +2531,7 @@ func (x *PollLiveResponse) String() string {
 func (*PollLiveResponse) ProtoMessage() {}
 
 func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2489,7 +2544,7 @@ func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollLiveResponse.ProtoReflect.Descriptor instead.
 func (*PollLiveResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PollLiveResponse) GetIndexes() []uint32 {
@@ -2543,7 +2598,7 @@ type FailureGroup struct {
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2555,7 +2610,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2568,7 +2623,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FailureGroup) GetKind() string {
@@ -2635,7 +2690,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2647,7 +2702,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2660,7 +2715,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -2703,7 +2758,10 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x13SubmitBatchResponse\x12/\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x19.cronoq.v1.SubmitResponseR\x05tasks\">\n" +
 	"\x11SubmitManyRequest\x12)\n" +
-	"\x05tasks\x18\x01 \x03(\v2\x13.cronoq.v1.TaskSpecR\x05tasks\"J\n" +
+	"\x05tasks\x18\x01 \x03(\v2\x13.cronoq.v1.TaskSpecR\x05tasks\"]\n" +
+	"\x13SubmitStreamRequest\x12)\n" +
+	"\x05tasks\x18\x01 \x03(\v2\x13.cronoq.v1.TaskSpecR\x05tasks\x12\x1b\n" +
+	"\ttimeout_s\x18\x02 \x01(\x01R\btimeoutS\"J\n" +
 	"\x12SubmitManyResponse\x124\n" +
 	"\boutcomes\x18\x01 \x03(\v2\x18.cronoq.v1.SubmitOutcomeR\boutcomes\"\x7f\n" +
 	"\rSubmitOutcome\x127\n" +
@@ -2891,7 +2949,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12BULK_ACTION_CANCEL\x10\x01\x12\x15\n" +
 	"\x11BULK_ACTION_RETRY\x10\x02\x12\x16\n" +
-	"\x12BULK_ACTION_DELETE\x10\x032\xe3\t\n" +
+	"\x12BULK_ACTION_DELETE\x10\x032\xb6\n" +
+	"\n" +
 	"\x05Tasks\x12=\n" +
 	"\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n" +
 	"\vSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n" +
@@ -2908,7 +2967,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x04Bulk\x12\x16.cronoq.v1.BulkRequest\x1a\x17.cronoq.v1.BulkResponse\x128\n" +
 	"\bDescribe\x12\x15.cronoq.v1.GetRequest\x1a\x15.cronoq.v1.TaskDetail\x12=\n" +
 	"\x06Delete\x12\x18.cronoq.v1.DeleteRequest\x1a\x19.cronoq.v1.DeleteResponse\x12R\n" +
-	"\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12=\n" +
+	"\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12Q\n" +
+	"\fSubmitStream\x12\x1e.cronoq.v1.SubmitStreamRequest\x1a\x1d.cronoq.v1.SubmitManyResponse(\x010\x01\x12=\n" +
 	"\x06Signal\x12\x18.cronoq.v1.SignalRequest\x1a\x19.cronoq.v1.SignalResponse\x12;\n" +
 	"\bReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPart\x12C\n" +
 	"\bPollLive\x12\x1a.cronoq.v1.PollLiveRequest\x1a\x1b.cronoq.v1.PollLiveResponse\x12L\n" +
@@ -2927,7 +2987,7 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(BulkAction)(0),               // 0: cronoq.v1.BulkAction
 	(*SubmitRequest)(nil),         // 1: cronoq.v1.SubmitRequest
@@ -2935,131 +2995,135 @@ var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(*SubmitBatchRequest)(nil),    // 3: cronoq.v1.SubmitBatchRequest
 	(*SubmitBatchResponse)(nil),   // 4: cronoq.v1.SubmitBatchResponse
 	(*SubmitManyRequest)(nil),     // 5: cronoq.v1.SubmitManyRequest
-	(*SubmitManyResponse)(nil),    // 6: cronoq.v1.SubmitManyResponse
-	(*SubmitOutcome)(nil),         // 7: cronoq.v1.SubmitOutcome
-	(*CancelRequest)(nil),         // 8: cronoq.v1.CancelRequest
-	(*CancelResponse)(nil),        // 9: cronoq.v1.CancelResponse
-	(*RetryRequest)(nil),          // 10: cronoq.v1.RetryRequest
-	(*RetryResponse)(nil),         // 11: cronoq.v1.RetryResponse
-	(*TaskFilter)(nil),            // 12: cronoq.v1.TaskFilter
-	(*BulkRequest)(nil),           // 13: cronoq.v1.BulkRequest
-	(*BulkResponse)(nil),          // 14: cronoq.v1.BulkResponse
-	(*DeleteRequest)(nil),         // 15: cronoq.v1.DeleteRequest
-	(*DeleteResponse)(nil),        // 16: cronoq.v1.DeleteResponse
-	(*GetRequest)(nil),            // 17: cronoq.v1.GetRequest
-	(*ListTasksRequest)(nil),      // 18: cronoq.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),     // 19: cronoq.v1.ListTasksResponse
-	(*WaitRequest)(nil),           // 20: cronoq.v1.WaitRequest
-	(*WaitManyRequest)(nil),       // 21: cronoq.v1.WaitManyRequest
-	(*TaskResults)(nil),           // 22: cronoq.v1.TaskResults
-	(*WaitError)(nil),             // 23: cronoq.v1.WaitError
-	(*WatchRequest)(nil),          // 24: cronoq.v1.WatchRequest
-	(*StatusEvents)(nil),          // 25: cronoq.v1.StatusEvents
-	(*SubmitColumnsRequest)(nil),  // 26: cronoq.v1.SubmitColumnsRequest
-	(*SubmitColumnsResponse)(nil), // 27: cronoq.v1.SubmitColumnsResponse
-	(*SubmitError)(nil),           // 28: cronoq.v1.SubmitError
-	(*ResultColumns)(nil),         // 29: cronoq.v1.ResultColumns
-	(*SignalRequest)(nil),         // 30: cronoq.v1.SignalRequest
-	(*SignalResponse)(nil),        // 31: cronoq.v1.SignalResponse
-	(*ReadFeedRequest)(nil),       // 32: cronoq.v1.ReadFeedRequest
-	(*FeedPart)(nil),              // 33: cronoq.v1.FeedPart
-	(*PollLiveRequest)(nil),       // 34: cronoq.v1.PollLiveRequest
-	(*PollLiveResponse)(nil),      // 35: cronoq.v1.PollLiveResponse
-	(*FailureGroup)(nil),          // 36: cronoq.v1.FailureGroup
-	(*ListFailuresResponse)(nil),  // 37: cronoq.v1.ListFailuresResponse
-	nil,                           // 38: cronoq.v1.TaskFilter.TagsEntry
-	nil,                           // 39: cronoq.v1.ListTasksRequest.TagsEntry
-	nil,                           // 40: cronoq.v1.FailureGroup.TenantsEntry
-	(*TaskSpec)(nil),              // 41: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),            // 42: cronoq.v1.TaskResult
-	(*status.Status)(nil),         // 43: google.rpc.Status
-	(*TaskRef)(nil),               // 44: cronoq.v1.TaskRef
-	(TaskStatus)(0),               // 45: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),              // 46: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),           // 47: cronoq.v1.StatusEvent
-	(Feed)(0),                     // 48: cronoq.v1.Feed
-	(*TaskDetail)(nil),            // 49: cronoq.v1.TaskDetail
+	(*SubmitStreamRequest)(nil),   // 6: cronoq.v1.SubmitStreamRequest
+	(*SubmitManyResponse)(nil),    // 7: cronoq.v1.SubmitManyResponse
+	(*SubmitOutcome)(nil),         // 8: cronoq.v1.SubmitOutcome
+	(*CancelRequest)(nil),         // 9: cronoq.v1.CancelRequest
+	(*CancelResponse)(nil),        // 10: cronoq.v1.CancelResponse
+	(*RetryRequest)(nil),          // 11: cronoq.v1.RetryRequest
+	(*RetryResponse)(nil),         // 12: cronoq.v1.RetryResponse
+	(*TaskFilter)(nil),            // 13: cronoq.v1.TaskFilter
+	(*BulkRequest)(nil),           // 14: cronoq.v1.BulkRequest
+	(*BulkResponse)(nil),          // 15: cronoq.v1.BulkResponse
+	(*DeleteRequest)(nil),         // 16: cronoq.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 17: cronoq.v1.DeleteResponse
+	(*GetRequest)(nil),            // 18: cronoq.v1.GetRequest
+	(*ListTasksRequest)(nil),      // 19: cronoq.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),     // 20: cronoq.v1.ListTasksResponse
+	(*WaitRequest)(nil),           // 21: cronoq.v1.WaitRequest
+	(*WaitManyRequest)(nil),       // 22: cronoq.v1.WaitManyRequest
+	(*TaskResults)(nil),           // 23: cronoq.v1.TaskResults
+	(*WaitError)(nil),             // 24: cronoq.v1.WaitError
+	(*WatchRequest)(nil),          // 25: cronoq.v1.WatchRequest
+	(*StatusEvents)(nil),          // 26: cronoq.v1.StatusEvents
+	(*SubmitColumnsRequest)(nil),  // 27: cronoq.v1.SubmitColumnsRequest
+	(*SubmitColumnsResponse)(nil), // 28: cronoq.v1.SubmitColumnsResponse
+	(*SubmitError)(nil),           // 29: cronoq.v1.SubmitError
+	(*ResultColumns)(nil),         // 30: cronoq.v1.ResultColumns
+	(*SignalRequest)(nil),         // 31: cronoq.v1.SignalRequest
+	(*SignalResponse)(nil),        // 32: cronoq.v1.SignalResponse
+	(*ReadFeedRequest)(nil),       // 33: cronoq.v1.ReadFeedRequest
+	(*FeedPart)(nil),              // 34: cronoq.v1.FeedPart
+	(*PollLiveRequest)(nil),       // 35: cronoq.v1.PollLiveRequest
+	(*PollLiveResponse)(nil),      // 36: cronoq.v1.PollLiveResponse
+	(*FailureGroup)(nil),          // 37: cronoq.v1.FailureGroup
+	(*ListFailuresResponse)(nil),  // 38: cronoq.v1.ListFailuresResponse
+	nil,                           // 39: cronoq.v1.TaskFilter.TagsEntry
+	nil,                           // 40: cronoq.v1.ListTasksRequest.TagsEntry
+	nil,                           // 41: cronoq.v1.FailureGroup.TenantsEntry
+	(*TaskSpec)(nil),              // 42: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),            // 43: cronoq.v1.TaskResult
+	(*status.Status)(nil),         // 44: google.rpc.Status
+	(*TaskRef)(nil),               // 45: cronoq.v1.TaskRef
+	(TaskStatus)(0),               // 46: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),              // 47: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),           // 48: cronoq.v1.StatusEvent
+	(Feed)(0),                     // 49: cronoq.v1.Feed
+	(*TaskDetail)(nil),            // 50: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	41, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	42, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	41, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	42, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	43, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	42, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	2,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	41, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
-	7,  // 5: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
-	2,  // 6: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	43, // 7: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	44, // 8: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	44, // 9: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	45, // 10: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	38, // 11: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
-	12, // 12: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
-	0,  // 13: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
-	0,  // 14: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
-	44, // 15: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	44, // 16: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	45, // 17: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	39, // 18: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	46, // 19: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	44, // 20: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	42, // 21: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
-	23, // 22: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
-	29, // 23: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
-	44, // 24: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	43, // 25: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	47, // 26: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	41, // 27: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
-	28, // 28: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
-	43, // 29: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
-	44, // 30: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
-	44, // 31: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
-	48, // 32: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
-	45, // 33: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	40, // 34: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
-	36, // 35: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
-	1,  // 36: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	3,  // 37: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	8,  // 38: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	17, // 39: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	18, // 40: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	20, // 41: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	24, // 42: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	5,  // 43: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	21, // 44: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	24, // 45: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	10, // 46: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	13, // 47: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	17, // 48: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	15, // 49: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	26, // 50: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
-	30, // 51: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
-	32, // 52: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	34, // 53: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
-	18, // 54: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
-	2,  // 55: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	4,  // 56: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	9,  // 57: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	46, // 58: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	19, // 59: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	42, // 60: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	47, // 61: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	6,  // 62: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	22, // 63: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	25, // 64: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	11, // 65: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	14, // 66: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	49, // 67: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	16, // 68: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	27, // 69: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	31, // 70: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	33, // 71: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	35, // 72: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
-	37, // 73: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
-	55, // [55:74] is the sub-list for method output_type
-	36, // [36:55] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	42, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	42, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	8,  // 6: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
+	2,  // 7: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
+	44, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	45, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	45, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	46, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	39, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	13, // 13: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
+	0,  // 14: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
+	0,  // 15: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
+	45, // 16: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	45, // 17: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	46, // 18: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	40, // 19: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	47, // 20: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	45, // 21: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	43, // 22: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	24, // 23: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
+	30, // 24: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
+	45, // 25: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	44, // 26: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	48, // 27: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	42, // 28: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	29, // 29: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
+	44, // 30: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	45, // 31: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	45, // 32: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	49, // 33: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	46, // 34: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	41, // 35: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	37, // 36: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
+	1,  // 37: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	3,  // 38: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	9,  // 39: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	18, // 40: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	19, // 41: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	21, // 42: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	25, // 43: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	5,  // 44: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	22, // 45: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	25, // 46: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	11, // 47: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	14, // 48: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	18, // 49: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	16, // 50: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	27, // 51: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	6,  // 52: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
+	31, // 53: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	33, // 54: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	35, // 55: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
+	19, // 56: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	2,  // 57: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	4,  // 58: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	10, // 59: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	47, // 60: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	20, // 61: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	43, // 62: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	48, // 63: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	7,  // 64: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	23, // 65: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	26, // 66: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	12, // 67: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	15, // 68: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	50, // 69: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	17, // 70: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	28, // 71: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	7,  // 72: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
+	32, // 73: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	34, // 74: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	36, // 75: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
+	38, // 76: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	57, // [57:77] is the sub-list for method output_type
+	37, // [37:57] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }
@@ -3069,22 +3133,22 @@ func file_cronoq_v1_tasks_proto_init() {
 	}
 	file_cronoq_v1_task_proto_init()
 	file_cronoq_v1_tasks_proto_msgTypes[0].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[6].OneofWrappers = []any{
+	file_cronoq_v1_tasks_proto_msgTypes[7].OneofWrappers = []any{
 		(*SubmitOutcome_Response)(nil),
 		(*SubmitOutcome_Error)(nil),
 	}
-	file_cronoq_v1_tasks_proto_msgTypes[11].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[17].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[19].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[12].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[18].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[20].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[31].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[21].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[32].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

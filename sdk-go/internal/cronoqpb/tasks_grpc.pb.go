@@ -41,6 +41,7 @@ const (
 	Tasks_Describe_FullMethodName      = "/cronoq.v1.Tasks/Describe"
 	Tasks_Delete_FullMethodName        = "/cronoq.v1.Tasks/Delete"
 	Tasks_SubmitColumns_FullMethodName = "/cronoq.v1.Tasks/SubmitColumns"
+	Tasks_SubmitStream_FullMethodName  = "/cronoq.v1.Tasks/SubmitStream"
 	Tasks_Signal_FullMethodName        = "/cronoq.v1.Tasks/Signal"
 	Tasks_ReadFeed_FullMethodName      = "/cronoq.v1.Tasks/ReadFeed"
 	Tasks_PollLive_FullMethodName      = "/cronoq.v1.Tasks/PollLive"
@@ -87,6 +88,11 @@ type TasksClient interface {
 	// SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
 	// servers answer UNIMPLEMENTED and execute nothing.
 	SubmitColumns(ctx context.Context, in *SubmitColumnsRequest, opts ...grpc.CallOption) (*SubmitColumnsResponse, error)
+	// Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+	// empty response when it is ready, then one per request. A refused request ends the stream with its
+	// status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+	// request without a response was then not executed.
+	SubmitStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubmitStreamRequest, SubmitManyResponse], error)
 	// Sends a signal to a task. Returns once it is durable.
 	Signal(ctx context.Context, in *SignalRequest, opts ...grpc.CallOption) (*SignalResponse, error)
 	// Reads a task's log or live output after a position, and waits if there is nothing yet.
@@ -284,6 +290,19 @@ func (c *tasksClient) SubmitColumns(ctx context.Context, in *SubmitColumnsReques
 	return out, nil
 }
 
+func (c *tasksClient) SubmitStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubmitStreamRequest, SubmitManyResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Tasks_ServiceDesc.Streams[3], Tasks_SubmitStream_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[SubmitStreamRequest, SubmitManyResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Tasks_SubmitStreamClient = grpc.BidiStreamingClient[SubmitStreamRequest, SubmitManyResponse]
+
 func (c *tasksClient) Signal(ctx context.Context, in *SignalRequest, opts ...grpc.CallOption) (*SignalResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SignalResponse)
@@ -364,6 +383,11 @@ type TasksServer interface {
 	// SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
 	// servers answer UNIMPLEMENTED and execute nothing.
 	SubmitColumns(context.Context, *SubmitColumnsRequest) (*SubmitColumnsResponse, error)
+	// Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+	// empty response when it is ready, then one per request. A refused request ends the stream with its
+	// status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+	// request without a response was then not executed.
+	SubmitStream(grpc.BidiStreamingServer[SubmitStreamRequest, SubmitManyResponse]) error
 	// Sends a signal to a task. Returns once it is durable.
 	Signal(context.Context, *SignalRequest) (*SignalResponse, error)
 	// Reads a task's log or live output after a position, and waits if there is nothing yet.
@@ -428,6 +452,9 @@ func (UnimplementedTasksServer) Delete(context.Context, *DeleteRequest) (*Delete
 }
 func (UnimplementedTasksServer) SubmitColumns(context.Context, *SubmitColumnsRequest) (*SubmitColumnsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SubmitColumns not implemented")
+}
+func (UnimplementedTasksServer) SubmitStream(grpc.BidiStreamingServer[SubmitStreamRequest, SubmitManyResponse]) error {
+	return status.Error(codes.Unimplemented, "method SubmitStream not implemented")
 }
 func (UnimplementedTasksServer) Signal(context.Context, *SignalRequest) (*SignalResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Signal not implemented")
@@ -711,6 +738,13 @@ func _Tasks_SubmitColumns_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_SubmitStream_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(TasksServer).SubmitStream(&grpc.GenericServerStream[SubmitStreamRequest, SubmitManyResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Tasks_SubmitStreamServer = grpc.BidiStreamingServer[SubmitStreamRequest, SubmitManyResponse]
+
 func _Tasks_Signal_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SignalRequest)
 	if err := dec(in); err != nil {
@@ -870,6 +904,12 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "WatchBatches",
 			Handler:       _Tasks_WatchBatches_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "SubmitStream",
+			Handler:       _Tasks_SubmitStream_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 	},
 	Metadata: "cronoq/v1/tasks.proto",

@@ -12,14 +12,15 @@ _State: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | 
 _IDLE: _State = (None, None)
 
 
-def _is_patched() -> bool:
+def is_patched() -> bool:
+    """Whether threads are greenlets in this program."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and monkey.is_module_patched("threading")
 
 
 def prepare_grpc() -> None:
     """Keeps gRPC's threads, which are greenlets then, from blocking the whole process."""
-    if _is_patched():
+    if is_patched():
         _init_grpc()
 
 
@@ -30,7 +31,7 @@ def _init_grpc() -> None:
 
 def run_loop(loop: asyncio.AbstractEventLoop) -> None:
     """Runs a loop on the calling thread or greenlet until it is stopped."""
-    if not _is_patched():
+    if not is_patched():
         loop.run_forever()
         return
     greenlet = sys.modules["greenlet"]

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 import functools
 import logging
 import os
@@ -250,22 +251,39 @@ class Channel:
         """Opens a stream in both directions; the caller iterates over it on its own thread."""
         return self._callable("stream_stream", method)(requests, metadata=self._metadata)
 
+    def open_exchange(self, method: Method[Response], requests: Iterator[_Message]) -> Any:
+        """An `exchange` that counts as a call under way."""
+        call = self.exchange(method, requests)
+        self._count(call)
+        return call
+
+    @staticmethod
+    def responses(call: Any) -> Iterator[Any]:
+        """The messages of a stream until it ends; `error_of` says how."""
+        with contextlib.suppress(grpc.RpcError):
+            yield from call
+
+    def error_of(self, call: Any) -> CronoqError | None:
+        """Why a call that has ended failed, if it did."""
+        return None if call.code() is grpc.StatusCode.OK else self._failed(call)
+
     def _observe(self, call: Any) -> None:
         """An open call alone does not tell a silent network from a server with nothing to say."""
-        if self.reachability and (self.reachability.is_failing or not self._is_connected()):
+        if self.reachability and (self.reachability.is_failing or not self.is_connected()):
             asyncio.get_running_loop().call_later(POLL_S, self._poll, call, POLL_S)
 
     def _poll(self, call: Any, waited: float) -> None:
         if call.done() or self.reachability is None:
             return
-        if self._is_connected():
+        if self.is_connected():
             self._reached()
             return
         if waited >= NO_ANSWER_S:
             self.reachability.failed(self._endpoint, NO_ANSWER)
         asyncio.get_running_loop().call_later(POLL_S, self._poll, call, waited + POLL_S)
 
-    def _is_connected(self) -> bool:
+    def is_connected(self) -> bool:
+        """Whether gRPC holds a working connection."""
         # The public way, subscribe(), starts a thread that raises when the channel is closed.
         try:
             state = self._channel._channel.check_connectivity_state(False)  # type: ignore[attr-defined]

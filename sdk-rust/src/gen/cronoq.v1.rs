@@ -1966,6 +1966,16 @@ pub struct SubmitManyRequest {
     #[prost(message, repeated, tag="1")]
     pub tasks: ::prost::alloc::vec::Vec<TaskSpec>,
 }
+/// One SubmitMany on a stream.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitStreamRequest {
+    /// As in SubmitManyRequest.
+    #[prost(message, repeated, tag="1")]
+    pub tasks: ::prost::alloc::vec::Vec<TaskSpec>,
+    /// Seconds until the caller's deadline, at which it cancels the stream; 0 = it has none.
+    #[prost(double, tag="2")]
+    pub timeout_s: f64,
+}
 /// The outcomes of a SubmitMany.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitManyResponse {

@@ -335,6 +335,7 @@ class Server:
             self._replica.stop()
             for task in background:
                 await _end(task)
+            self.api.submit_streams.end_all()
             await asyncio.gather(
                 self._listener.close(CLOSE_GRACE_S), self._http.close(CLOSE_GRACE_S)
             )
@@ -379,6 +380,7 @@ class Server:
     async def stand_by(self) -> None:
         """See `Stage.stand_by`."""
         self._http.stand_by()
+        self.api.submit_streams.end_all()
         await self._listener.stand_by()
         free_spared()
 

@@ -112,6 +112,11 @@ class TasksStub(object):
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsResponse.FromString,
                 _registered_method=True)
+        self.SubmitStream = channel.stream_stream(
+                '/cronoq.v1.Tasks/SubmitStream',
+                request_serializer=cronoq_dot_v1_dot_tasks__pb2.SubmitStreamRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_tasks__pb2.SubmitManyResponse.FromString,
+                _registered_method=True)
         self.Signal = channel.unary_unary(
                 '/cronoq.v1.Tasks/Signal',
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.SignalRequest.SerializeToString,
@@ -247,6 +252,16 @@ class TasksServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SubmitStream(self, request_iterator, context):
+        """Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+        empty response when it is ready, then one per request. A refused request ends the stream with its
+        status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+        request without a response was then not executed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Signal(self, request, context):
         """Sends a signal to a task. Returns once it is durable.
         """
@@ -354,6 +369,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.SubmitColumns,
                     request_deserializer=cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsResponse.SerializeToString,
+            ),
+            'SubmitStream': grpc.stream_stream_rpc_method_handler(
+                    servicer.SubmitStream,
+                    request_deserializer=cronoq_dot_v1_dot_tasks__pb2.SubmitStreamRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_tasks__pb2.SubmitManyResponse.SerializeToString,
             ),
             'Signal': grpc.unary_unary_rpc_method_handler(
                     servicer.Signal,
@@ -782,6 +802,33 @@ class Tasks(object):
             '/cronoq.v1.Tasks/SubmitColumns',
             cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsRequest.SerializeToString,
             cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SubmitStream(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/cronoq.v1.Tasks/SubmitStream',
+            cronoq_dot_v1_dot_tasks__pb2.SubmitStreamRequest.SerializeToString,
+            cronoq_dot_v1_dot_tasks__pb2.SubmitManyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -59,6 +59,12 @@ class TasksStub:
     """SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
     servers answer UNIMPLEMENTED and execute nothing.
     """
+    SubmitStream: _aio.StreamStreamMultiCallable[_tasks_pb2.SubmitStreamRequest, _tasks_pb2.SubmitManyResponse]
+    """Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+    empty response when it is ready, then one per request. A refused request ends the stream with its
+    status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+    request without a response was then not executed.
+    """
     Signal: _aio.UnaryUnaryMultiCallable[_tasks_pb2.SignalRequest, _tasks_pb2.SignalResponse]
     """Sends a signal to a task. Returns once it is durable."""
     ReadFeed: _aio.UnaryUnaryMultiCallable[_tasks_pb2.ReadFeedRequest, _tasks_pb2.FeedPart]
@@ -186,6 +192,17 @@ class TasksServicer:
     ) -> _abc.Awaitable[_tasks_pb2.SubmitColumnsResponse]:
         """SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
         servers answer UNIMPLEMENTED and execute nothing.
+        """
+
+    def SubmitStream(
+        self,
+        request_iterator: _abc.AsyncIterator[_tasks_pb2.SubmitStreamRequest],
+        context: _aio.ServicerContext[_tasks_pb2.SubmitStreamRequest, _tasks_pb2.SubmitManyResponse],
+    ) -> _abc.AsyncIterator[_tasks_pb2.SubmitManyResponse]:
+        """Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+        empty response when it is ready, then one per request. A refused request ends the stream with its
+        status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+        request without a response was then not executed.
         """
 
     def Signal(

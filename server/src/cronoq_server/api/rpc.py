@@ -55,6 +55,7 @@ OPERATIONS: dict[str, Operation] = {
     "SubmitBatch": Operation.SUBMIT,
     "SubmitMany": Operation.SUBMIT,
     "SubmitColumns": Operation.SUBMIT,
+    "SubmitStream": Operation.SUBMIT,
     "Signal": Operation.SIGNAL,
     "ReadFeed": Operation.WAIT,
     "PollLive": Operation.WAIT,
@@ -99,7 +100,9 @@ OPERATIONS: dict[str, Operation] = {
 }
 """The permission that each method needs; every method must be listed."""
 
-SUBMITS = frozenset({"Submit", "SubmitBatch", "SubmitMany", "SubmitColumns", "AddRecurring"})
+SUBMITS = frozenset(
+    {"Submit", "SubmitBatch", "SubmitMany", "SubmitColumns", "SubmitStream", "AddRecurring"}
+)
 """Calls for which a key or a name in use is one of a pool that the caller may not use."""
 
 
@@ -235,7 +238,8 @@ def _guarded(
 ) -> Body:
     """Wraps every method: protocol version, authentication, malformed requests, refusals."""
     submitting, operation = method.name in SUBMITS, OPERATIONS[method.name]
-    serve = _held(body, authenticator) if method.server_streaming else body
+    # A submit is never cut off by a revocation: its caller would not learn the outcome.
+    serve = _held(body, authenticator) if method.server_streaming and not submitting else body
 
     async def call(request: Any, context: Context) -> Any:
         context.set_trailing_metadata(PROTOCOL_METADATA)

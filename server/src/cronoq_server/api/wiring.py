@@ -20,6 +20,7 @@ from cronoq_server.api.outbox.wiring import with_outboxes
 from cronoq_server.api.rpc import bodies_of, service_handler
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.routing import all_shards
+from cronoq_server.api.submit_stream import SubmitStreams
 from cronoq_server.api.tasks import TaskCalls
 from cronoq_server.api.worker_stream import WorkApi
 from cronoq_server.config import LimitsConfig
@@ -40,6 +41,7 @@ class Api(NamedTuple):
         outboxes: The outboxes, for the server to configure and run.
         feeds: Logs and live output of this server's own shard.
         insight: History and replicas, for the server to keep current.
+        submit_streams: For the server to end with its leadership.
         shard: The name of this server's shard; empty without shards.
     """
 
@@ -49,6 +51,7 @@ class Api(NamedTuple):
     outboxes: Outboxes
     insight: InsightCalls
     feeds: Feeds
+    submit_streams: SubmitStreams
     shard: str = ""
 
     def replace_limits(self, limits: LimitsConfig) -> None:
@@ -61,6 +64,9 @@ class Api(NamedTuple):
         work = WorkApi(self.engine, self.reader, self.backend.check_worker, self.feeds)
         bodies = bodies_of(self.backend)
         bodies["Work"] = lambda _requests, context: work.serve(caller(), context)
+        bodies["SubmitStream"] = lambda _, context: self.submit_streams.serve(
+            authenticator, context
+        )
         services = (("Tasks", tasks_pb2), ("Workers", workers_pb2), ("Admin", admin_pb2))
         return [
             service_handler(module.DESCRIPTOR, name, bodies, authenticator, self.shard)
@@ -90,7 +96,9 @@ def build_api(
         shards = ShardClient(backend, *sharding, engine, reader)
         backend = all_shards(shards)
     backend, outboxes = with_outboxes(backend, engine, reader, pools, shards)
-    return Api(engine, reader, backend, outboxes, insight, feeds, shards.own.name if shards else "")
+    streams = SubmitStreams(engine, backend.calls["SubmitMany"])
+    shard = shards.own.name if shards else ""
+    return Api(engine, reader, backend, outboxes, insight, feeds, streams, shard)
 
 
 def local_backend(

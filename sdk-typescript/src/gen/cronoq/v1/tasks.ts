@@ -10,9 +10,11 @@ import {
   type CallOptions,
   type ChannelCredentials,
   Client,
+  type ClientDuplexStream,
   type ClientOptions,
   type ClientReadableStream,
   type ClientUnaryCall,
+  type handleBidiStreamingCall,
   type handleServerStreamingCall,
   type handleUnaryCall,
   makeGenericClientConstructor,
@@ -93,6 +95,14 @@ export interface SubmitBatchResponse {
 export interface SubmitManyRequest {
   /** The tasks, at least 1, at most 1000 (the server's limit may differ). */
   tasks: TaskSpec[];
+}
+
+/** One SubmitMany on a stream. */
+export interface SubmitStreamRequest {
+  /** As in SubmitManyRequest. */
+  tasks: TaskSpec[];
+  /** Seconds until the caller's deadline, at which it cancels the stream; 0 = it has none. */
+  timeoutS: number;
 }
 
 /** The outcomes of a SubmitMany. */
@@ -878,6 +888,73 @@ export const SubmitManyRequest: MessageFns<SubmitManyRequest> = {
   fromPartial(object: DeepPartial<SubmitManyRequest>): SubmitManyRequest {
     const message = createBaseSubmitManyRequest();
     message.tasks = object.tasks?.map((e) => TaskSpec.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseSubmitStreamRequest(): SubmitStreamRequest {
+  return { tasks: [], timeoutS: 0 };
+}
+
+export const SubmitStreamRequest: MessageFns<SubmitStreamRequest> = {
+  encode(message: SubmitStreamRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.tasks) {
+      TaskSpec.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.timeoutS !== 0) {
+      writer.uint32(17).double(message.timeoutS);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SubmitStreamRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSubmitStreamRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.tasks.push(TaskSpec.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.timeoutS = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SubmitStreamRequest>): SubmitStreamRequest {
+    return SubmitStreamRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SubmitStreamRequest>): SubmitStreamRequest {
+    const message = createBaseSubmitStreamRequest();
+    message.tasks = object.tasks?.map((e) => TaskSpec.fromPartial(e)) || [];
+    message.timeoutS = object.timeoutS ?? 0;
     return message;
   },
 };
@@ -4457,6 +4534,21 @@ export const TasksService = {
       Buffer.from(SubmitColumnsResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): SubmitColumnsResponse => SubmitColumnsResponse.decode(value),
   },
+  /**
+   * Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+   * empty response when it is ready, then one per request. A refused request ends the stream with its
+   * status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+   * request without a response was then not executed.
+   */
+  submitStream: {
+    path: "/cronoq.v1.Tasks/SubmitStream" as const,
+    requestStream: true as const,
+    responseStream: true as const,
+    requestSerialize: (value: SubmitStreamRequest): Buffer => Buffer.from(SubmitStreamRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): SubmitStreamRequest => SubmitStreamRequest.decode(value),
+    responseSerialize: (value: SubmitManyResponse): Buffer => Buffer.from(SubmitManyResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): SubmitManyResponse => SubmitManyResponse.decode(value),
+  },
   /** Sends a signal to a task. Returns once it is durable. */
   signal: {
     path: "/cronoq.v1.Tasks/Signal" as const,
@@ -4549,6 +4641,13 @@ export interface TasksServer extends UntypedServiceImplementation {
    * servers answer UNIMPLEMENTED and execute nothing.
    */
   submitColumns: handleUnaryCall<SubmitColumnsRequest, SubmitColumnsResponse>;
+  /**
+   * Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+   * empty response when it is ready, then one per request. A refused request ends the stream with its
+   * status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+   * request without a response was then not executed.
+   */
+  submitStream: handleBidiStreamingCall<SubmitStreamRequest, SubmitManyResponse>;
   /** Sends a signal to a task. Returns once it is durable. */
   signal: handleUnaryCall<SignalRequest, SignalResponse>;
   /** Reads a task's log or live output after a position, and waits if there is nothing yet. */
@@ -4775,6 +4874,18 @@ export interface TasksClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: SubmitColumnsResponse) => void,
   ): ClientUnaryCall;
+  /**
+   * Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+   * empty response when it is ready, then one per request. A refused request ends the stream with its
+   * status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+   * request without a response was then not executed.
+   */
+  submitStream(): ClientDuplexStream<SubmitStreamRequest, SubmitManyResponse>;
+  submitStream(options: Partial<CallOptions>): ClientDuplexStream<SubmitStreamRequest, SubmitManyResponse>;
+  submitStream(
+    metadata: Metadata,
+    options?: Partial<CallOptions>,
+  ): ClientDuplexStream<SubmitStreamRequest, SubmitManyResponse>;
   /** Sends a signal to a task. Returns once it is durable. */
   signal(
     request: SignalRequest,
