@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 import cronoq
-from cronoq import _submit_stream
+from cronoq import _submit_stream, errors
 from cronoq_server import config
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api import submit_stream
@@ -39,6 +39,7 @@ class Gate:
         return response
 
     async def hold(self, submit):
+        """Starts a submit, and returns its task once it is held."""
         self.open.clear()
         self.reached.clear()
         task = asyncio.create_task(submit)
@@ -57,10 +58,12 @@ async def streaming(edge, **options):
 
 
 async def submitted(client):
+    """How many tasks the server has admitted."""
     return (await client.snapshot()).totals.submitted
 
 
 async def test_outcomes_are_those_of_a_call(edge):
+    """Ids, duplicates and refusals."""
     async with streaming(edge) as (client, _):
         first, again = [await client.submit("a", key="k") for _ in range(2)]
         assert (first.duplicate, again.duplicate, again.id) == (False, True, first.id)
@@ -69,6 +72,7 @@ async def test_outcomes_are_those_of_a_call(edge):
 
 
 async def test_a_slow_request_holds_up_no_other(edge):
+    """The second one goes out as a plain call."""
     async with streaming(edge) as (client, gate):
         slow = await gate.hold(client.submit("slow"))
         quick = await client.submit("quick")
@@ -77,9 +81,10 @@ async def test_a_slow_request_holds_up_no_other(edge):
 
 
 async def test_a_late_response_is_not_taken_for_the_next(edge):
+    """Each handle is that of its own task."""
     async with streaming(edge) as (client, gate):
         gate.open.clear()
-        with pytest.raises(cronoq.DeadlineError):
+        with pytest.raises(errors.DeadlineError):
             await client.submit("late", call_deadline=0.05)
         gate.open.set()
         for kind in "abcdef":
@@ -88,6 +93,7 @@ async def test_a_late_response_is_not_taken_for_the_next(edge):
 
 @pytest.mark.parametrize("ender", ["server", "fork"])
 async def test_tasks_without_keys_are_admitted_once_while_streams_end(edge, ender, monkeypatch):
+    """The end comes at every turn of the loop around a request."""
     monkeypatch.setattr(_submit_stream, "FORK_WAIT_S", 0)  # the server shares this thread
     monkeypatch.setattr(_submit_stream, "RETRY_AFTER_S", 0)
     async with streaming(edge) as (client, gate):
@@ -104,6 +110,7 @@ async def test_tasks_without_keys_are_admitted_once_while_streams_end(edge, ende
 
 
 async def test_a_request_in_flight_is_answered_before_its_stream_ends(edge):
+    """Or the client would send it again."""
     async with streaming(edge) as (client, gate):
         before = await submitted(client)
         submit = await gate.hold(client.submit("a"))
@@ -114,6 +121,7 @@ async def test_a_request_in_flight_is_answered_before_its_stream_ends(edge):
 
 
 async def test_a_revoked_token_finishes_its_request_and_makes_no_other():
+    """The credential is checked for each request."""
     async with (
         serving(TOKEN.format("old")) as edge,
         streaming(edge, token="old-token-of-enough-length") as (client, gate),
@@ -122,11 +130,12 @@ async def test_a_revoked_token_finishes_its_request_and_makes_no_other():
         edge.server.authenticator.replace(config.parse(TOKEN.format("new")).auth)
         gate.open.set()
         await submit
-        with pytest.raises(cronoq.UnauthenticatedError):
+        with pytest.raises(errors.UnauthenticatedError):
             await client.submit("a")
 
 
 async def test_a_server_without_streams_is_asked_once(edge, monkeypatch):
+    """Its submits are plain calls."""
     asked, refused = itertools.count(), asyncio.Event()
 
     async def refuse(_, context):
@@ -143,6 +152,7 @@ async def test_a_server_without_streams_is_asked_once(edge, monkeypatch):
 
 
 async def test_a_stream_ends_well_with_age_and_with_its_server(monkeypatch):
+    """Any other status would leave a request's outcome unknown."""
     async with serving() as edge:
         lasting = edge.tasks.SubmitStream()
         await lasting.read()
@@ -156,6 +166,7 @@ async def test_a_stream_ends_well_with_age_and_with_its_server(monkeypatch):
 
 @pytest.mark.parametrize("fields", [{}, {"tasks": [{}], "timeout_s": float("nan")}])
 async def test_a_refused_request_ends_the_stream_with_its_reason(edge, fields):
+    """No tasks, or no valid timeout."""
     stream = edge.tasks.SubmitStream()
     await stream.read()
     await stream.write(tasks_pb2.SubmitStreamRequest(**fields))

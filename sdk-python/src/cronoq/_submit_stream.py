@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import math
 import os
 import queue
@@ -51,6 +52,7 @@ class _Stream:
         self._reader = threading.Thread(target=self._read, name="cronoq-submits", daemon=True)
         self._reader.start()
         _streams.add(self)
+        _close_before_forks()
 
     @property
     def is_over(self) -> bool:
@@ -131,9 +133,14 @@ def _close_all() -> None:
             _streams.pop().close(FORK_WAIT_S)
 
 
-if hasattr(os, "register_at_fork"):
-    # With a call open, gRPC holds up every fork for a second.
-    os.register_at_fork(before=_close_all, after_in_child=_streams.clear)
+@functools.cache
+def _close_before_forks() -> None:
+    """With a call open, gRPC holds up every fork for a second.
+
+    Hooks run in reverse order, so this one is registered after gRPC's first channel added its own.
+    """
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=_close_all, after_in_child=_streams.clear)
 
 
 class StreamedSubmits:
