@@ -50,6 +50,12 @@ async def answer(edge: Edge, method: str, message: Any, token: str | None) -> An
     try:
         if method in ("WaitMany", "Watch", "WatchBatches", "GetJournal"):
             got = await stub(message, metadata=metadata).read()
+        elif method == "SubmitStream":
+            stream = stub(metadata=metadata)
+            await stream.read()
+            await stream.write(message)
+            got = await stream.read()
+            stream.cancel()
         else:
             got = await stub(message, metadata=metadata)
         return (grpc.StatusCode.OK, got.SerializeToString(deterministic=True))

@@ -51,6 +51,7 @@ def request(method: str, target: Target) -> Any:
         "SubmitBatch": lambda: tasks_pb2.SubmitBatchRequest(tasks=[spec]),
         "SubmitMany": lambda: tasks_pb2.SubmitManyRequest(tasks=[spec]),
         "SubmitColumns": lambda: tasks_pb2.SubmitColumnsRequest(specs=[spec], payloads=[b""]),
+        "SubmitStream": lambda: tasks_pb2.SubmitStreamRequest(tasks=[spec]),
         "Signal": lambda: tasks_pb2.SignalRequest(task=key(target.live), name="go"),
         "ReadFeed": lambda: tasks_pb2.ReadFeedRequest(
             task=key(target.done), feed=task_pb2.FEED_LIVE, wait_s=0
@@ -129,7 +130,7 @@ class Grpc:
         elif method == "SubmitStream":
             stream = stub(metadata=bearer(token))
             await stream.read()
-            await stream.write(tasks_pb2.SubmitStreamRequest(tasks=[{"pool": target.pool}]))
+            await stream.write(request(method, target))
             answer = await stream.read()
             stream.cancel()
         elif method in ("Watch", "WatchBatches", "WaitMany", "GetJournal"):

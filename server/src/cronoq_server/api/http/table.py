@@ -102,7 +102,7 @@ def _submitting(tasks: TaskRoutes) -> list[Route]:
                 )
             },
             refusals=(404, 409),
-            mirrors=("SubmitBatch", "SubmitMany", "SubmitColumns"),
+            mirrors=("SubmitBatch", "SubmitMany", "SubmitColumns", "SubmitStream"),
             submits=True,
         ),
     ]
