@@ -252,7 +252,7 @@ async def by_backlog(system: System, options: Options) -> list[dict[str, float]]
     rows: list[dict[str, float]] = []
     there = 0
     for backlog in BACKLOGS:
-        if backlog > options.pending:
+        if rows and 0 < options.pending < backlog:
             break
         await fill_up(system, there, backlog, options.payload)
         there = backlog
@@ -275,7 +275,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--pending", type=int, default=0, help="tasks that wait all the while")
     parser.add_argument("--limited", action="store_true", help="beside fair share and limits")
     parser.add_argument("--sweep", action="store_true", help="by batch size, with a picture")
-    parser.add_argument("--by-backlog", action="store_true", help="by backlog, with a picture")
+    parser.add_argument("--by-backlog", action="store_true", help="up to --pending, or a million")
     parser.add_argument("--save", action="store_true", help="for the documentation")
     parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     given = parser.parse_args(arguments)
