@@ -112,7 +112,7 @@ def test_an_evicted_attempt_is_a_gap(monkeypatch):
     """Tasks submitted after it are not affected."""
     monkeypatch.setattr("cronoq_server.feeds.memory.time", Mock(time_ns=Mock(side_effect=[10, 20])))
     memory, key = Memory(1000), (1, "default")
-    memory.add(key, Block(1, 1, 1, b"x", False))
+    memory.add([(key, Block(1, 1, 1, b"x", False))])
     assert not memory.may_have_lost(key, 15, 0)
     memory.evict()
     assert memory.may_have_lost(key, 15, 0)

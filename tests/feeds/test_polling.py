@@ -193,7 +193,24 @@ async def test_slices_cover_everything_and_let_others_run(monkeypatch):
     monkeypatch.setattr(pacing, "SLICE_S", 0)
     monkeypatch.setattr(pacing, "SLICE_MAX_S", 0)
     seen = []
-    async for some in pacing.slices(5, 2, lambda: False):
+    async for some in pacing.slices(5, 2, None):
         seen += "abcde"[some]
         asyncio.get_running_loop().call_soon(seen.append, "-")
     assert "".join(seen) == "ab-cd-e"
+
+
+async def test_slices_wait_for_requests_but_not_for_ever(monkeypatch):
+    """A server that is never idle still serves its feeds."""
+    monkeypatch.setattr(pacing, "SLICE_S", 0)
+    idle = asyncio.Event()
+    assert len([some async for some in pacing.slices(3, 1, idle)]) == 3
+    monkeypatch.setattr(pacing, "PAUSE_MAX_S", 3600)
+    parts = pacing.slices(2, 1, idle)
+    await anext(parts)
+    second = asyncio.ensure_future(anext(parts))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert not second.done()
+    idle.set()
+    assert await second == slice(1, 2)
+    await parts.aclose()

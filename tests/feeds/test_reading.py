@@ -53,7 +53,7 @@ async def test_many_readers_are_woken_over_many_turns_of_the_loop():
     with ExitStack() as stack:
         events = [stack.enter_context(readers.subscribed(LIVE, (n, "p"))) for n in range(500)]
         for number in range(500):
-            readers.wake(LIVE, (number, "p"))
+            readers.wake(LIVE, [(number, "p")])
         await events[0].wait()
         assert not events[-1].is_set()
         await events[-1].wait()

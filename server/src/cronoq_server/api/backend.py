@@ -6,6 +6,7 @@ a call checks pools and tenants, validates its request, and raises `Refused` to 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple, TypeAlias
@@ -25,10 +26,10 @@ class Backend(NamedTuple):
         calls: Methods with one response.
         streams: Methods with a stream of responses.
         check_worker: Refuses the calling worker if it may not serve this pool at this server.
-        is_busy: Whether this server is answering a request, which bulk work should yield to.
+        idle: Clear while this server answers a request, which bulk work should yield to.
     """
 
     calls: Mapping[str, Call]
     streams: Mapping[str, Stream]
     check_worker: Callable[[str], None]
-    is_busy: Callable[[], bool] = lambda: False
+    idle: asyncio.Event | None = None

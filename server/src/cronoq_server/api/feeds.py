@@ -101,7 +101,7 @@ class FeedCalls:
         sees_all = who.pools is None and who.tenant is None
         active_since, room = time.monotonic() - POLL_IDLE_S, poll_bytes_max(self._engine.limits)
         indexes, counts, entries, declined = [], [], [], []
-        async for some in slices(len(positions), POSITIONS_PER_STEP, self._feeds.is_busy):
+        async for some in slices(len(positions), POSITIONS_PER_STEP, self._feeds.idle):
             for index, (task_id, attempt, after) in enumerate(positions[some], some.start):
                 task = self._awaited.get(task_id)
                 if task is None or not (sees_all or task.is_visible_to(who)):
@@ -187,7 +187,7 @@ class FeedCalls:
             task.waiting = None
             del self._awaited[task_id]
             for feed in (LOG, LIVE):
-                self._feeds.readers.wake(feed, task.key)
+                self._feeds.readers.wake(feed, (task.key,))
 
 
 def feed_wait_s(reader: SpecReader, request: tasks_pb2.ReadFeedRequest) -> float:

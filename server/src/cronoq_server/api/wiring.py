@@ -89,7 +89,7 @@ def build_api(
         sharding: Where calls go, and the other shards' servers; None without shards.
     """
     engine, reader = EngineClient(limits, leader), SpecReader(limits, pools)
-    feeds = Feeds(is_busy=lambda: engine.limiter.inside("requests") > 0)
+    feeds = Feeds(engine.limiter.idle)
     insight = InsightCalls(engine)
     backend, shards = local_backend(engine, reader, insight, feeds), None
     if sharding is not None:
@@ -113,5 +113,5 @@ def local_backend(
         | FeedCalls(engine, reader, feeds).calls(),
         streams=tasks.streams(),
         check_worker=lambda pool: require_pools(caller(), pool),
-        is_busy=feeds.is_busy,
+        idle=feeds.idle,
     )

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from cronoq_server._proto import task_pb2, workers_pb2
-from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block
+from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block, Key
 from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
 
-BLOCKS_PER_STEP: Final = 16
+BLOCKS_PER_STEP: Final = 48
 
 BLOCK_BYTES_MAX: Final = 512 * 1024
 ENTRY_BYTES_MAX: Final = 128 * 1024
 """Twice what SDKs send."""
 
-_parse_entries: Final = task_pb2.FeedEntries.FromString
+_FIELDS: Final = attrgetter("feed", "task_id", "attempt", "first", "count", "entries", "continues")
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ class Intake:
         A malformed block is dropped: ending the stream would only make the worker send it again.
         """
         feeds, blocks, has_lines = self._feeds, message.blocks, False
-        async for some in slices(len(blocks), BLOCKS_PER_STEP, feeds.is_busy):
+        async for some in slices(len(blocks), BLOCKS_PER_STEP, feeds.idle):
             if feeds.enabled:
                 has_lines |= self._add(blocks[some])
         if not feeds.enabled:
@@ -61,18 +62,39 @@ class Intake:
 
     def _add(self, blocks: Iterable[workers_pb2.FeedBlock]) -> bool:
         """Adds the valid blocks; returns whether any has log lines."""
-        add, pool, has_lines = self._feeds.add, self._pool, False
-        for sent in blocks:
-            feed, first = sent.feed, sent.first
-            block = Block(sent.attempt, first, first + sent.count - 1, sent.entries, sent.continues)
-            if feed in (LOG, LIVE) and _is_valid(block):
-                add(feed, (sent.task_id, pool), block)
-                has_lines = has_lines or feed == LOG
-            elif not self._has_warned:
-                self._has_warned = True
-                text = "a worker of pool %s sends malformed feed blocks; they are dropped"
-                log.warning(text, pool, extra={"action": "feed_block_dropped"})
-        return has_lines
+        by_feed: dict[int, list[tuple[Key, Block]]] = {LOG: [], LIVE: []}
+        # Parsing all into one message takes half as long as into one each.
+        scratch, pool, parsed = task_pb2.FeedEntries(), self._pool, 0
+        parse, entries = scratch.MergeFromString, scratch.entries
+        for feed, task_id, attempt, first, count, content, continues in map(_FIELDS, blocks):
+            last, before = first + count - 1, parsed
+            try:
+                is_readable = len(content) <= BLOCK_BYTES_MAX and parse(content)
+            except DecodeError:
+                is_readable = False
+            parsed = len(entries)
+            if (
+                is_readable
+                and parsed - before == count
+                and feed in by_feed
+                and attempt
+                and 0 < first <= last < NUMBER_MAX
+                and (len(content) <= ENTRY_BYTES_MAX or _are_small(entries[before:]))
+            ):
+                block = Block(attempt, first, last, content, continues)
+                by_feed[feed].append(((task_id, pool), block))
+            else:
+                self._warn()
+        for feed, valid in by_feed.items():
+            if valid:
+                self._feeds.add(feed, valid)
+        return bool(by_feed[LOG])
+
+    def _warn(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            text = "a worker of pool %s sends malformed feed blocks; they are dropped"
+            log.warning(text, self._pool, extra={"action": "feed_block_dropped"})
 
     def close(self) -> None:
         """The stream has ended."""
@@ -83,16 +105,5 @@ class Intake:
         self._send_receipt()
 
 
-def _is_valid(block: Block) -> bool:
-    size = len(block.entries)
-    if not (block.attempt and 0 < block.first <= block.last < NUMBER_MAX):
-        return False
-    if size > BLOCK_BYTES_MAX:
-        return False
-    try:
-        entries = _parse_entries(block.entries).entries
-    except DecodeError:
-        return False
-    if len(entries) != block.last - block.first + 1:
-        return False
-    return size <= ENTRY_BYTES_MAX or all(one.ByteSize() <= ENTRY_BYTES_MAX for one in entries)
+def _are_small(entries: Iterable[task_pb2.FeedEntry]) -> bool:
+    return all(one.ByteSize() <= ENTRY_BYTES_MAX for one in entries)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Final
 
@@ -41,35 +41,42 @@ class Memory:
     Attributes:
         size: Bytes in use.
         dropped: Entries that were dropped for a limit.
+        received: Entries that were added, repeated ones included.
+        received_bytes: Their size.
     """
 
     def __init__(self, feed_bytes: int) -> None:
         self.size = 0
-        self.dropped = 0
+        self.dropped = self.received = self.received_bytes = 0
         self._feed_bytes = feed_bytes
         self._complete_since = time.time_ns()  # no feed that began later was dropped whole
         self._tasks: OrderedDict[Key, list[_Feed]] = OrderedDict()  # least recently written first
 
-    def add(self, key: Key, block: Block) -> None:
+    def add(self, new: Iterable[tuple[Key, Block]]) -> None:
         """Appends the entries that come after those already here."""
-        feeds = self._tasks.get(key)
-        if feeds and (feed := feeds[-1]).attempt == block.attempt:
-            self._tasks.move_to_end(key)
-        else:
-            feed = self._feed(key, block.attempt)
-        blocks = feed.blocks
-        if blocks and block.first <= (known := blocks[-1].last):
-            if block.last <= known:
-                return
-            block = block.after(known)
-        blocks.append(block)
-        size = len(block.entries)
-        feed.written_at = time.monotonic()
-        feed.size += size
-        self.size += size + BLOCK_OVERHEAD
-        if feed.size > self._feed_bytes:
-            while feed.size - len(blocks[0].entries) >= self._feed_bytes:
-                self._drop_oldest(key, feed, 1)
+        tasks, now = self._tasks, time.monotonic()
+        for key, block in new:
+            size = len(block.entries)
+            self.received += block.last - block.first + 1
+            self.received_bytes += size
+            feeds = tasks.get(key)
+            if feeds and (feed := feeds[-1]).attempt == block.attempt:
+                tasks.move_to_end(key)
+            else:
+                feed = self._feed(key, block.attempt)
+            blocks = feed.blocks
+            if blocks and block.first <= (known := blocks[-1].last):
+                if block.last <= known:
+                    continue
+                block = block.after(known)
+                size = len(block.entries)
+            blocks.append(block)
+            feed.written_at = now
+            feed.size += size
+            self.size += size + BLOCK_OVERHEAD
+            if feed.size > self._feed_bytes:
+                while feed.size - len(blocks[0].entries) >= self._feed_bytes:
+                    self._drop_oldest(key, feed, 1)
 
     def _feed(self, key: Key, attempt: int) -> _Feed:
         """The feed to write to, created if needed."""

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import repeat
 from typing import Final
 
 from cronoq_server.feeds.blocks import Key
@@ -45,12 +46,13 @@ class Readers:
             if not events:
                 del self._waiting[feed, key]
 
-    def wake(self, feed: int, key: Key) -> None:
-        """Makes the readers of a feed due."""
+    def wake(self, feed: int, keys: Iterable[Key]) -> None:
+        """Makes the readers of these feeds due."""
         if not self._waiting:
             return
-        for event in self._waiting.get((feed, key), ()):
-            self._due[event] = None
+        for key in filter(self._waiting.__contains__, zip(repeat(feed), keys)):
+            for event in self._waiting[key]:
+                self._due[event] = None
         if self._due and not self._is_waking:
             self._wake_later()
 

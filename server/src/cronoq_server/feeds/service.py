@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
+from operator import itemgetter
 from typing import Any, Final, NoReturn
 
 from cronoq_server.config import FeedsConfig
@@ -37,13 +38,13 @@ class Feeds:
     """Disabled and empty outside of `serving`.
 
     Attributes:
-        is_busy: Whether the server is answering a request; see `pacing`.
+        idle: Clear while the server answers a request; see `pacing`.
         readers: Those who wait for entries.
         unconfirmed: What to call, and with which number, once all lines so far are stored.
     """
 
-    def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
-        self.is_busy = is_busy
+    def __init__(self, idle: asyncio.Event | None = None) -> None:
+        self.idle = idle
         self.readers = Readers()
         self._reset(FeedsConfig(enabled=False), None)
 
@@ -54,7 +55,6 @@ class Feeds:
         self._logs, self._live = Memory(config.feed_bytes), Memory(config.feed_bytes)
         self._has_lines = asyncio.Event()
         self._is_paused = False
-        self._entries = self._bytes = 0
 
     @property
     def enabled(self) -> bool:
@@ -71,8 +71,8 @@ class Feeds:
         if not self.enabled:
             return {}
         return {
-            "feed_entries": self._entries,
-            "feed_received_bytes": self._bytes,
+            "feed_entries": self._logs.received + self._live.received,
+            "feed_received_bytes": self._logs.received_bytes + self._live.received_bytes,
             "feed_entries_dropped": self._logs.dropped + self._live.dropped,
             "feed_memory_bytes": self._logs.size + self._live.size,
             "feed_stored_bytes": 0 if self._archive is None else self._archive.size,
@@ -110,18 +110,13 @@ class Feeds:
 
     # Writing
 
-    def add(self, feed: int, key: Key, block: Block) -> None:
-        """Takes a valid block."""
+    def add(self, feed: int, blocks: list[tuple[Key, Block]]) -> None:
+        """Takes valid blocks of one kind of feed."""
         logs, live = self._logs, self._live
-        if feed == LOG:
-            logs.add(key, block)
-        else:
-            live.add(key, block)
-        self._entries += block.last - block.first + 1
-        self._bytes += len(block.entries)
+        (logs if feed == LOG else live).add(blocks)
         while logs.size + live.size > self._config.memory_bytes:
             (logs if logs.size > live.size else live).evict()
-        self.readers.wake(feed, key)
+        self.readers.wake(feed, map(itemgetter(0), blocks))
 
     def store_soon(self, confirm: Callable[[int], None], number: int) -> None:
         """Has the log lines added so far stored, and then `confirm` called with `number`."""

@@ -97,7 +97,7 @@ class Poller:
                 await asyncio.sleep(due - self._loop.time())
                 due = self._loop.time() + POLL_EVERY_S
                 streams = list(self._waiting)
-                async for some in slices(len(streams), POSITIONS_PER_CALL, self._backend.is_busy):
+                async for some in slices(len(streams), POSITIONS_PER_CALL, self._backend.idle):
                     await self._poll(streams[some])
         except Refused:
             pass  # `ReadFeed` tells each stream why
@@ -116,7 +116,7 @@ class Poller:
         for index in answer.declined:
             streams[index].release()
         rows = list(zip(answer.indexes[:], answer.counts[:], answer.entries[:], strict=True))
-        async for some in slices(len(rows), WRITES_PER_STEP, self._backend.is_busy):
+        async for some in slices(len(rows), WRITES_PER_STEP, self._backend.idle):
             for index, count, entries in rows[some]:
                 streams[index].write(count, entries)
 

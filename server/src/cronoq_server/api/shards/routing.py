@@ -82,7 +82,7 @@ def all_shards(shards: ShardClient) -> Backend:
         {method: partial(rules[method], shards, method) for method in shards.local.calls},
         {method: routed_streams[method] for method in shards.local.streams},
         partial(_check_worker, shards),
-        shards.local.is_busy,
+        shards.local.idle,
     )
 
 
