@@ -10,7 +10,7 @@ import cronoq
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api import feeds as feed_calls
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.api.http import feed_poller, feed_shapes
+from cronoq_server.api.http import chunk_events, feed_poller, feed_shapes
 from cronoq_server.api.http.connection import Connection
 from cronoq_server.feeds import pacing
 from cronoq_server.feeds.memory import Memory
@@ -183,9 +183,35 @@ async def test_a_polled_stream_survives_an_empty_chunk_and_a_full_socket(edge, w
 )
 def test_polled_chunks_make_the_same_events(fields):
     """Also where the content is not the JSON that it claims to be."""
+    parts = [part_of(1, 1, {}), part_of(2, 9, {}, fields), part_of(3, 4, {"content": b"2"})]
+    assert chunk_events.chunk_events(parts) == one_by_one(parts)
+
+
+def test_plain_chunks_are_formatted_in_columns(monkeypatch):
+    """The fallback gives the same events, so only its absence shows this."""
+    parts = [part_of(n, 10 * n, *({"content": b"%d" % i} for i in range(n))) for n in (1, 30, 2)]
+    monkeypatch.delattr(chunk_events, "entries_of")
+    assert chunk_events.chunk_events(parts) == one_by_one(parts)
+
+
+def test_no_stream_gets_a_chunk_of_its_neighbour():
+    """One chunk lacks its content and another has two, so that the total is right."""
+    twice = part_of(1, 1, {})[3][2:] + task_pb2.FeedEntry(content=b"7").SerializeToString()
+    parts = [part_of(1, 1, {"content": b""}), part_of(1, 1, {"content": b'"secret"'})]
+    parts.append((1, 1, 1, bytes([10, len(twice)]) + twice))
+    assert chunk_events.chunk_events(parts) == one_by_one(parts)
+
+
+def part_of(attempt, first, *changes):
+    """Polled chunks of plain JSON, each with some fields changed."""
     plain = {"at_unix_ns": 5, "content": b"1", "content_type": "application/json"}
-    chunks = (2, 9, task_pb2.FeedEntries(entries=[plain, plain | fields]).SerializeToString())
-    assert feed_shapes.chunk_events(*chunks) == feed_shapes.events(feed_shapes.entries_of(*chunks))
+    entries = task_pb2.FeedEntries(entries=[plain | fields for fields in changes])
+    return attempt, first, len(changes), entries.SerializeToString()
+
+
+def one_by_one(parts):
+    """The events of a stream that does not poll."""
+    return [feed_shapes.events(feed_shapes.entries_of(*part[:2], part[3])) for part in parts]
 
 
 async def test_slices_cover_everything_and_let_others_run(monkeypatch):

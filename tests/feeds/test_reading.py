@@ -85,6 +85,10 @@ async def test_malformed_blocks_are_missed_and_the_stream_goes_on(edge):
     huge, far = block(task, LOG, 3, ["x" * 200_000]), block(task, LOG, (1 << 64) - 1, "x")
     await writer.send(miscounted, garbled, huge, far, block(task, LOG, 4, "d"))
     assert await read_all(edge, task) == [3, "d"]
+    torn = block(task, LOG, 5, "ef")
+    torn.entries = torn.entries[:-1]
+    await writer.send(torn, block(task, LOG, 7, "g"))
+    assert await read_all(edge, task) == [3, "d", 2, "g"]
 
 
 async def test_a_worker_cannot_write_for_another_pool():

@@ -71,7 +71,8 @@ class Intake:
             try:
                 is_readable = len(content) <= BLOCK_BYTES_MAX and parse(content)
             except DecodeError:
-                is_readable = False
+                is_readable, scratch = False, task_pb2.FeedEntries()  # the old one is half parsed
+                parse, entries = scratch.MergeFromString, scratch.entries
             parsed = len(entries)
             if (
                 is_readable

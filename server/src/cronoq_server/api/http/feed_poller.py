@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import CallContext, call_context, current
+from cronoq_server.api.http.chunk_events import Part
 from cronoq_server.feeds.pacing import slices
 from cronoq_server.runtime.refusals import Refused
 
@@ -26,10 +27,9 @@ POLL_EVERY_S: Final = 0.05
 POSITIONS_PER_CALL: Final = 200
 """Few enough that an answer is still fresh when its last stream is written."""
 
-WRITES_PER_STEP: Final = 3
+WRITES_PER_STEP: Final = 12
 
-Render: TypeAlias = Callable[[int, int, bytes], bytes]
-"""Formats serialized chunks, given their attempt and their first number."""
+Render: TypeAlias = Callable[[list[Part]], list[bytes]]
 
 
 @dataclass(slots=True, eq=False)
@@ -37,15 +37,14 @@ class _Stream:
     task_id: int
     attempt: int
     after: int
-    render: Render
     try_write: Callable[[bytes], bool]
     released: asyncio.Future[None]
     written_at: float = 0.0
 
-    def write(self, count: int, entries: bytes) -> None:
+    def write(self, count: int, content: bytes) -> None:
         if self.released.done():
             return
-        if self.try_write(self.render(self.attempt, self.after + 1, entries)):
+        if self.try_write(content):
             self.after += count
             self.written_at = time.monotonic()
         else:
@@ -59,7 +58,8 @@ class _Stream:
 class Poller:
     """Polls for the streams of one credential while any of them waits."""
 
-    def __init__(self, backend: Backend, context: CallContext) -> None:
+    def __init__(self, backend: Backend, context: CallContext, render: Render) -> None:
+        self._render = render
         self.streams = 0
         self._backend = backend
         self._context = context
@@ -68,13 +68,13 @@ class Poller:
         self._task: asyncio.Task[None] | None = None
 
     async def forward(
-        self, request: tasks_pb2.ReadFeedRequest, render: Render, try_write: Callable[[bytes], bool]
+        self, request: tasks_pb2.ReadFeedRequest, try_write: Callable[[bytes], bool]
     ) -> None:
         """Writes chunks until a poll or a write is declined, and moves the request past them."""
         if self.streams < STREAMS_MIN:
             return
         position = (request.task.id, request.attempt, request.after)
-        stream = _Stream(*position, render, try_write, self._loop.create_future())
+        stream = _Stream(*position, try_write, self._loop.create_future())
         self._waiting[stream] = None
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="feed poller")
@@ -115,26 +115,28 @@ class Poller:
         answer = await self._backend.calls["PollLive"](request)
         for index in answer.declined:
             streams[index].release()
-        rows = list(zip(answer.indexes[:], answer.counts[:], answer.entries[:], strict=True))
+        found = map(streams.__getitem__, answer.indexes[:])
+        rows = list(zip(found, answer.counts[:], answer.entries[:], strict=True))
         async for some in slices(len(rows), WRITES_PER_STEP, self._backend.idle):
-            for index, count, entries in rows[some]:
-                streams[index].write(count, entries)
+            parts = [(one.attempt, one.after + 1, count, raw) for one, count, raw in rows[some]]
+            for (stream, count, _), content in zip(rows[some], self._render(parts), strict=True):
+                stream.write(count, content)
 
 
 class Pollers:
-    """One poller for each credential that has streams."""
+    """One poller for each credential and format that has streams."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._pollers: dict[Hashable, Poller] = {}
 
     @contextmanager
-    def joined(self) -> Iterator[Poller]:
+    def joined(self, render: Render) -> Iterator[Poller]:
         """The poller of the current caller, for the duration of a stream."""
         who, authorization = call_context().who, call_context().authorization
-        key = (who.name, who.pools, who.tenant, authorization)
+        key = (who.name, who.pools, who.tenant, authorization, render)
         if key not in self._pollers:
-            self._pollers[key] = Poller(self._backend, CallContext(who, authorization))
+            self._pollers[key] = Poller(self._backend, CallContext(who, authorization), render)
         poller = self._pollers[key]
         poller.streams += 1
         try:

@@ -15,6 +15,7 @@ from cronoq_server.api.access.auth import UNAUTHENTICATED
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers, names
 from cronoq_server.api.http import feed_shapes as shapes
+from cronoq_server.api.http.chunk_events import chunk_events
 from cronoq_server.api.http.feed_poller import Pollers, Render
 from cronoq_server.api.http.feed_shapes import FeedEntry, LiveQuery, LogQuery
 from cronoq_server.api.http.payload import TEXT_TYPE
@@ -127,12 +128,14 @@ def _text(entries: list[FeedEntry]) -> bytes:
 
 
 _SSE: Final = _Format(
-    EVENTS, shapes.events, shapes.chunk_events, _end_event, lambda refusal: sse_error(refusal, "")
+    EVENTS, shapes.events, chunk_events, _end_event, lambda refusal: sse_error(refusal, "")
 )
 _TEXT: Final = _Format(
     TEXT_TYPE,
     _text,
-    lambda *chunks: _text(shapes.entries_of(*chunks)),
+    lambda parts: [
+        _text(shapes.entries_of(attempt, first, raw)) for attempt, first, _, raw in parts
+    ],
     lambda _: b"",
     lambda refusal: f"\n[cut off: {refusal.message}]\n".encode(),
 )
@@ -210,14 +213,14 @@ async def _stream(
 ) -> None:
     task = asyncio.current_task()
     assert task is not None
-    with call.holding(call.who, task.cancel) as hold, pollers.joined() as poller:
+    with call.holding(call.who, task.cancel) as hold, pollers.joined(form.chunks) as poller:
         try:
             await write(form.entries(first))
             while not cursor.is_done and (follow or cursor.has_more):
                 await asyncio.sleep(0)  # neither a read from memory nor a write has to yield
                 await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
                 if follow and cursor.may_poll:
-                    await poller.forward(cursor.request, form.chunks, call.try_write)
+                    await poller.forward(cursor.request, call.try_write)
             last = form.end(cursor.ended)
         except Refused as refused:
             last = form.error(refused.refusal)

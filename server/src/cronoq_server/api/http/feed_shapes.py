@@ -19,7 +19,6 @@ LevelName: TypeAlias = Literal["debug", "info", "warning", "error"]
 LEVELS: Final[dict[int, LevelName]] = dict(enumerate(get_args(LevelName), 1))
 
 _parse_entries: Final = task_pb2.FeedEntries.FromString
-_check_json: Final = msgspec.json.Decoder(Raw).decode
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _CONTROLS: Final = {
     code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"
@@ -115,27 +114,6 @@ def events(entries: list[FeedEntry]) -> bytes:
     """One server-sent event for each entry, or a comment if there is none."""
     each = [b"id: %s\ndata: %s\n\n" % (one.position.encode(), one_line(one)) for one in entries]
     return b"".join(each) or b": waiting\n\n"
-
-
-def chunk_events(attempt: int, first: int, serialized: bytes) -> bytes:
-    """Equals `events(entries_of(...))`, but is much faster for chunks of one-line JSON."""
-    each, prefix = [], f"{attempt}"
-    try:
-        for count, one in enumerate(_parse_entries(serialized).entries[:], first):
-            value, at, number = one.content.decode(), one.at_unix_ns, f"{count}"
-            if one.content_type != payload.JSON_TYPE or at < 0 or "\n" in value or "\r" in value:
-                break
-            _check_json(value)
-            each.append(
-                f'id: {prefix}-{number}\ndata: {{"position":"{prefix}-{number}","attempt":{prefix},'
-                f'"number":{number},"at_unix_ns":"{at}","missed":0,"first":false,'
-                f'"content_type":"application/json","value":{value}}}\n\n'
-            )
-        else:
-            return "".join(each).encode()
-    except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
-        pass
-    return events(entries_of(attempt, first, serialized))
 
 
 def line_text(line: FeedEntry) -> str:
