@@ -76,7 +76,7 @@ def unix_ns(instant: datetime) -> int:
 
 def instant_of(unix_nanoseconds: int) -> datetime:
     """Returns Unix nanoseconds as an aware UTC datetime (to the microsecond)."""
-    return _EPOCH + timedelta(microseconds=unix_nanoseconds // 1000)
+    return _EPOCH + _MICROSECOND * (unix_nanoseconds // 1000)
 
 
 def _require_type(value: object, wanted: type) -> None:

@@ -74,9 +74,12 @@ async def read_logs(
     """See `Client.logs`."""
     request = _request(target, task_pb2.FEED_LOG, after, attempt, last)
     async for part, _ in _parts(caller, request, attempt, follow=follow):
-        for head, entry in _entries(part):
-            text = entry.content.decode(errors="replace")
-            yield LogLine(*head, LEVELS.get(entry.level, "info"), text)
+        of, missed = part.attempt, part.missed
+        for number, entry in _numbered(part):
+            at, text = instant_of(entry.at_unix_ns), entry.content.decode(errors="replace")
+            level = LEVELS.get(entry.level, "info")
+            yield LogLine(f"{of}-{number}", of, number, at, missed, level, text)
+            missed = 0
 
 
 async def read_chunks(
@@ -95,10 +98,12 @@ async def read_chunks(
     with following(caller) as poller:
         parts = _parts(caller, request, attempt, poller if follow else None, follow=follow)
         async for part, restarts in parts:
-            first = restarts
-            for head, entry in _entries(part):
-                yield Chunk(*head, first, decode(entry.content, entry.content_type, as_type))
-                first = False
+            of, missed, first = part.attempt, part.missed, restarts
+            for number, entry in _numbered(part):
+                at = instant_of(entry.at_unix_ns)
+                value = decode(entry.content, entry.content_type, as_type)
+                yield Chunk(f"{of}-{number}", of, number, at, missed, first, value)
+                missed, first = 0, False
 
 
 def _request(
@@ -118,15 +123,9 @@ def _request(
     return request
 
 
-def _entries(
-    part: tasks_pb2.FeedPart,
-) -> Iterator[tuple[tuple[str, int, int, datetime, int], task_pb2.FeedEntry]]:
-    """Each entry with the fields of `_Entry`."""
-    attempt, missed = part.attempt, part.missed
+def _numbered(part: tasks_pb2.FeedPart) -> Iterator[tuple[int, task_pb2.FeedEntry]]:
     entries = task_pb2.FeedEntries.FromString(part.entries).entries[:]  # a list iterates faster
-    for number, entry in enumerate(entries, part.first):
-        yield (f"{attempt}-{number}", attempt, number, instant_of(entry.at_unix_ns), missed), entry
-        missed = 0
+    return enumerate(entries, part.first)
 
 
 async def _parts(
