@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import sys
 from contextlib import asynccontextmanager
 
 import grpc
@@ -173,3 +174,27 @@ async def test_a_refused_request_ends_the_stream_with_its_reason(edge, fields):
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await stream.read()
     assert reason_of(caught.value)[0] == "INVALID_FIELD"
+
+
+FORKING = """
+import os, sys
+from cronoq import _submit_stream, blocking
+
+_submit_stream.FORK_WAIT_S = 30
+with blocking.Client(sys.argv[1]) as client:
+    while not (streams := [one for one in _submit_stream._streams if one.was_ready]):
+        client.submit("warm-up")
+    child = os.fork()
+    assert not any(one._reader.is_alive() for one in streams)
+    kind = "parent" if child else "child"
+    assert all(client.get(client.submit(kind)).kind == kind for _ in range(10))
+    if not child:
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+"""
+
+
+async def test_a_fork_finds_no_open_stream(edge):
+    """Parent and child then each get their own responses."""
+    command = (sys.executable, "-c", FORKING, str(edge.server.address))
+    assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
