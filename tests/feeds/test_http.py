@@ -81,3 +81,12 @@ async def test_events_through_a_retry_and_a_reconnect(edge, web, monkeypatch):
     assert events(again.text) == [*chunks[19:], end]
     assert (await web.get(url, headers=SSE | {"last-event-id": "end"})).status_code == 204
     assert (await web.get(f"{url}&format=text")).text == "x" * 20 + "\n[attempt 2]\nabc"
+
+
+async def test_text_that_is_cut_off_says_where_to_resume(edge, web):
+    """Plain text has no positions otherwise."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LIVE, 1, "ab"))
+    async with web.stream("GET", f"/v1/tasks/{task}/live?format=text&follow=true") as answer:
+        edge.server.stop()
+        assert (await answer.aread()).endswith(b"\n[cut off: the server stops; read up to 1-2]\n")

@@ -6,8 +6,8 @@ import pytest
 
 from cronoq_server.stores.base import Fenced
 from cronoq_server.stores.postgres.rows import Plan
-from cronoq_server.testing.builders import batch, finished, inserted
-from cronoq_server.testing.store_suite import ids, recovered, written
+from cronoq_server.testing.builders import batch, inserted
+from cronoq_server.testing.store_suite import finished, ids, recovered, written
 
 END = finished(1)[-1]
 BATCHES = {

@@ -105,7 +105,7 @@ FAMILIES: Final = (
     _counter("feed_received_bytes", "Bytes of log lines and chunks received from workers."),
     _counter("feed_entries_dropped", "Entries dropped from memory for a limit of `[feeds]`."),
     _gauge("feed_memory_bytes", "Memory taken by live output and by log lines not stored."),
-    _gauge("feed_stored_bytes", "Disk space of logs; 0 until this leader first uses them."),
+    _gauge("feed_stored_bytes", "Size of stored logs without WAL; 0 until this leader uses them."),
     _gauge("feed_storing_paused", "1 while logs can't be stored, else 0."),
     _gauge("feed_readers", "Reads of logs and live output that are waiting."),
     _gauge("tasks_pending", "Tasks that have not ended and do not run.", "pool", "priority"),

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from cronoq_server._proto import task_pb2, tasks_pb2
@@ -223,13 +224,19 @@ async def _stream(
                     await poller.forward(cursor.request, call.try_write)
             last = form.end(cursor.ended)
         except Refused as refused:
-            last = form.error(refused.refusal)
+            last = form.error(_with_position(refused.refusal, cursor))
         except asyncio.CancelledError:
             if not hold.is_revoked:
                 raise
             task.uncancel()
             last = form.error(UNAUTHENTICATED)
     await write(last)
+
+
+def _with_position(refusal: Refusal, cursor: _Cursor) -> Refusal:
+    """Says where to resume, instead of words that sound as if the task had not run."""
+    cause, request = refusal.message.removesuffix("; nothing was executed"), cursor.request
+    return replace(refusal, message=f"{cause}; read up to {request.attempt}-{request.after}")
 
 
 def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
