@@ -146,3 +146,16 @@ async def test_closed_connections_of_another_listener_do_not_block_the_port() ->
     listener = Listener(claim(address), LimitsConfig(), list)
     await listener.lead()
     await listener.close(0)
+
+
+async def test_calls_that_queued_up_are_answered_before_a_stop(monkeypatch) -> None:
+    """They come while the event loop is blocked, as it is during a takeover."""
+    monkeypatch.setattr("cronoq_server.api.listener.QUIET_S", 0.5)
+    listener = Listener(claim(LOOPBACK), LimitsConfig(), list)
+    await listener.lead()
+    with grpc.insecure_channel(str(listener.address)) as channel:
+        check = channel.unary_unary("/grpc.health.v1.Health/Check")
+        await asyncio.to_thread(check, b"")
+        calls = [check.future(b"") for _ in range(20)]
+        await listener.close(5)
+        assert {call.code() for call in calls} == {grpc.StatusCode.OK}

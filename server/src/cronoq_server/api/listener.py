@@ -12,6 +12,7 @@ Rules a change must keep:
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import logging
 import socket
@@ -37,6 +38,10 @@ HANDSHAKE_TIMEOUT_MS = 10_000
 STANDBY_AGE_MS = 1000
 STEP_DOWN_GRACE_S = 0.5
 """How long calls that a listener is answering may take once another one has taken over."""
+
+QUIET_S = 0.003
+QUIET_TRIES = 30
+"""A server stops once no call has come for `QUIET_S`, or after so many of those."""
 
 STANDBY_GRACE_MS = 100
 SERVICES = ("cronoq.v1.Tasks", "cronoq.v1.Workers", "cronoq.v1.Admin")
@@ -149,6 +154,7 @@ class Listener:
         self._handlers = handlers
         self._held = hold(address)
         self._server: grpc.aio.Server | None = None
+        self._arrivals = _Arrivals()
         self._is_leading = False
         self._told: tuple[tuple[str, str], ...] = ()
 
@@ -169,14 +175,15 @@ class Listener:
         """Takes no calls any more; those that run get `grace_s` seconds to end."""
         server, self._server = self._server, None
         if server is not None:
-            await server.stop(grace_s)
+            await _stop(server, self._arrivals, grace_s)
         for keeper in self._held:
             keeper.close()
 
     async def _switch(self, *, leading: bool) -> None:
         if self._server is not None and self._is_leading == leading:
             return
-        old, server = self._server, self._build(leading=leading)
+        old, old_arrivals, arrivals = self._server, self._arrivals, _Arrivals()
+        server = self._build(arrivals, leading=leading)
         checks = Checks(self._told if leading else ())
         for name in ("", *self._services):
             await checks.set(name, SERVING if leading else NOT_SERVING)
@@ -192,7 +199,7 @@ class Listener:
                 cause = OSError("gRPC refuses the certificate or key, or the port was just taken")
             raise AddressInUse(self.address, cause) from error
         await server.start()
-        self._server, self._is_leading = server, leading
+        self._server, self._arrivals, self._is_leading = server, arrivals, leading
         log.info(
             "listening on %s as %s",
             self.address,
@@ -201,10 +208,10 @@ class Listener:
         )
         if old is not None:
             # Calls under way are being refused with a reason; cut off, they would see none.
-            await old.stop(STEP_DOWN_GRACE_S)
+            await _stop(old, old_arrivals, STEP_DOWN_GRACE_S)
 
-    def _build(self, *, leading: bool) -> grpc.aio.Server:
-        server = grpc.aio.server(options=self._options(leading=leading))
+    def _build(self, arrivals: _Arrivals, *, leading: bool) -> grpc.aio.Server:
+        server = grpc.aio.server(handlers=(arrivals,), options=self._options(leading=leading))
         if leading:
             server.add_generic_rpc_handlers(tuple(self._handlers()))
             names = (*self._services, health.SERVICE_NAME, reflection.SERVICE_NAME)
@@ -243,6 +250,32 @@ class Listener:
                 ("grpc.server_handshake_timeout_ms", STANDBY_AGE_MS),
             ]
         return options
+
+
+class _Arrivals(grpc.GenericRpcHandler):
+    """Counts the calls that reach the event loop, and leaves them to the next handler."""
+
+    count = 0
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> None:
+        del handler_call_details
+        self.count += 1
+
+
+async def _stop(server: grpc.aio.Server, arrivals: _Arrivals, grace_s: float) -> None:
+    """Takes the calls that queued up while the loop was busy, then stops.
+
+    gRPC would cancel them, and a caller could not tell that they are safe to repeat.
+    """
+    try:
+        for _ in range(QUIET_TRIES):
+            seen = arrivals.count
+            for _ in range(3):  # several turns, since one long one could use up the time
+                await asyncio.sleep(QUIET_S / 3)
+            if arrivals.count == seen:
+                break
+    finally:
+        await server.stop(grace_s)
 
 
 class Checks(health.aio.HealthServicer):  # type: ignore[misc]  # it has no types
