@@ -299,6 +299,11 @@ func callError(err error, headers ...metadata.MD) *Error {
 		strings.Contains(from.Message(), "larger than max") {
 		made.kind, made.Reason, made.NotExecuted = ErrTooLarge, ReasonTooLarge, true
 	}
+	// This is how a proxy ends an open stream whose server has died.
+	if made.Reason == "" && from.Code() == codes.Internal &&
+		strings.Contains(from.Message(), "RST_STREAM") {
+		made.kind = ErrUnavailable
+	}
 	made.cause = err
 	return made
 }

@@ -198,3 +198,20 @@ async def test_a_fork_finds_no_open_stream(edge):
     """Parent and child then each get their own responses."""
     command = (sys.executable, "-c", FORKING, str(edge.server.address))
     assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
+
+
+@pytest.mark.parametrize("key", ["", "k"])
+async def test_a_stream_that_a_proxy_resets_is_a_lost_call(edge, monkeypatch, key):
+    """Only a task with a key is sent again."""
+    streams, read = edge.server.api.submit_streams, edge.server.api.submit_streams._next_request
+
+    async def reset(context, ends_at):
+        request = await read(context, ends_at)
+        if request is not grpc.aio.EOF and request.tasks[0].kind == "cut":
+            await context.abort(grpc.StatusCode.INTERNAL, "Received RST_STREAM with error code 2")
+        return request
+
+    monkeypatch.setattr(streams, "_next_request", reset)
+    async with streaming(edge) as (client, _):
+        (outcome,) = await client.submit_many([cronoq.TaskSpec("cut", key=key)])
+        assert type(outcome) is (cronoq.TaskHandle if key else errors.UnavailableError)

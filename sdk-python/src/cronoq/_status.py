@@ -32,6 +32,10 @@ def call_error(call: Any) -> CronoqError:
             details[key] = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
     if not is_answer and code == "RESOURCE_EXHAUSTED" and "larger than max" in message:
         reason = ErrorReason.TOO_LARGE  # gRPC's own size limit: no retry can help.
+    if not is_answer and code == "INTERNAL" and "RST_STREAM" in message:
+        code = "UNAVAILABLE"  # How a proxy ends an open stream whose server has died.
+    if not is_answer and message == "CANCELLED":
+        message = "the call was cut off, as when a server stops; its outcome is unknown"
     # What has status details came from a server, whatever its text quotes.
     executed = False if not is_answer and _was_never_sent(code, message) else None
     return error_for(code, message, reason=reason, details=details, executed=executed)
