@@ -110,10 +110,27 @@ async def test_output_lost_in_a_restart_is_a_gap(tmp_path, capsys):
 
 def test_an_evicted_attempt_is_a_gap(monkeypatch):
     """Tasks submitted after it are not affected."""
-    monkeypatch.setattr("cronoq_server.feeds.memory.time", Mock(time_ns=Mock(side_effect=[10, 20])))
+    clock = Mock(time_ns=Mock(side_effect=[10, 20]), monotonic=lambda: 0)
+    monkeypatch.setattr("cronoq_server.feeds.memory.time", clock)
     memory, key = Memory(1000), (1, "default")
     memory.add([(key, Block(1, 1, 1, b"x", False))])
     assert not memory.may_have_lost(key, 15, 0)
     memory.evict()
     assert memory.may_have_lost(key, 15, 0)
     assert not memory.may_have_lost((2, "default"), 25, 0)
+
+
+def test_active_feeds_share_a_full_memory(monkeypatch):
+    """Each keeps its newest entries, and a silent one goes first."""
+    clock = Mock(time_ns=lambda: 0, monotonic=lambda: 0)
+    monkeypatch.setattr("cronoq_server.feeds.memory.time", clock)
+    memory, keys = Memory(1 << 20), [(task, "default") for task in range(96)]
+    memory.add([((999, "default"), Block(1, 1, 1, b"x"))])
+    clock.monotonic = lambda: 60
+    for number in range(1, 200):
+        for batch in (keys[:48], keys[48:]):
+            memory.add([(key, Block(1, number, number, b"x" * 200)) for key in batch])
+            while memory.size > 1_500_000:
+                memory.evict()
+    assert min(len(list(memory.extents(key))) for key in keys) >= 15
+    assert sorted(memory.tasks()) == keys

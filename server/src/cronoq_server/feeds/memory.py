@@ -18,6 +18,9 @@ FEED_OVERHEAD: Final = 450
 POLL_BYTES_MAX: Final = 16 * 1024
 """A longer backlog is worth a read of its own."""
 
+ACTIVE_S = 5.0
+"""A feed counts as active for this long after a write."""
+
 _ATTEMPT: Final = attrgetter("attempt")
 _LAST: Final = attrgetter("last")
 
@@ -148,10 +151,21 @@ class Memory:
                 return
 
     def evict(self) -> None:
-        """Drops the oldest eighth of a feed of the task that has been silent for longest."""
-        key = next(iter(self._tasks))
-        feed = self._tasks[key][0]
-        self._drop_oldest(key, feed, max(1, len(feed.blocks) // 8))
+        """Drops the oldest eighth of a feed of the task that has been silent for longest.
+
+        If all are active they take turns, and small ones are spared: their readers may not have the
+        newest entries yet.
+        """
+        tasks, active_since = self._tasks, time.monotonic() - ACTIVE_S
+        while True:
+            key, feeds = next(iter(tasks.items()))
+            if feeds[-1].written_at < active_since:
+                break
+            tasks.move_to_end(key)
+            size = sum([FEED_OVERHEAD + f.size + BLOCK_OVERHEAD * len(f.blocks) for f in feeds])
+            if 2 * size * len(tasks) >= self.size:  # at least half the mean
+                break
+        self._drop_oldest(key, feeds[0], max(1, len(feeds[0].blocks) // 8))
 
     def _drop_oldest(self, key: Key, feed: _Feed, count: int) -> None:
         self.dropped += sum([block.last - block.first + 1 for block in feed.blocks[:count]])
