@@ -152,19 +152,23 @@ async def test_feeds_are_offered_only_if_enabled_and_with_receipts(edge):
         assert await refusal(read(disabled, task, LOG)) == "unsupported"
 
 
-async def test_a_flood_of_logs_stays_within_memory_and_spares_live_output():
-    """Metrics count what was dropped."""
+@pytest.mark.parametrize(("active_s", "first", "dropped"), [(-1, 1, 13), (3600, "a", 12)])
+async def test_a_flood_of_logs_stays_within_memory_and_spares_live_output(
+    monkeypatch, active_s, first, dropped
+):
+    """A small log is spared too while it is active. Metrics count what was dropped."""
+    monkeypatch.setattr("cronoq_server.feeds.memory.ACTIVE_S", active_s)
     async with serving("[feeds]\nmemory_bytes = 1_048_576") as edge, browsing(edge) as web:
         task, writer = await running(edge)
         await writer.send(block(task, LIVE, 1, "a"), block(task, LOG, 1, "a"))
         await writer.send(*(block(task + n, LOG, 1, ["x" * 60_000]) for n in range(1, 30)))
         await writer.send(block(task, LOG, 2, "b"))
         assert await read_all(edge, task, LIVE) == ["a"]
-        assert await read_all(edge, task, LOG) == [1, "b"]
+        assert await read_all(edge, task, LOG) == [first, "b"]
         assert edge.server.api.feeds.metrics()["feed_memory_bytes"] <= 1_048_576
         scrape = (await web.get("/metrics")).text
         assert "cronoq_feed_entries_total 32.0" in scrape
-        assert "cronoq_feed_entries_dropped_total 13.0" in scrape
+        assert f"cronoq_feed_entries_dropped_total {dropped}.0" in scrape
 
 
 async def test_any_shard_answers_for_any_task():
