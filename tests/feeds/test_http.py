@@ -89,4 +89,5 @@ async def test_text_that_is_cut_off_says_where_to_resume(edge, web):
     await writer.send(block(task, LIVE, 1, "ab"))
     async with web.stream("GET", f"/v1/tasks/{task}/live?format=text&follow=true") as answer:
         edge.server.stop()
-        assert (await answer.aread()).endswith(b"\n[cut off: the server stops; read up to 1-2]\n")
+        causes = (b"the server stops", b"this server does not lead")
+        assert await answer.aread() in [b"ab\n[cut off: %s; read up to 1-2]\n" % c for c in causes]

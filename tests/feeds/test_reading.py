@@ -8,6 +8,7 @@ import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api import feeds as feed_calls
+from cronoq_server.config import FeedsConfig
 from cronoq_server.feeds.readers import Readers
 from tests.api.conftest import WireWorker, reason_of, serving
 from tests.api.web import browsing
@@ -184,3 +185,11 @@ async def test_any_shard_answers_for_any_task():
         async with browsing(cluster.edges["cpu"]) as web:
             answer = await web.get("/v1/task-by-key/live?key=k&format=text&follow=true")
             assert answer.text == "a"
+
+
+async def test_feeds_that_closed_with_their_leadership_are_not_called_disabled(edge):
+    """Readers would give up, instead of going on at the next leader."""
+    task, _ = await running(edge)
+    async with edge.server.api.feeds.serving(FeedsConfig(), None, lambda _: None):
+        pass
+    assert await refusal(read(edge, task, LIVE)) == "not_leader"

@@ -24,7 +24,7 @@ from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskRef, 
 from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block, Position
 from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
-from cronoq_server.runtime.refusals import Refused, task_unknown
+from cronoq_server.runtime.refusals import NOT_LEADER, Refused, task_unknown
 
 PART_BYTES: Final = 192 * 1024
 """Most bytes of entries in an answer; fits the lowest `max_message_bytes`."""
@@ -134,7 +134,8 @@ class FeedCalls:
             while True:
                 if not self._feeds.enabled:
                     self._engine.leader()  # a server that no longer leads says that instead
-                    raise Refused(DISABLED)
+                    # Feeds close a moment before that, and a reader must go on at the next leader.
+                    raise Refused(NOT_LEADER if self._feeds.was_enabled else DISABLED)
                 changed.clear()
                 ended = task.ended  # before the read: entries arrive ahead of the end
                 block = await self._feeds.read(feed, key, position, max_bytes)

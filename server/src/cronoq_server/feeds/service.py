@@ -39,12 +39,14 @@ class Feeds:
 
     Attributes:
         idle: Clear while the server answers a request; see `pacing`.
+        was_enabled: Whether the latest leadership had feeds, even if it is over.
         readers: Those who wait for entries.
         unconfirmed: What to call, and with which number, once all lines so far are stored.
     """
 
     def __init__(self, idle: asyncio.Event | None = None) -> None:
         self.idle = idle
+        self.was_enabled = False
         self.readers = Readers()
         self._reset(FeedsConfig(enabled=False), None)
 
@@ -88,7 +90,7 @@ class Feeds:
         on_done: Callable[[asyncio.Task[Any]], object],
     ) -> AsyncIterator[None]:
         """Serves for one leadership; `on_done` is told when the storing task ends."""
-        storing = None
+        storing, self.was_enabled = None, config.enabled
         if volumes is not None and config.enabled and config.total_bytes:
             archive = Archive(volumes, config)
             self._reset(config, archive)
