@@ -2,6 +2,7 @@
 
 import json
 
+from cronoq_server import config
 from cronoq_server.api.http import feed_routes
 from tests.api.web import refused
 from tests.feeds.writer import LIVE, LOG, block, running
@@ -91,3 +92,13 @@ async def test_text_that_is_cut_off_says_where_to_resume(edge, web):
         edge.server.stop()
         causes = (b"the server stops", b"this server does not lead")
         assert await answer.aread() in [b"ab\n[cut off: %s; read up to 1-2]\n" % c for c in causes]
+
+
+async def test_text_of_a_revoked_reader_says_where_to_resume(edge, web):
+    """It may come back with another credential."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LIVE, 1, "ab"))
+    tokens = config.parse("[[auth.tokens]]\ntoken = 'token-of-enough-length'\nrole = 'admin'")
+    async with web.stream("GET", f"/v1/tasks/{task}/live?format=text&follow=true") as answer:
+        edge.server.authenticator.replace(tokens.auth)
+        assert (await answer.aread()).endswith(b"; read up to 1-2]\n")

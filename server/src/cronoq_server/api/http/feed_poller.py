@@ -82,7 +82,7 @@ class Poller:
             await stream.released
         finally:
             del self._waiting[stream]
-        request.after = stream.after
+            request.after = stream.after
 
     def close(self) -> None:
         """Stops polling; no stream is left."""

@@ -229,7 +229,7 @@ async def _stream(
             if not hold.is_revoked:
                 raise
             task.uncancel()
-            last = form.error(UNAUTHENTICATED)
+            last = form.error(_with_position(UNAUTHENTICATED, cursor))
     await write(last)
 
 
