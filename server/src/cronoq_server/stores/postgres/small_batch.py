@@ -17,7 +17,7 @@ from cronoq_server.stores.postgres.rows import Plan
 from cronoq_server.stores.postgres.session import Connection, commit
 
 ROWS_MAX = 64
-"""For more rows COPY is cheaper than arrays."""
+"""Larger batches go by COPY: they spread its round trips over many rows."""
 
 _CLAIM = (
     "WITH claim AS (UPDATE cronoq_leader SET position = $1, high_water = $2, segment_rows = $3 "
