@@ -112,6 +112,9 @@ type feedWriter struct {
 	number, read uint64
 	addedBytes   int // Since the last message.
 	isPausing    bool
+
+	// Must be read before more is sent. Not the rest of ended attempts, which may never pause.
+	awaited uint64
 }
 
 // connected sends again what the server of a new stream may lack.
@@ -134,6 +137,7 @@ func (w *feedWriter) connected(write func(*pb.WorkerMessage), isEnabled bool) {
 	w.send(slices.SortedFunc(maps.Keys(unique), func(a, b *pb.FeedBlock) int {
 		return cmp.Or(cmp.Compare(a.Attempt, b.Attempt), cmp.Compare(a.First, b.First))
 	}))
+	w.awaited = w.number
 	w.pump()
 }
 
@@ -229,11 +233,12 @@ func (w *feedWriter) finish(ends []endedAttempt) {
 
 // pump sends one message if it is time to.
 func (w *feedWriter) pump() {
-	if len(w.pending) == 0 || w.write == nil || w.read < w.number ||
+	if len(w.pending) == 0 || w.write == nil || w.read < w.awaited ||
 		(w.isPausing && w.addedBytes < feedMessageBytes) {
 		return
 	}
 	w.send(w.takePending())
+	w.awaited = w.number
 	if !w.isPausing {
 		w.isPausing = true
 		time.AfterFunc(feedInterval, func() {

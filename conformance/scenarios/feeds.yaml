@@ -50,6 +50,35 @@
       report: {complete: {lease: 2}}
       log: {size: {at_most: 600}, some: {number: 701, content: last}}
 
+- name: ends-do-not-starve
+  title: The unread last lines of other attempts do not hold up a running attempt's chunks
+  rules: [WP-62]
+  steps:
+    - script_worker: {feeds: true}
+    - script: 1
+      calls: [{op: emit, value: 1}, &waits {op: do, does: {act: block}}, {op: emit, value: 2}, *waits]
+    - feeds: s
+      count: 1
+      confirm: []
+      live: [{number: 1}]
+    - script: 2
+      calls: [{op: log, text: last}]
+    - feeds: s
+      confirm: []
+      report: {complete: {lease: 2}}
+      log: [{number: 1}]
+    - tell: s
+      message: {receipt: {feeds_read: 1}}
+    - &resume
+      ask: finish_attempt
+      with: {task_id: "1001", behaviour: {act: complete}}
+    - feeds: s
+      count: 1
+      live: [{number: 2}]
+    - *resume
+    - reports: s
+      expect: [{complete: {lease: 1}}]
+
 - name: sent-again
   title: After a reconnect, unconfirmed lines and a running attempt's chunks are sent again
   rules: [WP-63]

@@ -110,6 +110,8 @@ pub(crate) struct FeedWriter {
     unconfirmed: Blocks,
     number: u64,
     read: u64,
+    /// Must be read before more is sent. Not the rest of ended attempts, which may never pause.
+    awaited: u64,
     /// Since the last message.
     added_bytes: usize,
     paused_until: Moment,
@@ -123,7 +125,7 @@ impl FeedWriter {
         let kept = std::mem::take(&mut self.unconfirmed).items.into_iter().chain(recent);
         let ordered: BTreeMap<_, _> =
             kept.map(|(_, it)| ((it.task_id, it.attempt, it.feed, it.first), it)).collect();
-        self.pack(ordered.into_values().collect())
+        self.pack_awaited(ordered.into_values().collect())
     }
 
     pub(crate) fn confirm(&mut self, receipt: proto::Receipt) {
@@ -190,7 +192,7 @@ impl FeedWriter {
     }
 
     pub(crate) fn due(&self) -> Moment {
-        if !self.is_enabled || self.pending.is_empty() || self.read < self.number {
+        if !self.is_enabled || self.pending.is_empty() || self.read < self.awaited {
             Moment::MAX
         } else if self.added_bytes >= MESSAGE_BYTES {
             Moment::ZERO
@@ -222,7 +224,13 @@ impl FeedWriter {
         // A backlog does not pause.
         self.added_bytes = if self.pending.is_empty() { 0 } else { MESSAGE_BYTES };
         self.paused_until = now + INTERVAL;
-        self.pack(blocks)
+        self.pack_awaited(blocks)
+    }
+
+    fn pack_awaited(&mut self, blocks: Vec<FeedBlock>) -> Vec<proto::Feeds> {
+        let messages = self.pack(blocks);
+        self.awaited = self.number;
+        messages
     }
 
     fn pack(&mut self, blocks: Vec<FeedBlock>) -> Vec<proto::Feeds> {

@@ -129,6 +129,8 @@ export class FeedWriter {
     sizeOf(block),
   );
   #number = 0n;
+  /** Must be read before more is sent. Not the rest of ended attempts, which may never pause. */
+  #awaited = 0n;
   #isUnread = false;
   #addedBytes = 0;
   #pause: NodeJS.Timeout | undefined;
@@ -142,12 +144,12 @@ export class FeedWriter {
   connected(write: (message: WorkerMessage) => void, isEnabled: boolean): void {
     this.#isEnabled = isEnabled;
     this.#write = isEnabled ? write : undefined;
-    this.#isUnread = false;
     const again = new Set([
       ...this.#unconfirmed.takeWhile(() => true).map(([, block]) => block),
       ...[...this.#live.values()].flatMap((buffer) => buffer.recent.items),
     ]);
-    this.#send([...again].sort((a, b) => a.attempt - b.attempt || Number(a.first - b.first)));
+    const ordered = [...again].sort((a, b) => a.attempt - b.attempt || Number(a.first - b.first));
+    this.#sendAwaited(ordered);
     this.#pump();
   }
 
@@ -159,7 +161,7 @@ export class FeedWriter {
   /** Takes a receipt. */
   confirm({ feeds, feedsRead }: Receipt): void {
     this.#unconfirmed.takeWhile(([number]) => number <= feeds);
-    this.#isUnread &&= feedsRead < this.#number && feeds < this.#number;
+    this.#isUnread &&= feedsRead < this.#awaited && feeds < this.#awaited;
     this.#pump();
   }
 
@@ -243,11 +245,17 @@ export class FeedWriter {
       }
     }
     this.#addedBytes = this.#pending.size > 0 ? MESSAGE_BYTES_MAX : 0;
-    this.#send(blocks);
+    this.#sendAwaited(blocks);
     this.#pause ??= setTimeout(() => {
       this.#pause = undefined;
       this.#pump();
     }, SEND_EVERY_MS).unref();
+  }
+
+  #sendAwaited(blocks: readonly FeedBlock[]): void {
+    this.#send(blocks);
+    this.#awaited = this.#number;
+    this.#isUnread = blocks.length > 0;
   }
 
   #send(blocks: readonly FeedBlock[]): void {
@@ -263,7 +271,6 @@ export class FeedWriter {
       this.#unconfirmed.push([this.#number, block]);
     }
     for (const value of messages) {
-      this.#isUnread = true;
       this.#write?.({ message: { $case: "feeds", value } });
     }
   }

@@ -148,6 +148,8 @@ class FeedSender:
         self._final: list[Block] = []
         self._unconfirmed = _Blocks(UNCONFIRMED_MAX)
         self._number = self._read = self._added_bytes = 0
+        # Must be read before more is sent. Not the rest of ended attempts, which may never pause.
+        self._awaited = 0
         self._has_thread = False
 
     @property
@@ -166,6 +168,7 @@ class FeedSender:
             self._read = self._number
             if enabled:
                 self._send(sorted(again, key=lambda block: (block.attempt, block.first)))
+                self._awaited = self._number
                 self._wake()
 
     def broken(self) -> None:
@@ -207,7 +210,7 @@ class FeedSender:
                 self._send(final)
 
     def _may_send(self) -> bool:
-        return bool(self._pending) and self._write is not None and self._read >= self._number
+        return bool(self._pending) and self._write is not None and self._read >= self._awaited
 
     def _is_urgent(self) -> bool:
         return self._added_bytes >= MESSAGE_BYTES_MAX and self._may_send()
@@ -225,6 +228,7 @@ class FeedSender:
             try:
                 while self._may_send():
                     self._send(self._take_pending())
+                    self._awaited = self._number
                     self._changed.wait_for(self._is_urgent, SEND_EVERY_S)
             finally:
                 self._has_thread = False
