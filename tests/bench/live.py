@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 import grpc
 
 import cronoq
+from cronoq._feed_writer import BLOCK_ROOM, MESSAGE_BYTES_MAX
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
 from tests.bench.environment import describe, print_result, save
 from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
@@ -104,9 +105,10 @@ def chunk_delays(server: Server, load: Load, ids: Sequence[int], since: float) -
         await reader.closed.wait()
 
     async def follow(client: cronoq.Client, task: int) -> None:
-        per_tick = round(load.rate * TICK_S)
+        noted = None
         async for chunk in client.follow(task, str):
-            if chunk.number % per_tick == 1:  # the chunks of a tick arrive together
+            if chunk.at != noted:  # the chunks of a block arrive together
+                noted = chunk.at
                 delays.note(chunk.at.timestamp())
 
     async def read_all() -> None:
@@ -139,24 +141,33 @@ def submit_times(servers: Sequence[Server], seconds: float) -> list[list[float]]
 
 
 async def _write(stream: Any, load: Load, ids: Sequence[int], seconds: float) -> float:
-    """Sends one message a tick, the next when the last was read; returns entries a second."""
-    count, ticks, begun = round(load.rate * TICK_S), round(seconds / TICK_S), time.time()
-    for tick in range(ticks):
-        await asyncio.sleep(begun + (tick + 1) * TICK_S - time.time())
-        one = task_pb2.FeedEntries(entries=[LINE if load.feed == task_pb2.FEED_LOG else TOKEN])
-        one.entries[0].at_unix_ns = round((begun + tick * TICK_S) * 1e9)
-        entries, first = one.SerializeToString() * count, tick * count + 1
-        message = workers_pb2.WorkerMessage()
-        message.feeds.number = tick + 1
-        for task in ids:
-            message.feeds.blocks.add(
-                task_id=task, attempt=1, feed=load.feed, first=first, count=count, entries=entries
-            )
-        if ids:
+    """Sends what has accrued, a tick apart or when the last was read; returns entries a second."""
+    begun, sent, number = time.time(), 0, 0
+    one = task_pb2.FeedEntries(entries=[LINE if load.feed == task_pb2.FEED_LOG else TOKEN])
+    while ids and time.time() < begun + seconds:
+        oldest_at = begun + sent / load.rate
+        await asyncio.sleep(oldest_at + TICK_S - time.time())
+        count = round((time.time() - oldest_at) * load.rate)
+        one.entries[0].at_unix_ns = round(oldest_at * 1e9)
+        entries = one.SerializeToString() * count
+        per_message = max(1, MESSAGE_BYTES_MAX // (len(entries) + BLOCK_ROOM))
+        for start in range(0, len(ids), per_message):
+            number += 1
+            message = workers_pb2.WorkerMessage(feeds={"number": number})
+            for task in ids[start : start + per_message]:
+                message.feeds.blocks.add(
+                    task_id=task,
+                    attempt=1,
+                    feed=load.feed,
+                    first=sent + 1,
+                    count=count,
+                    entries=entries,
+                )
             await stream.write(message)
-            while (await stream.read()).receipt.feeds_read <= tick:
+            while (await stream.read()).receipt.feeds_read < number:
                 pass
-    return ticks * count * len(ids) / (time.time() - begun)
+        sent += count
+    return sent * len(ids) / (time.time() - begun)
 
 
 async def _lease(channel: grpc.aio.Channel, count: int) -> tuple[Any, dict[int, int]]:

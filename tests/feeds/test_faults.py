@@ -5,7 +5,6 @@ import sys
 from unittest.mock import Mock
 
 import cronoq
-from cronoq_server.feeds.blocks import Block
 from cronoq_server.feeds.memory import Memory
 from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal
@@ -113,7 +112,7 @@ def test_an_evicted_attempt_is_a_gap(monkeypatch):
     clock = Mock(time_ns=Mock(side_effect=[10, 20]), monotonic=lambda: 0)
     monkeypatch.setattr("cronoq_server.feeds.memory.time", clock)
     memory, key = Memory(1000), (1, "default")
-    memory.add([(key, Block(1, 1, 1, b"x", False))])
+    memory.add([(key, 1, 1, 1, b"x", False)])
     assert not memory.may_have_lost(key, 15, 0)
     memory.evict()
     assert memory.may_have_lost(key, 15, 0)
@@ -125,11 +124,11 @@ def test_active_feeds_share_a_full_memory(monkeypatch):
     clock = Mock(time_ns=lambda: 0, monotonic=lambda: 0)
     monkeypatch.setattr("cronoq_server.feeds.memory.time", clock)
     memory, keys = Memory(1 << 20), [(task, "default") for task in range(96)]
-    memory.add([((999, "default"), Block(1, 1, 1, b"x"))])
+    memory.add([((999, "default"), 1, 1, 1, b"x", False)])
     clock.monotonic = lambda: 60
     for number in range(1, 200):
         for batch in (keys[:48], keys[48:]):
-            memory.add([(key, Block(1, number, number, b"x" * 200)) for key in batch])
+            memory.add([(key, 1, number, 1, b"x" * 200, False) for key in batch])
             while memory.size > 1_500_000:
                 memory.evict()
     assert min(len(list(memory.extents(key))) for key in keys) >= 15

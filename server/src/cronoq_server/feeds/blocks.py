@@ -21,6 +21,9 @@ Workers write under their own pool and readers look under the task's. So nobody 
 writes about another pool's task, and intake never has to ask the engine.
 """
 
+Received: TypeAlias = tuple[Key, int, int, int, bytes, bool]
+"""A block from a worker: key, attempt, first number, count, entries and `Block.continues`."""
+
 
 class Position(NamedTuple):
     """Where a reader stands: after this entry of this attempt."""

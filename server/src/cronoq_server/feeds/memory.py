@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import time
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Final
 
-from cronoq_server.feeds.blocks import Block, Extent, Key, Position, joined
-
-BLOCK_OVERHEAD: Final = 170
-FEED_OVERHEAD: Final = 450
-"""Approximate bytes that Python needs beside the entries; they count against the limit."""
+from cronoq_server.feeds.blocks import Block, Extent, Key, Position, Received
+from cronoq_server.feeds.buffer import FeedBuffer
 
 POLL_BYTES_MAX: Final = 16 * 1024
 """A longer backlog is worth a read of its own."""
@@ -21,21 +18,10 @@ POLL_BYTES_MAX: Final = 16 * 1024
 ACTIVE_S = 5.0
 """A feed counts as active for this long after a write."""
 
+EVICT_BYTES_MIN: Final = 4096
+"""A silent feed loses at least this much at a time."""
+
 _ATTEMPT: Final = attrgetter("attempt")
-_LAST: Final = attrgetter("last")
-
-
-class _Feed:
-    """One attempt's blocks in order, and the bytes of their entries; never empty."""
-
-    __slots__ = ("attempt", "blocks", "created_at", "size", "written_at")
-
-    def __init__(self, attempt: int) -> None:
-        self.attempt = attempt
-        self.created_at = time.time_ns()
-        self.written_at = 0.0  # monotonic
-        self.blocks: list[Block] = []
-        self.size = 0
 
 
 class Memory:
@@ -53,42 +39,38 @@ class Memory:
         self.dropped = self.received = self.received_bytes = 0
         self._feed_bytes = feed_bytes
         self._complete_since = time.time_ns()  # no feed that began later was dropped whole
-        self._tasks: OrderedDict[Key, list[_Feed]] = OrderedDict()  # least recently written first
+        self._tasks: OrderedDict[Key, list[FeedBuffer]] = OrderedDict()  # longest silent first
 
-    def add(self, new: Iterable[tuple[Key, Block]]) -> None:
+    def add(self, new: Iterable[Received]) -> None:
         """Appends the entries that come after those already here."""
         tasks, now = self._tasks, time.monotonic()
-        for key, block in new:
-            size = len(block.entries)
-            self.received += block.last - block.first + 1
-            self.received_bytes += size
-            feeds = tasks.get(key)
-            if feeds and (feed := feeds[-1]).attempt == block.attempt:
-                tasks.move_to_end(key)
-            else:
-                feed = self._feed(key, block.attempt)
-            blocks = feed.blocks
-            if blocks and block.first <= (known := blocks[-1].last):
-                if block.last <= known:
+        for key, attempt, first, count, entries, continues in new:
+            self.received += count
+            self.received_bytes += len(entries)
+            feeds, after = tasks.get(key), first - 1
+            if not feeds or (feed := feeds[-1]).attempt != attempt:
+                feed = FeedBuffer(attempt, after, time.time_ns(), continues=continues)
+                feed = self._register(key, feed)
+            tasks.move_to_end(key)
+            last, known = after + count, feed.numbers[-1]
+            if after > known:
+                self.size += feed.append(after, b"")
+            elif after < known:
+                if last <= known:
                     continue
-                block = block.after(known)
-                size = len(block.entries)
-            blocks.append(block)
+                entries = Block(attempt, first, last, entries).after(known).entries
+            self.size += feed.append(last, entries)
             feed.written_at = now
-            feed.size += size
-            self.size += size + BLOCK_OVERHEAD
-            if feed.size > self._feed_bytes:
-                while feed.size - len(blocks[0].entries) >= self._feed_bytes:
-                    self._drop_oldest(key, feed, 1)
+            if feed.length > self._feed_bytes:
+                self._drop_oldest(key, feed, feed.blocks_within(feed.length - self._feed_bytes))
 
-    def _feed(self, key: Key, attempt: int) -> _Feed:
-        """The feed to write to, created if needed."""
+    def _register(self, key: Key, new: FeedBuffer) -> FeedBuffer:
+        """The feed to write to: the new one, unless its attempt has one already."""
         feeds = self._tasks.setdefault(key, [])
-        self._tasks.move_to_end(key)
-        index = bisect_left(feeds, attempt, key=_ATTEMPT)
-        if index == len(feeds) or feeds[index].attempt != attempt:
-            feeds.insert(index, _Feed(attempt))
-            self.size += FEED_OVERHEAD
+        index = bisect_left(feeds, new.attempt, key=_ATTEMPT)
+        if index == len(feeds) or feeds[index].attempt != new.attempt:
+            feeds.insert(index, new)
+            self.size += new.size
         return feeds[index]
 
     def poll(self, key: Key, attempt: int, after: int, active_since: float) -> Block | bool:
@@ -100,13 +82,12 @@ class Memory:
         feeds = self._tasks.get(key)
         if not feeds or (feed := feeds[-1]).attempt != attempt:
             return False
-        block = newest = feed.blocks[-1]
-        if newest.last <= after:
+        last = feed.numbers[-1]
+        if last <= after:
             return feed.written_at >= active_since
-        if newest.first != after + 1:
-            block = self.read(key, Position(attempt, after), POLL_BYTES_MAX) or newest
-            if block.first != after + 1 or block.last != newest.last:
-                return False
+        block = feed.read(after, POLL_BYTES_MAX)
+        if block is None or block.first != after + 1 or block.last != last:
+            return False
         return len(block.entries) <= POLL_BYTES_MAX and block
 
     def read(self, key: Key, position: Position, max_bytes: int) -> Block | None:
@@ -114,11 +95,9 @@ class Memory:
         feeds = self._tasks.get(key, ())
         start = bisect_left(feeds, position.attempt, key=_ATTEMPT)
         for feed in feeds[start : start + 2]:
-            blocks = feed.blocks
             after = position.number if feed.attempt == position.attempt else 0
-            if blocks[-1].last > after:
-                indexes = range(bisect_right(blocks, after, key=_LAST), len(blocks))
-                return next(joined(map(blocks.__getitem__, indexes), after, max_bytes))
+            if (block := feed.read(after, max_bytes)) is not None:
+                return block
         return None
 
     def may_have_lost(self, key: Key, submitted_at: int, after_attempt: int) -> bool:
@@ -131,8 +110,7 @@ class Memory:
     def extents(self, key: Key) -> Iterator[Extent]:
         """What is here of a task."""
         for feed in self._tasks.get(key, ()):
-            for block in feed.blocks:
-                yield Extent(block.attempt, block.first, block.last, len(block.entries))
+            yield from feed.extents()
 
     def tasks(self) -> list[Key]:
         """The tasks that have entries here."""
@@ -141,13 +119,16 @@ class Memory:
     def blocks(self, key: Key, max_bytes: int) -> Iterator[Block]:
         """All entries of a task, in few blocks."""
         for feed in self._tasks.get(key, ()):
-            yield from joined(feed.blocks, 0, max_bytes)
+            after = 0
+            while (block := feed.read(after, max_bytes)) is not None:
+                yield block
+                after = block.last
 
     def release(self, key: Key, stored: Block) -> None:
         """Frees the entries up to the end of a block that was stored."""
         for feed in self._tasks.get(key, ()):
             if feed.attempt == stored.attempt:
-                self._remove(key, feed, bisect_right(feed.blocks, stored.last, key=_LAST))
+                self._remove(key, feed, feed.blocks_up_to(stored.last))
                 return
 
     def evict(self) -> None:
@@ -159,27 +140,27 @@ class Memory:
         tasks, active_since = self._tasks, time.monotonic() - ACTIVE_S
         while True:
             key, feeds = next(iter(tasks.items()))
+            size = feeds[0].length // 8
             if feeds[-1].written_at < active_since:
+                size = max(size, EVICT_BYTES_MIN)
                 break
             tasks.move_to_end(key)
-            size = sum([FEED_OVERHEAD + f.size + BLOCK_OVERHEAD * len(f.blocks) for f in feeds])
-            if 2 * size * len(tasks) >= self.size:  # at least half the mean
+            if 2 * sum([feed.size for feed in feeds]) * len(tasks) >= self.size:  # half the mean
                 break
-        self._drop_oldest(key, feeds[0], max(1, len(feeds[0].blocks) // 8))
+        self._drop_oldest(key, feeds[0], max(1, feeds[0].blocks_within(size)))
 
-    def _drop_oldest(self, key: Key, feed: _Feed, count: int) -> None:
-        self.dropped += sum([block.last - block.first + 1 for block in feed.blocks[:count]])
-        self._remove(key, feed, count)
+    def _drop_oldest(self, key: Key, feed: FeedBuffer, count: int) -> None:
+        self.dropped += self._remove(key, feed, count)
         if not feed.blocks:
             self._complete_since = max(self._complete_since, feed.created_at)
 
-    def _remove(self, key: Key, feed: _Feed, count: int) -> None:
-        size = sum([len(block.entries) for block in feed.blocks[:count]])
-        del feed.blocks[:count]
-        feed.size -= size
-        self.size -= size + count * BLOCK_OVERHEAD
-        if not feed.blocks:
-            self.size -= FEED_OVERHEAD
+    def _remove(self, key: Key, feed: FeedBuffer, count: int) -> int:
+        self.size -= feed.size
+        removed = feed.remove(count)
+        if feed.blocks:
+            self.size += feed.size
+        else:
             self._tasks[key].remove(feed)
             if not self._tasks[key]:
                 del self._tasks[key]
+        return removed

@@ -19,9 +19,10 @@ from typing import Any, Final, NoReturn
 
 from cronoq_server.config import FeedsConfig
 from cronoq_server.feeds.archive import Archive, Volumes
-from cronoq_server.feeds.blocks import LOG, Block, Key, Position, before_last
+from cronoq_server.feeds.blocks import LOG, Block, Key, Position, Received, before_last
 from cronoq_server.feeds.memory import Memory
 from cronoq_server.feeds.readers import Readers
+from cronoq_server.feeds.throttle import Budget
 from cronoq_server.runtime.refusals import unreachable
 from cronoq_server.stores.base import StoreError
 
@@ -40,6 +41,7 @@ class Feeds:
     Attributes:
         idle: Clear while the server answers a request; see `pacing`.
         was_enabled: Whether the latest leadership had feeds, even if it is over.
+        budget: The time that taking blocks may use; see `throttle`.
         readers: Those who wait for entries.
         unconfirmed: What to call, and with which number, once all lines so far are stored.
     """
@@ -48,6 +50,7 @@ class Feeds:
         self.idle = idle
         self.was_enabled = False
         self.readers = Readers()
+        self.budget = Budget()
         self._reset(FeedsConfig(enabled=False), None)
 
     def _reset(self, config: FeedsConfig, archive: Archive | None) -> None:
@@ -112,7 +115,7 @@ class Feeds:
 
     # Writing
 
-    def add(self, feed: int, blocks: list[tuple[Key, Block]]) -> None:
+    def add(self, feed: int, blocks: list[Received]) -> None:
         """Takes valid blocks of one kind of feed."""
         logs, live = self._logs, self._live
         (logs if feed == LOG else live).add(blocks)

@@ -1,0 +1,46 @@
+"""Feeds in memory, against a plain list."""
+
+import random
+
+import pytest
+
+from cronoq_server.feeds.blocks import Position
+from cronoq_server.feeds.memory import Memory
+from tests.feeds.writer import LIVE, block, texts
+
+KEY = (1, "default")
+
+
+def numbers_after(memory, after, max_bytes):
+    """Reads to the end; each entry's text must be its number."""
+    found = []
+    while (part := memory.read(KEY, Position(1, after), max_bytes)) is not None:
+        numbers, after = range(part.first, part.last + 1), part.last
+        assert texts(part) == list(map(str, numbers))
+        found += numbers
+    return found
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_gaps_repeats_and_limits(seed):
+    """What is readable is what was added, less the oldest that were counted as dropped."""
+    chance, added, last = random.Random(seed), [], 0
+    memory = Memory(chance.choice((1, 300, 5000)))
+    for _ in range(150):
+        first = max(1, last + 1 + chance.choice((0, 0, 0, -4, -1, 1, 7)))
+        numbers = range(first, first + chance.randint(1, 5))
+        entries = block(1, LIVE, first, list(map(str, numbers))).entries
+        memory.add([(KEY, 1, first, len(numbers), entries, False)])
+        added += [number for number in numbers if number > last]
+        last, extents = added[-1], list(memory.extents(KEY))
+        assert [n for e in extents for n in range(e.first, e.last + 1)] == added[memory.dropped :]
+        if len(extents) > 1 and chance.random() < 0.1:
+            memory.evict()
+        after = max(0, last - chance.choice((0, 1, 2, 3, 9, 10_000)))
+        expected = [number for number in added[memory.dropped :] if number > after]
+        assert numbers_after(memory, after, chance.choice((1, 200, 9999))) == expected
+        if not isinstance(polled := memory.poll(KEY, 1, after, 0), bool):
+            assert texts(polled) == list(map(str, range(after + 1, last + 1)))
+    for stored in list(memory.blocks(KEY, 200)):
+        memory.release(KEY, stored)
+    assert (memory.size, memory.tasks()) == (0, [])
