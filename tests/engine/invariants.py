@@ -199,14 +199,15 @@ def _check_waits(state: State) -> None:
 
 
 def _check_starts(state: State) -> None:
-    booked = Counter(t.spec.pool for t in state.tasks.values() if t.booked is not None)
+    assert state.tasks.keys() >= state.held
+    booked = Counter(state.tasks[task_id].spec.pool for task_id in state.booked)
     for name, pool in state.pools.items():
         assert pool.bookings.total == booked[name]
     kept: dict[str, list[int]] = {}
     for task in state.tasks.values():
         if task.schedule:
             kept.setdefault(task.schedule, []).append(task.id)
-        if task.held:
+        if task.id in state.held:
             assert task.status in (Status.SCHEDULED, Status.READY), "what runs needs no hold"
     assert {name: sorted(ids) for name, ids in state.occurrences.items()} == {
         name: sorted(ids) for name, ids in kept.items()

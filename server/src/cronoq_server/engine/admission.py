@@ -275,7 +275,8 @@ def _create(
     for planned in plan:
         task = new_task(unit, state.ids.take(), planned.spec)
         known[planned.index] = task.id
-        task.booked = booked.get(planned.index)
+        if planned.index in booked:
+            state.booked[task.id] = booked[planned.index]
         created[planned.index] = task
     for planned in plan:
         if planned.spec.dependencies:

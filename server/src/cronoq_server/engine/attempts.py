@@ -86,7 +86,6 @@ def dispatch(unit: UnitOfWork) -> None:
         session = sessions[number]
         session.leases[lease] = attempt
         attempts.append(attempt)
-        task.held = False
         task.lease = lease
         task.session = number
         task.started_at = wall
@@ -122,6 +121,8 @@ def dispatch(unit: UnitOfWork) -> None:
         else:
             offers.append(offer)
     state.lease = lease
+    if state.held:
+        state.held.difference_update([task.id for task, _ in started])
     state.totals[Total.DISPATCHED] += len(started)
     _count_starts(unit, by_pool)
     if len(by_pool) == 1:
@@ -213,8 +214,7 @@ def retry_or_dead_letter(
         wait = backoff(policy, number, state.chance)
     else:
         wait = min(retry_after, RETRY_AFTER_MAX)
-    if task.booked is not None:
-        state.unbook(task)
+    state.unbook(task)
     task.message = message
     task.retry_at = now.wall + wait
     task.since = now.mono + wait

@@ -72,10 +72,10 @@ def _end_one(
     task_id = task.id
     if task.status == _READY:
         state.placement.withdraw(task)
-    elif task.held:
+    elif task_id in state.held:
         state.placement.unhold(task)
-    if task.booked is not None:
-        state.unbook(task)
+    state.held.discard(task_id)
+    state.unbook(task)
     if task.schedule:
         _end_occurrence(unit, task, cause)
     if task.status != _RUNNING:

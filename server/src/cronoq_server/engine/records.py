@@ -78,8 +78,6 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
         expected: Expected duration in nanoseconds, fixed when it becomes ready.
         schedule: The schedule whose occurrence it is; empty = none.
         put_back: The id allocated when it was last redriven; 0 = never.
-        booked: The interval of wall time booked for its fixed start, if any.
-        held: Whether a slot is asked to be kept free for its fixed start.
     """
 
     spec: TaskSpec
@@ -106,8 +104,6 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     expected: int = 0
     schedule: str = ""
     put_back: int = 0
-    booked: tuple[Instant, Instant] | None = None
-    held: bool = False
 
     def refused(self, session: int, until: Instant) -> None:
         """Excludes a session that refused it, until a monotonic instant."""

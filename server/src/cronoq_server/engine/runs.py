@@ -139,7 +139,7 @@ def complete(unit: UnitOfWork, session: Session, reports: Sequence[Report], star
         spec = task.spec
         if task.demand is not demand or spec.tenant != tenant or spec.tags != tags:
             break
-        if task.booked or task.schedule or spec.dependencies or spec.starter:
+        if task.id in state.booked or task.schedule or spec.dependencies or spec.starter:
             break
         if task.id in state.children or task.id in state.journals:
             break

@@ -104,8 +104,8 @@ def book_again(state: State, task: Task) -> None:
     if task.miss_at is None or bookable(pool.settings) is None:
         return
     assert task.due_at is not None
-    task.booked = _stretch(pool, task.spec, task.due_at)
-    pool.bookings.add(*task.booked)
+    stretch = state.booked[task.id] = _stretch(pool, task.spec, task.due_at)
+    pool.bookings.add(*stretch)
 
 
 def watch_start(unit: UnitOfWork, task: Task) -> None:
@@ -120,7 +120,7 @@ def watch_start(unit: UnitOfWork, task: Task) -> None:
 
 def hold(unit: UnitOfWork, task: Task) -> None:
     """From now on a suitable slot is kept for this task."""
-    task.held = True
+    unit.state.held.add(task.id)
     unit.state.placement.hold(task)
 
 
@@ -143,8 +143,7 @@ def start_missed(unit: UnitOfWork, task: Task) -> None:
         finish(unit, task, Cause.FAILED_PERMANENTLY, "missed its fixed start")
     else:
         task.miss_at = None
-        if task.held:
-            task.held = False
+        if task.id in unit.state.held:
+            unit.state.held.remove(task.id)
             unit.state.placement.unhold(task)
-        if task.booked is not None:
-            unit.state.unbook(task)
+        unit.state.unbook(task)

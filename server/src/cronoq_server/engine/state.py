@@ -100,6 +100,9 @@ class State:
         self.tasks: dict[int, Task] = {}
         # Beside the tasks, so that those without a journal take no memory for it.
         self.journals: dict[int, Journal] = {}
+        # Likewise for fixed starts: the wall time that is booked, and who has a slot kept free.
+        self.booked: dict[int, tuple[Instant, Instant]] = {}
+        self.held: set[int] = set()
         self.journal_cache = JournalCache()
         self.subtasks: dict[int, tuple[Task, OpenWait]] = {}  # with the starter that waits
         self.sheddable = _Sheddable(self.tasks, self.journals)
@@ -200,10 +203,9 @@ class State:
         self.postings.add_all(task_ids, spec)
 
     def unbook(self, task: Task) -> None:
-        """Releases the interval booked for a task's fixed start."""
-        assert task.booked is not None
-        self.pools[task.spec.pool].bookings.remove(*task.booked)
-        task.booked = None
+        """Releases the interval booked for a task's fixed start, if any."""
+        if task.id in self.booked:
+            self.pools[task.spec.pool].bookings.remove(*self.booked.pop(task.id))
 
     def retire(self, task: Task) -> None:
         """Takes an ended task out of the tables of live ones."""
@@ -445,7 +447,7 @@ class State:
         if kind == TimerKind.WAIT_LIMIT:
             return owner.status < Status.READY and owner.due_at == at
         if kind == TimerKind.HOLD:
-            return owner.status == Status.SCHEDULED and not owner.held
+            return owner.status == Status.SCHEDULED and owner.id not in self.held
         if owner.attempt or owner.status not in _UNSTARTED:
             return False
         return at == (owner.miss_at if kind == TimerKind.MISS else owner.expires_at)

@@ -90,8 +90,7 @@ def suspended(unit: UnitOfWork, session: Session, attempt: Attempt, report: Susp
     retry = effective_retry(task.spec.retry, state.pools[task.spec.pool].retry)
     task.attempts_max = task.attempt + retry.max_attempts
     task.due_at = task.miss_at = None
-    if task.booked is not None:
-        state.unbook(task)
+    state.unbook(task)
     unit.changed[task.id] = task
     if not report.waits:
         state.journals.setdefault(task.id, Journal())  # it tells recovery that the task has started

@@ -348,7 +348,12 @@ def live_page(
     views = []
     known: dict[object, tuple[str, ...]] = {}  # ready tasks that ask alike lack the same
     for task in found:
-        if task.status != Status.READY or task.spec.tenant or task.refusals or task.held:
+        if (
+            task.status != Status.READY
+            or task.spec.tenant
+            or task.refusals
+            or task.id in state.held
+        ):
             views.append(task_view(state, task))
             continue
         if task.demand not in known:
