@@ -113,9 +113,10 @@ def chunk_delays(server: Server, load: Load, ids: Sequence[int], since: float) -
 
     async def read_all() -> None:
         async with cronoq.Client(server.address) as client, asyncio.TaskGroup() as group:
-            for task in ids:
+            for index, task in enumerate(ids):
                 group.create_task(read_events(task) if load.name == SSE else follow(client, task))
-                await asyncio.sleep(0.001)
+                if not index % 20:
+                    await asyncio.sleep(0.02)
 
     asyncio.run(read_all())
     return delays.seconds
