@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
 from cronoq import NO_PAYLOAD, JsonCodec, Priority, TaskSpec
-from cronoq._columns import EncodedTask, SpecEncoder, as_columns, as_rows
+from cronoq._columns import NAMES_KEPT, EncodedTask, SpecEncoder, as_columns, as_rows
 from cronoq._convert import fill_spec
 from cronoq._proto import tasks_pb2
 
@@ -33,3 +33,13 @@ def test_templates_survive_mutated_options_and_repeated_hours():
     ):
         expanded.tasks.add(payload=payload, key=key).MergeFrom(columns.specs[index])
     assert expanded == alone
+
+
+def test_interleaved_tenants_share_templates():
+    """One each; beyond the limit the oldest are forgotten."""
+    encoder = SpecEncoder(JsonCodec())
+    specs = [TaskSpec("job", tenant=str(number)) for number in range(NAMES_KEPT + 1)]
+    columns = as_columns([EncodedTask(*encoder.encode(spec)) for spec in specs[:50] * 3])
+    assert [spec.tenant for spec in columns.specs] == [spec.tenant for spec in specs[:50]]
+    first, *_ = (encoder.encode(spec)[0] for spec in specs)
+    assert encoder.encode(specs[0])[0] is not first

@@ -20,6 +20,7 @@ from .errors import InvalidFieldError
 from .spec import NO_PAYLOAD, TaskSpec
 
 TEMPLATES_KEPT = 8
+NAMES_KEPT = 256  # Pairs of kind and tenant.
 COLUMNS_FROM = 4  # Fewer tasks gain nothing from columns.
 _MAPS = ("resources", "tags", "labels", "trace_context")
 
@@ -47,13 +48,11 @@ class EncodedTask(msgspec.Struct, eq=False):
 
 
 class SpecEncoder:
-    """Encodes specs, and remembers the latest templates."""
+    """Encodes specs, and remembers the latest templates of each kind and tenant."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
-        self._known: collections.deque[tuple[TaskSpec, Template]] = collections.deque(
-            maxlen=TEMPLATES_KEPT
-        )
+        self._known: dict[tuple[str, str], collections.deque[tuple[TaskSpec, Template]]] = {}
 
     def encode(self, spec: TaskSpec) -> tuple[Template, bytes, str]:
         """Returns the fields of an `EncodedTask`; raises what `fill_spec` raises."""
@@ -65,7 +64,7 @@ class SpecEncoder:
             key = self._message(TaskSpec(spec.kind, key=key)).key
         shared = replace(spec, payload=NO_PAYLOAD, key="", content_type=spec.content_type or media)
         try:
-            for known, template in self._known:
+            for known, template in self._known.get((spec.kind, spec.tenant), ()):
                 if known == shared:
                     return template, payload, key
         except (TypeError, ValueError):
@@ -87,7 +86,12 @@ class SpecEncoder:
         if not spec.deps:
             # Copies, since the caller may change its own between submits.
             maps = {name: dict(m or ()) for name in _MAPS if (m := getattr(spec, name)) is not None}
-            self._known.appendleft((replace(spec, deps=(), **maps), template))
+            name = (spec.kind, spec.tenant)
+            if name not in self._known:
+                if len(self._known) >= NAMES_KEPT:
+                    del self._known[next(iter(self._known))]
+                self._known[name] = collections.deque(maxlen=TEMPLATES_KEPT)
+            self._known[name].appendleft((replace(spec, deps=(), **maps), template))
         return template
 
 
