@@ -230,7 +230,7 @@ def _check_journals(state: State) -> None:
         if waits:
             only_time = not any(wait.signal or wait.subtask for wait in waits)
             assert task.status == (Status.SCHEDULED if only_time else Status.BLOCKED)
-            assert task.booked is None
+            assert task.id not in state.booked
             assert not {wait.signal for wait in waits} & {name for _, name, _ in journal.unread}
         subtasks |= {wait.subtask: (task, wait) for wait in waits if wait.subtask}
     assert state.subtasks == subtasks

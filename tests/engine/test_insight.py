@@ -23,6 +23,7 @@ def load(world: World, **asked):
         ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
         ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
         ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),
+        ("SMTP 550 for box 7", "SMTP 550 for box #"),
         ("S3Error: part 7", "S3Error: part #"),
         (" \n", "(no message)"),
     ],
@@ -87,6 +88,30 @@ def test_the_estimate_grows_while_handlers_hang() -> None:
     world.advance(5 * SECOND)
 
     assert world.detail(last).queue.start_in == 15 * SECOND
+
+
+def test_the_estimate_grows_while_a_permit_is_held() -> None:
+    """Although the pool has free slots."""
+    world = World(resources=(CALLS,))
+    last = world.add(*[spec(resources=(("calls:A", 1),))] * 5)[-1]
+    world.complete(world.join(slots=8))
+    world.advance(5 * SECOND)
+
+    assert world.detail(last).queue.start_in == 15 * SECOND
+
+
+def test_a_slot_held_for_a_fixed_start_is_named() -> None:
+    """To the tasks that could run in it, and without promising a start."""
+    world = World()
+    world.add(spec("a"))
+    world.complete(world.join(kinds=("a",)))
+    world.join(kinds=("b",))
+    world.add(spec("a", start_in=5 * SECOND), spec("b"))
+    same, other = (world.detail(world.add(spec(kind))) for kind in "ab")
+
+    assert same.view.waiting_for == ("the free slots are held for fixed starts",)
+    assert same.queue.start_in is None
+    assert other.view.waiting_for == ("no free slot",)
 
 
 def test_a_value_keeps_its_own_size_until_it_is_restored() -> None:

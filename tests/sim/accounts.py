@@ -381,7 +381,7 @@ class Accounts:
                 self._broken("counts are equal", f"{task.id} is {task.status}, at {task.p_at}")
             if (task.lease != 0) != (task.status == Status.RUNNING):
                 self._broken("counts are equal", f"{task.id} is {task.status}, {task.lease}")
-            if task.booked is not None:
+            if task.id in state.booked:
                 booked[task.spec.pool] = booked.get(task.spec.pool, 0) + 1
             for parent in state.parents.get(task.id, ()):
                 pins[parent] = pins.get(parent, 0) + 1

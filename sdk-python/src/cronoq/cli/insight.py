@@ -75,7 +75,7 @@ def tenants(
     counts = ("pending", "running", "succeeded", "failed")
     found = here.run(lambda client: client.tenants(text, limit=limit))
     _show(here.output, found, ("tenant", "pool", *counts, "recent slot time", "total"), row)
-    if found and not here.output.as_json:
+    if not here.output.as_json:
         here.output.error("totals count since the leader took over; a redrive does not lower them")
 
 

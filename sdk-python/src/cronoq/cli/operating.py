@@ -201,6 +201,8 @@ def pool_rows(found: Any) -> list[tuple[Any, ...]]:
 
     def row(pool: PoolSnapshot) -> tuple[Any, ...]:
         state = "paused" if pool.paused else "runs" if pool.capacity else "no workers"
+        if pool.held and not pool.paused:
+            state = f"runs, {pool.held} held"
         if f"pool {pool.name} is not in the configuration" in pool.waiting_for:
             state = "not configured"
         return (
@@ -236,7 +238,8 @@ def list_resources(context: typer.Context) -> None:
     if here.output.as_json:
         here.output.value(list(found))
     else:
-        here.output.table(RESOURCE_HEAD, [resource_row(one) for one in found])
+        binding_first = sorted(found, key=lambda one: -one.waiting)
+        here.output.table(RESOURCE_HEAD, map(resource_row, binding_first))
     here.output.missing(found.unavailable_shards)
 
 

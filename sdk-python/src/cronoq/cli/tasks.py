@@ -382,6 +382,8 @@ async def _bulk(
     finally:
         if after and changed:
             output.warn(f"stopped early: at least {changed} tasks were {DONE[action]}")
+    if chosen.signature and not matched:
+        output.warn("no task matches; a signature must be exactly as `cronoq failures` prints it")
     output.missing(missing)
     output.is_incomplete = bool(missing)
     return matched, changed

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 
 from cronoq_server.engine.effects import QueuePosition
 from cronoq_server.engine.model import SECOND, Duration, Instant, Status
 from cronoq_server.engine.placement import Resource, WaitingTask
+from cronoq_server.engine.placement.placement import SLOTS_HELD
 from cronoq_server.engine.placement.task_queue import TaskQueue
 from cronoq_server.engine.records import Task
 from cronoq_server.engine.state import State
 
 SAMPLE = 2000
+ATTEMPTS_MAX = 10_000
 
 
 def position(state: State, task: Task, mono: Instant) -> QueuePosition | None:
@@ -68,6 +71,8 @@ def _start_in(
     slots = sum(session.granted for session in sessions)
     if pool.paused or not slots or pool.mean is None or not task.demand.is_possible:
         return None
+    if SLOTS_HELD in state.placement.waiting_for(task):
+        return None  # the next fixed start may take each slot that comes free
     # Handlers that hang are in no mean yet: a full pool is at best as fast as its newest attempt.
     newest = (next(reversed(one.leases.values())).began for one in sessions if one.leases)
     stalled = 0 if any(one.free for one in sessions) else mono - max(newest, default=mono)
@@ -81,10 +86,19 @@ def _start_in(
         begins = 0 if is_bound else round(max(0, ahead - rivals) * per_start)
         if not account.is_bucket:
             mean = pool.means.get(spec.kind, pool.mean)
+            if account.available < amount:
+                mean = max(mean, _held_for(state, account, mono))
             longest = max(longest, begins + lacking * mean // account.capacity)
         elif account.rate:
             longest = max(longest, begins + lacking * SECOND // account.rate)
     return longest
+
+
+def _held_for(state: State, account: Resource, mono: Instant) -> Duration:
+    """The age of the newest attempt with a permit; 0 if too many run to tell."""
+    attempts = (one for session in state.sessions.values() for one in session.leases.values())
+    began = [one.began for one in islice(attempts, ATTEMPTS_MAX) if _needs(account, one.task)]
+    return mono - max(began) if began and next(attempts, None) is None else 0
 
 
 def crowded_out(state: State, task: Task) -> tuple[str, ...]:

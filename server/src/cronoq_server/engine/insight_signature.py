@@ -12,7 +12,7 @@ _UNINDENTED = re.compile(r"\n(\S.*)")
 _VARIABLE = re.compile(
     r"""
       (?P<kept>  # status codes and exception classes tell causes apart
-        \b(?:http|status|code|errno|error)[ :=]{1,3}\d{1,3}\b | ^[\w.]+(?:error|exception)\b
+        \b(?:http|smtp|status|code|errno|error)[ :=]{1,3}\d{1,3}\b | ^[\w.]+(?:error|exception)\b
       )
     | \b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b
     | (?<![\w.+-])[\w.+-]+@[\w.-]+

@@ -9,6 +9,8 @@ This module does not know when a hold begins or ends: the engine says so.
 
 from __future__ import annotations
 
+from itertools import islice
+
 from cronoq_server.engine.placement.waiting import WaitingTask
 from cronoq_server.engine.placement.worker_index import HELD_BIT, Session, WorkerIndex
 
@@ -50,6 +52,11 @@ class Holds:
         """Returns the session that keeps a slot for a task."""
         hold = self.by_task.get(task.id)
         return None if hold is None else hold.session
+
+    def keep_any_of(self, fits: int) -> bool:
+        """Returns whether a slot is held at a session of these profiles."""
+        sessions = filter(None, (hold.session for hold in self.by_task.values()))
+        return any(session.profile.bit & fits for session in islice(sessions, self.held))
 
     def add(self, task: WaitingTask) -> None:
         """Asks for a slot; `serve` gives it."""

@@ -31,6 +31,8 @@ __all__ = ["Demand", "Placement", "PoolRules", "WaitingTask"]
 
 _RUN_MIN = 4
 
+SLOTS_HELD = "the free slots are held for fixed starts"
+
 
 class Placement:
     """The waiting tasks, the free slots, and who gets what."""
@@ -431,6 +433,8 @@ def _lacking_worker(pool: PoolQueues, demand: Demand) -> list[str]:
         return []
     if free:
         return ["the workers with a free slot have just refused it"]
+    if pool.holds.keep_any_of(fits):
+        return [SLOTS_HELD]
     if pool.rules.max is not None:
         return [f"pool {pool.rules.name} is full (max {pool.rules.max})"]
     return ["no free slot"]

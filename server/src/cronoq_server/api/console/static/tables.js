@@ -60,7 +60,7 @@ export function PoolTable({ pools, who, changed }) {
     ["Pool", (pool) => html`<${Named} of="pool" name=${pool.name}/>`, "bare"],
     ["State", (pool) => html`<span class=${`badge ${state(pool) === "running" ? "good" : "warn"}`}>${state(pool)}</span>`, "bare"],
     ["Pending", (pool) => html`<${Counted} value=${pending(pool)} what=${`pending in ${pool.name}`} filter=${{ pool: pool.name, status: PENDING }}/>`, "number"],
-    ["Slots", (pool) => html`<${Slots} busy=${pool.busy} of=${pool.capacity}/>`],
+    ["Slots", (pool) => html`<${Slots} busy=${pool.busy} of=${pool.capacity}/>${pool.held > 0 && html`<div class="dim">${pool.held} held for fixed starts</div>`}`],
     ["Wanted", (pool) => count(pool.desired), "number hide-small"],
     ["Succeeded", (pool) => count(pool.succeeded), "number hide-small"],
     ["Failed", (pool) => html`<${Counted} value=${pool.failed} what=${`failed in ${pool.name}`} filter=${{ pool: pool.name, status: ["failed", "dead_lettered"] }}/>`, "number"],

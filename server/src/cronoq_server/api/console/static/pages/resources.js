@@ -13,7 +13,8 @@ const VALUES_SHOWN = 100;
 function use(one) {
   if (one.isSum) return one.kind === "semaphore" ? `${count(one.held)} over all values` : null;
   const [value, of, unit] = one.kind === "semaphore" ? [one.held, one.permits, "permits"] : [one.tokens.toFixed(1), one.burst, "tokens left"];
-  return html`${value} of ${of} ${unit}<${Meter} value=${value} of=${of} label=${`${value} of ${of} ${unit}`}/>`;
+  const holders = one.kind === "semaphore" && html`<${Counted} value=${value} what=${`held of ${one.name}`} filter=${{ resource: one.name, status: "running" }}/>`;
+  return html`${holders || value} of ${of} ${unit}<${Meter} value=${value} of=${of} label=${`${value} of ${of} ${unit}`}/>`;
 }
 
 export function Resources({ who, values }) {
