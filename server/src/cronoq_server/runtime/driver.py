@@ -466,8 +466,6 @@ class Driver:
         for step in durable:
             if release(step.effects):
                 self._released = step.number
-        if self._released:
-            self._wakeup.set()
 
     # --- a store that is late --------------------------------------------------------------------
 
