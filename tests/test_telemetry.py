@@ -7,6 +7,7 @@ import logging
 import threading
 
 import pytest
+from grpc._cython import cygrpc
 
 from cronoq_server import telemetry
 
@@ -56,3 +57,18 @@ def test_text_cannot_forge_lines_or_drive_the_terminal() -> None:
     """Control characters are escaped and further lines indented."""
     line = telemetry.TextFormatter(color=False).format(record("a\x1b[2J\nb"))
     assert line.endswith("INFO    a\\x1b[2J\n    b")
+
+
+@pytest.mark.parametrize(("level", "count"), [("info", 1), ("debug", 2)])
+def test_a_write_to_a_caller_that_left_is_no_error(level: str, count: int, monkeypatch) -> None:
+    """Other errors of gRPC are still logged."""
+    root, lines = logging.RootLogger(logging.INFO), []
+    with monkeypatch.context() as patched:
+        patched.setattr(logging, "root", root)
+        writer = telemetry.configure(level, "json", lines.append)
+    for error in cygrpc.ExecuteBatchError(), ValueError():
+        root.handle(
+            record("failed", name="grpc._cython.cygrpc", exc_info=(None, error, None), levelno=40)
+        )
+    writer.finish()
+    assert len(lines) == count

@@ -161,6 +161,12 @@ def write_stderr(line: bytes) -> None:
         line = line[os.write(2, line) :]
 
 
+def _is_news(record: logging.LogRecord) -> bool:
+    """False for gRPC's traceback of a write to a caller that had just left, which is no fault."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not (record.name.startswith("grpc.") and type(error).__name__ == "ExecuteBatchError")
+
+
 def configure(
     level: str, style: str, write: Callable[[bytes], object] = write_stderr
 ) -> LineWriter:
@@ -181,6 +187,8 @@ def configure(
     else:
         is_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
         writer.setFormatter(TextFormatter(color=is_terminal and not is_plain))
+    if level.lower() != "debug":
+        writer.addFilter(_is_news)
     root = logging.getLogger()
     root.handlers[:] = [writer]
     root.setLevel(level.upper())
