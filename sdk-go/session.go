@@ -29,6 +29,8 @@ const (
 	recentMax         = 4096
 	reportRoom        = 64 // Bytes around one report in its message.
 	reportSizeMin     = 256 * 1024
+	reportWindow      = 4 // Messages without a receipt at which further reports are held.
+	reportHoldMax     = 250 * time.Millisecond
 )
 
 // received is what one message of the server means for the worker.
@@ -78,6 +80,8 @@ type session struct {
 	recentNext      int
 	recentSet       map[uint64]struct{}
 	sent            []*sentReports
+	held            []endedAttempt
+	holdTimer       *time.Timer
 	reportNumber    uint64
 	confirmedNumber uint64
 	lastLease       uint64
@@ -211,6 +215,7 @@ func (s *session) broken() {
 	defer s.mu.Unlock()
 	s.write = nil
 	s.feeds.broken()
+	s.flush()
 	s.isRegistering, s.isRegistered = false, false
 	s.isServing = false
 }
@@ -229,6 +234,7 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 		got.begun = s.begin([]*pb.Lease{message.Lease}, now)
 	case *pb.ServerMessage_Receipt:
 		s.confirm(message.Receipt)
+		s.flushUnlessAhead()
 	case *pb.ServerMessage_Aborts:
 		got.stopped = s.abort(message.Aborts.GetAborts())
 	case *pb.ServerMessage_Abort:
@@ -303,6 +309,30 @@ func (s *session) report(ends []endedAttempt, now instant) {
 	for s.hasProgress && s.write != nil && slices.ContainsFunc(ends, hasUnsentProgress) {
 		s.beat(now)
 	}
+	s.held = append(s.held, ends...)
+	s.flushUnlessAhead()
+}
+
+// flushUnlessAhead is WP-27: a server that is behind gets fewer, larger messages.
+func (s *session) flushUnlessAhead() {
+	isAhead := len(s.sent) >= reportWindow && s.write != nil && !s.isDraining
+	if !isAhead || len(s.held) >= reportsPerMessage {
+		s.flush()
+	} else if s.holdTimer == nil && len(s.held) > 0 {
+		s.holdTimer = time.AfterFunc(reportHoldMax, func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.flush()
+		})
+	}
+}
+
+func (s *session) flush() {
+	if s.holdTimer != nil {
+		s.holdTimer.Stop()
+	}
+	ends := s.held
+	s.held, s.holdTimer = nil, nil
 	s.feeds.finish(ends)
 	s.put(ends)
 }
@@ -421,6 +451,7 @@ func (s *session) drain() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.isDraining {
+		s.flush()
 		s.isDraining, s.isServing = true, false
 		s.putNoSlots()
 	}

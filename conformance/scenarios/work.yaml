@@ -434,6 +434,35 @@
       like: {complete: {output: "null"}}
       most: {at_least: 2, at_most: 500}
 
+- name: reports-gather-for-a-slow-server
+  title: While four Reports messages lack a receipt, further ends share one message, which is not held for long
+  rules: [WP-27]
+  steps:
+    - worker: {slots: 8}
+      handlers: {work: {act: complete}}
+    - stream: a
+      accept: {}
+    - for_each: [{n: 1}, {n: 2}, {n: 3}, {n: 4}]
+      steps:
+        - lease: s
+          leases: [{lease: "{n}"}]
+        - reports: s
+          confirm: false
+          expect: [{complete: {lease: "{n}"}}]
+    - mark: full
+    - lease: s
+      leases: [{lease: 5}]
+    - facts: attempt_ended
+      count: 5
+    - lease: s
+      leases: [{lease: 6}]
+    - reports: s
+      numbers: [5]
+      expect: [{complete: {lease: 5}}, {complete: {lease: 6}}]
+    - elapsed: full
+      at_least: 0.2
+      at_most: 2
+
 - name: reports-within-the-largest-message
   title: No Reports message is larger than the largest message
   rules: [WP-20]

@@ -66,6 +66,29 @@ def peer() -> Peer:
     return peer
 
 
+@pytest.mark.parametrize("cause", ["receipt", "time", "drain", "break", "full message"])
+def test_reports_are_held_for_a_server_that_is_behind(peer: Peer, cause: str) -> None:
+    """Heartbeats go on naming their leases (WP-27)."""
+    runs = peer.lease(*(make_lease(n) for n in range(1, 505)))
+    assert [peer.session.report([_done(run)], 1.0) for run in runs[:6]] == [False] * 4 + [True] * 2
+    peer.session.tick(TTL / 2)
+    assert peer.kinds() == ["reports"] * 4 + ["heartbeats"]
+    assert peer.written[-1].heartbeats.leases[:2] == [5, 6]
+    if cause == "break":
+        peer.session.broken()
+        peer.connect(adopted=range(5, 505), reports_seen=4)
+    else:
+        del peer.written[:]
+        {
+            "receipt": lambda: peer.receipt(reports=1),
+            "time": peer.session.flush,
+            "drain": peer.session.drain,
+            "full message": lambda: peer.session.report([_done(run) for run in runs[6:]], 1.0),
+        }[cause]()
+    message = peer.written[0].reports
+    assert (message.number, [one.complete.lease for one in message.reports[:2]]) == (5, [5, 6])
+
+
 def test_attempts_that_end_together_are_reported_together(peer: Peer) -> None:
     """Many ends make one message with a number (WP-20, WP-21)."""
     runs = peer.lease(*(make_lease(n) for n in range(1, 101)))

@@ -20,7 +20,7 @@ const PROGRESS_ROOM: usize = PROGRESS_BYTES_MAX + 64;
 impl Session {
     /// When `tick` is to be called next. Never later than needed; a tick too early does nothing.
     pub(crate) fn next_tick(&self) -> Moment {
-        self.beat_due().min(self.expiry_due)
+        self.beat_due().min(self.expiry_due).min(self.held_until)
     }
 
     fn beat_due(&self) -> Moment {
@@ -33,6 +33,9 @@ impl Session {
 
     /// Sends the heartbeat that is due and returns the runs whose lease ran out (WP-24).
     pub(crate) fn tick(&mut self, now: Moment) -> Vec<Arc<RunningAttempt>> {
+        if self.held_until <= now {
+            self.flush();
+        }
         let mut expired = Vec::new();
         for run in self.runs.values() {
             if run.stop().is_none() && self.expires_at(run) <= now {

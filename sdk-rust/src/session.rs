@@ -39,6 +39,9 @@ pub(crate) const RECEIPTS_SINCE: u32 = 4;
 /// What a server that names none means.
 pub(crate) const LEASE_TTL_DEFAULT: Duration = Duration::from_secs(30);
 pub(crate) const REPORTS_PER_MESSAGE_MAX: usize = 500;
+/// Messages without a receipt at which further reports are held.
+const REPORT_WINDOW: usize = 4;
+const REPORT_HOLD_MAX: Duration = Duration::from_millis(250);
 /// Leases that are remembered after their end (WP-12).
 const RECENT_MAX: usize = 4096;
 /// Bytes around one report in its message.
@@ -80,6 +83,8 @@ pub(crate) struct Session {
     recent: VecDeque<u64>,
     recent_set: HashSet<u64>,
     sent: BTreeMap<u64, Sent>,
+    held: Vec<(Arc<RunningAttempt>, Outcome)>,
+    held_until: Moment,
     report_number: u64,
     confirmed_number: u64,
     last_lease: u64,
@@ -115,6 +120,8 @@ impl Session {
             recent: VecDeque::new(),
             recent_set: HashSet::new(),
             sent: BTreeMap::new(),
+            held: Vec::new(),
+            held_until: Moment::MAX,
             report_number: 0,
             confirmed_number: 0,
             last_lease: 0,
@@ -235,6 +242,7 @@ impl Session {
     /// The stream is gone: nothing is written until the next `registered`.
     pub(crate) fn broken(&mut self) {
         self.send_queue = None;
+        self.flush();
         self.is_registered = false;
         self.is_serving = false;
     }
@@ -277,7 +285,10 @@ impl Session {
                 self.begin(unpack_leases(columns), &mut received, now);
             }
             Some(FromServer::Lease(lease)) => self.begin(vec![lease], &mut received, now),
-            Some(FromServer::Receipt(receipt)) => self.confirm(receipt),
+            Some(FromServer::Receipt(receipt)) => {
+                self.confirm(receipt);
+                self.flush_unless_ahead(now);
+            }
             Some(FromServer::Aborts(batch)) => self.abort(&batch.aborts, &mut received),
             Some(FromServer::Abort(abort)) => self.abort(&[abort], &mut received),
             Some(FromServer::Shutdown(shutdown)) => {
@@ -357,8 +368,27 @@ impl Session {
                 self.beat(now);
             }
         }
-        self.write_feeds(self.shared.feeds().finish(finished())); // WP-60
-        self.put_reports(ended);
+        self.held.extend(ended);
+        self.flush_unless_ahead(now);
+    }
+
+    /// WP-27: a server that is behind gets fewer, larger messages.
+    fn flush_unless_ahead(&mut self, now: Moment) {
+        let is_ahead =
+            self.sent.len() >= REPORT_WINDOW && self.send_queue.is_some() && !self.is_draining;
+        if !is_ahead || self.held.len() >= REPORTS_PER_MESSAGE_MAX {
+            self.flush();
+        } else if !self.held.is_empty() {
+            self.held_until = self.held_until.min(now + REPORT_HOLD_MAX);
+        }
+    }
+
+    fn flush(&mut self) {
+        let held = std::mem::take(&mut self.held);
+        self.held_until = Moment::MAX;
+        let finished = held.iter().filter(|(_, how)| how.is_final()).map(|(run, _)| &**run);
+        self.write_feeds(self.shared.feeds().finish(finished)); // WP-60
+        self.put_reports(held);
     }
 
     fn put_reports(&mut self, ended: Vec<(Arc<RunningAttempt>, Outcome)>) {
@@ -456,6 +486,7 @@ impl Session {
     /// WP-40: no more leases; what arrives late is given back.
     pub(crate) fn drain(&mut self) {
         if !self.is_draining {
+            self.flush();
             self.is_draining = true;
             self.shared.limits().is_stopping = true;
             self.is_serving = false;

@@ -34,6 +34,8 @@ export const LEASE_TTL_MS = 30_000; // What a server that names none means.
 export const BEATS_PER_TTL = 3;
 export const PROGRESS_EVERY_MS = 1_000;
 export const REPORTS_PER_MESSAGE = 500;
+const REPORT_WINDOW = 4; // Messages without a receipt at which further reports are held.
+const REPORT_HOLD_MAX_MS = 250;
 const RECENT_MAX = 4096;
 const REPORT_SIZE_MIN = 256 * 1024;
 // What one lease takes in a heartbeat, at most, and the progress of one beside its data.
@@ -74,6 +76,8 @@ export class Session {
   /** Leases that were reported, oldest first. */
   readonly #recent = new Set<bigint>();
   readonly #sent = new Map<bigint, Sent>();
+  #held: (Ended | Stepped)[] = [];
+  #holdTimer: NodeJS.Timeout | undefined;
   #reportNumber = 0n;
   #confirmedNumber = 0n;
   #lastLease = 0n;
@@ -202,6 +206,7 @@ export class Session {
   broken(): void {
     this.feeds.broken();
     this.#write = undefined;
+    this.#flush();
     this.isRegistered = false;
     this.isServing = false;
   }
@@ -220,6 +225,7 @@ export class Session {
       case "receipt":
         this.#confirm(content.value);
         this.feeds.confirm(content.value);
+        this.#flushUnlessAhead();
         break;
       case "lease":
         this.#begin([content.value], received, now);
@@ -307,8 +313,29 @@ export class Session {
     ) {
       this.#beat(now);
     }
-    this.feeds.finish(ended.map(([run]) => run)); // WP-60
-    this.#report([...steps, ...ended]);
+    this.#held = [...this.#held, ...steps, ...ended];
+    this.#flushUnlessAhead();
+  }
+
+  /** WP-27: a server that is behind gets fewer, larger messages. */
+  #flushUnlessAhead(): void {
+    const isAhead =
+      this.#sent.size >= REPORT_WINDOW && this.#write !== undefined && !this.#isDraining;
+    if (!isAhead || this.#held.length >= REPORTS_PER_MESSAGE) {
+      this.#flush();
+    } else if (this.#held.length > 0) {
+      this.#holdTimer ??= setTimeout(() => {
+        this.#flush();
+      }, REPORT_HOLD_MAX_MS).unref();
+    }
+  }
+
+  #flush(): void {
+    clearTimeout(this.#holdTimer);
+    this.#holdTimer = undefined;
+    const held = this.#held.splice(0);
+    this.feeds.finish(held.filter(([, told]) => told.type !== "recorded").map(([run]) => run)); // WP-60
+    this.#report(held);
   }
 
   #report(news: readonly (Ended | Stepped)[]): void {
@@ -489,6 +516,7 @@ export class Session {
   /** WP-40: no more leases; what arrives late is given back. */
   drain(): void {
     if (!this.#isDraining) {
+      this.#flush();
       this.#isDraining = true;
       this.isServing = false;
       this.#putSlots(0);

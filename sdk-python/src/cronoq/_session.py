@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from ._feed_writer import FeedSender
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord
 from ._proto import workers_pb2
-from ._reports import Report, as_single, pack, split
+from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, split
 from ._running import PROGRESS_BYTES_MAX, RunningAttempt, Stop, from_columns
 from .options import MESSAGE_ROOM
 
@@ -30,6 +30,8 @@ BEATS_PER_TTL = 3
 PROGRESS_EVERY_S = 1.0
 RECENT_MAX = 4096
 REPORT_SIZE_MIN = 256 * 1024
+REPORT_WINDOW = 4  # Messages without a receipt at which further reports are held.
+REPORT_HOLD_MAX_S = 0.25
 # What one lease takes in a heartbeat, at most, and the progress of one beside its data.
 LEASE_ROOM = 10
 PROGRESS_ROOM = 64
@@ -65,6 +67,7 @@ class Session:
         self._runs: dict[int, RunningAttempt] = {}
         self._recent: collections.deque[int] = collections.deque(maxlen=RECENT_MAX)
         self._sent: dict[int, list[Report]] = {}  # Without receipt, by number of the message.
+        self._held: list[Reported] = []
         self._has_columns = False
         self.feeds = FeedSender()
         self._report_number = 0
@@ -179,6 +182,7 @@ class Session:
         with self._lock:
             self._write = None
             self.feeds.broken()
+            self._flush()
             self.is_registered = False
             self.is_serving = False
 
@@ -194,6 +198,7 @@ class Session:
                     self._begin([RunningAttempt(one, now, self._ttl) for one in leases], received)
                 case "receipt":
                     self._confirm(message.receipt, received)
+                    self._flush_unless_ahead()
                 case "lease":
                     self._begin([RunningAttempt(message.lease, now, self._ttl)], received)
                 case "aborts":
@@ -255,13 +260,35 @@ class Session:
 
     # --- reports --------------------------------------------------------------------------------
 
-    def report(self, ended: Sequence[Reported], now: float) -> None:
-        """Reports how runs ended, in as few messages as fit (WP-20, WP-21)."""
+    def report(self, ended: Sequence[Reported], now: float) -> bool:
+        """Reports how runs ended, in as few messages as fit (WP-20, WP-21).
+
+        Returns:
+            Whether reports are held, so that `flush` is due within `REPORT_HOLD_MAX_S`.
+        """
         with self._lock:
             # WP-25: the last progress goes out before the report, in as many beats as it takes.
             while self._may_tell and (news := self._news_of(ended)):
                 self._beat(now, news)
-            self._report(ended)
+            self._held += ended
+            self._flush_unless_ahead()
+            return bool(self._held)
+
+    def flush(self) -> None:
+        """Sends the reports that are held."""
+        with self._lock:
+            self._flush()
+
+    def _flush_unless_ahead(self) -> None:
+        """WP-27: a server that is behind gets fewer, larger messages."""
+        is_ahead = len(self._sent) >= REPORT_WINDOW and self._may_tell and not self._is_draining
+        if not is_ahead or len(self._held) >= REPORTS_PER_MESSAGE:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._held:
+            held, self._held = self._held, []
+            self._report(held)
 
     @property
     def _may_tell(self) -> bool:
@@ -409,6 +436,7 @@ class Session:
         with self._lock:
             if self._is_draining:
                 return
+            self._flush()
             self._is_draining = True
             self.is_serving = False
             self._put_slots(0)

@@ -30,7 +30,7 @@ from ._outcome import Failed, Nacked, Outcome, StepRecord
 from ._proto import workers_pb2
 from ._reconnect import ReconnectPolicy, ReconnectSettings
 from ._running import RunningAttempt, Stop
-from ._session import PROTOCOL_VERSION, Reported, Session
+from ._session import PROTOCOL_VERSION, REPORT_HOLD_MAX_S, Reported, Session
 from ._threads import HandlerThreads
 from ._transport import Dialer, post
 from ._version import __version__
@@ -86,7 +86,7 @@ class WorkerRun:
         self._backlog: collections.deque[RunningAttempt] = collections.deque()
         self._tasks: dict[RunningAttempt, asyncio.Task[None] | None] = {}
         self._ended: collections.deque[Reported] = collections.deque()
-        self._is_flushing = False
+        self._is_flushing = self._is_holding = False
         self._unknown: collections.OrderedDict[int, None] = collections.OrderedDict()
         self._change_event = asyncio.Event()
         self._stopping: asyncio.Task[None] | None = None
@@ -317,10 +317,16 @@ class WorkerRun:
         for run, outcome in ended:
             if type(outcome) is not StepRecord:
                 tasks.pop(run, None)
-        self.session.report(ended, time.monotonic())
+        if self.session.report(ended, time.monotonic()) and not self._is_holding:
+            self._is_holding = True
+            self._loop.call_later(REPORT_HOLD_MAX_S, self._end_hold)
         self._start_waiting()
         if self._stopping is not None:
             self._change_event.set()
+
+    def _end_hold(self) -> None:
+        self._is_holding = False
+        self.session.flush()
 
     def _cancel(self, runs: list[RunningAttempt]) -> None:
         for run in runs:
