@@ -13,6 +13,9 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+import msgspec
+from msgspec.structs import asdict, replace
+
 from ._outcome import clean_utf8
 from ._proto import task_pb2, workers_pb2
 
@@ -29,7 +32,17 @@ EMIT_WAIT_S = 5.0
 EMIT_POLL_S = 0.01
 _CUT_MARK = " … (cut) … ".encode()
 
-Block = workers_pb2.FeedBlock
+
+class _Block(msgspec.Struct, frozen=True, gc=False):
+    """A `FeedBlock`; a message would be slower to make, and to keep for sending again."""
+
+    task_id: int
+    attempt: int
+    feed: task_pb2.Feed.ValueType
+    continues: bool
+    first: int = 0
+    count: int = 0
+    entries: bytes = b""
 
 
 class AttemptFeeds(Protocol):
@@ -51,7 +64,7 @@ class AttemptFeeds(Protocol):
 
 
 class _Feed:
-    def __init__(self, header: Block, limit: int) -> None:
+    def __init__(self, header: _Block, limit: int) -> None:
         self.header = header
         self.limit = limit
         self.first = 1  # Number of the oldest unsent entry.
@@ -69,16 +82,19 @@ class _Feed:
         self.unsent.append(entry)
         self.size += len(entry)
 
-    def take(self, room: int) -> Block | None:
+    def take(self, room: int) -> _Block | None:
         """The oldest unsent entries that fit."""
-        entries = []
-        while self.unsent and (room := room - len(self.unsent[0])) >= BLOCK_ROOM:
-            entries.append(self.unsent.popleft())
+        if self.size + BLOCK_ROOM <= room:
+            entries = list(self.unsent)
+            self.unsent.clear()
+        else:
+            entries = []
+            while self.unsent and (room := room - len(self.unsent[0])) >= BLOCK_ROOM:
+                entries.append(self.unsent.popleft())
         if not entries:
             return None
         joined = b"".join(entries)
-        block = Block(first=self.first, count=len(entries), entries=joined)
-        block.MergeFrom(self.header)
+        block = replace(self.header, first=self.first, count=len(entries), entries=joined)
         self.first += len(entries)
         self.size -= len(joined)
         self.is_dropping = False
@@ -86,35 +102,34 @@ class _Feed:
 
 
 class _Blocks:
-    """The newest blocks up to a size, serialized, each with the number of its message."""
+    """The newest blocks up to a size, each with the number of its message."""
 
     def __init__(self, limit: int) -> None:
-        self.items: collections.deque[tuple[int, bytes]] = collections.deque()
+        self.items: collections.deque[tuple[int, _Block]] = collections.deque()
         self._room = limit
 
-    def add(self, block: Block, number: int = 0) -> None:
-        raw = block.SerializeToString()
-        self.items.append((number, raw))
-        self._room -= len(raw)
+    def add(self, block: _Block, number: int = 0) -> None:
+        self.items.append((number, block))
+        self._room -= len(block.entries) + BLOCK_ROOM
         while self._room < 0:
-            self._room += len(self.items.popleft()[1])
+            self._forget_oldest()
 
     def forget_up_to(self, number: int) -> None:
         while self.items and self.items[0][0] <= number:
-            self._room += len(self.items.popleft()[1])
+            self._forget_oldest()
+
+    def _forget_oldest(self) -> None:
+        self._room += len(self.items.popleft()[1].entries) + BLOCK_ROOM
 
 
 class BufferedFeeds:
     """The `AttemptFeeds` of an attempt that a worker runs."""
 
     def __init__(self, sender: FeedSender, task_id: int, attempt: int, continues: bool) -> None:
-        def header(feed: task_pb2.Feed.ValueType) -> Block:
-            return Block(task_id=task_id, attempt=attempt, feed=feed, continues=continues)
-
         self.has_logged = False
         self._sender = sender
-        self._log = _Feed(header(task_pb2.FEED_LOG), UNSENT_LOG_MAX)
-        self._live = _Feed(header(task_pb2.FEED_LIVE), UNSENT_LIVE_MAX)
+        self._log = _Feed(_Block(task_id, attempt, task_pb2.FEED_LOG, continues), UNSENT_LOG_MAX)
+        self._live = _Feed(_Block(task_id, attempt, task_pb2.FEED_LIVE, continues), UNSENT_LIVE_MAX)
 
     def log(self, text: str, level: int) -> None:
         self.has_logged = True
@@ -145,7 +160,7 @@ class FeedSender:
         self._write: Callable[[workers_pb2.WorkerMessage], None] | None = None
         self._pending: collections.OrderedDict[_Feed, None] = collections.OrderedDict()
         self._live: set[_Feed] = set()
-        self._final: list[Block] = []
+        self._final: list[_Block] = []
         self._unconfirmed = _Blocks(UNCONFIRMED_MAX)
         self._number = self._read = self._added_bytes = 0
         # Must be read before more is sent. Not the rest of ended attempts, which may never pause.
@@ -163,7 +178,7 @@ class FeedSender:
             self.is_enabled = enabled
             self._write = write if enabled else None
             kept = (self._unconfirmed, *(feed.recent for feed in self._live))
-            again = map(Block.FromString, {raw for blocks in kept for _, raw in blocks.items})
+            again = {block for blocks in kept for _, block in blocks.items}
             self._unconfirmed.forget_up_to(self._number)
             self._read = self._number
             if enabled:
@@ -233,7 +248,7 @@ class FeedSender:
             finally:
                 self._has_thread = False
 
-    def _take_pending(self) -> list[Block]:
+    def _take_pending(self) -> list[_Block]:
         """One message's worth, from the feeds in turn."""
         blocks, room = [], MESSAGE_BYTES_MAX
         while self._pending and (block := (feed := next(iter(self._pending))).take(room)):
@@ -248,7 +263,7 @@ class FeedSender:
         self._added_bytes = MESSAGE_BYTES_MAX if self._pending else 0
         return blocks
 
-    def _send(self, blocks: Iterable[Block]) -> None:
+    def _send(self, blocks: Iterable[_Block]) -> None:
         messages: list[workers_pb2.WorkerMessage] = []
         room = 0
         for block in blocks:
@@ -257,9 +272,10 @@ class FeedSender:
                 self._number += 1
                 feeds = workers_pb2.Feeds(number=self._number)
                 messages.append(workers_pb2.WorkerMessage(feeds=feeds))
+                add = messages[-1].feeds.blocks.add
                 room = MESSAGE_BYTES_MAX
             room -= size
-            messages[-1].feeds.blocks.append(block)
+            add(**asdict(block))
             self._unconfirmed.add(block, self._number)
         if self._write is not None:
             for message in messages:
