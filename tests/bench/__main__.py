@@ -1,6 +1,7 @@
 """The benchmarks by name: `python -m tests.bench NAME …`, or `./justw bench NAME …`.
 
     e2e         the whole system
+    chat        users who ask and follow the answers, with a real worker
     console     what looking costs: browsers on the console, and `cronoq top`
     engine      the engine alone
     failover    how long nobody is answered when the leader ends
@@ -29,6 +30,7 @@ import importlib
 import sys
 
 BENCHES = (
+    "chat",
     "console",
     "e2e",
     "engine",

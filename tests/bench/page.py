@@ -294,11 +294,18 @@ def _idle() -> str:
     return f"{_table(rows)}\n\n{_origin(result)}"
 
 
-def _live() -> str:
-    if not (RESULTS / "live.json").exists():
+def _rows(name: str) -> str:
+    """A result whose rows are shown as they are."""
+    if not (RESULTS / f"{name}.json").exists():
         return "Nobody has measured it yet."
-    result = _load("live")
-    titles = {"entries_per_s": "entries/s", "server_core_percent": "% of a core"}
+    result = _load(name)
+    titles = {
+        "entries_per_s": "entries/s",
+        "answers_per_s": "answers/s",
+        "tokens_per_s": "tokens/s",
+        "server_core_percent": "server, % of a core",
+        "worker_core_percent": "worker",
+    }
     head = tuple(
         titles.get(key, key.replace("_ms", ", ms").replace("_", " ")) for key in result["rows"][0]
     )
@@ -534,7 +541,8 @@ TABLES = {
     "e2e": _e2e,
     "engine": _engine,
     "idle": _idle,
-    "live": _live,
+    "live": lambda: _rows("live"),
+    "chat": lambda: _rows("chat"),
     "steps": _steps,
     "outbox": _outbox,
     "console": _console,
