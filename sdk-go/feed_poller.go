@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -18,8 +19,8 @@ const (
 	pollTimeout      = 15 * time.Second
 )
 
-// feedPoller lets many followers of live output share PollLive calls. Polling only continues a
-// running output. Whatever else happens, a failed call included, is left to ReadFeed.
+// feedPoller lets many followers of live output share PollLive calls. Polling only continues or
+// ends an output. Whatever else happens, a failed call included, is left to ReadFeed.
 type feedPoller struct {
 	followers atomic.Int64
 
@@ -91,6 +92,10 @@ func pollLive(c *caller, waiting []*polledPosition) (unanswered []*polledPositio
 	parts := map[int]*pb.FeedPart{}
 	for row, index := range answer.GetIndexes() {
 		parts[int(index)] = &pb.FeedPart{Count: cell(answer.GetCounts(), row), Entries: cell(answer.GetEntries(), row)}
+	}
+	for row, index := range answer.GetEnded() {
+		part := cmp.Or(parts[int(index)], &pb.FeedPart{})
+		part.Ended, parts[int(index)] = cell(answer.GetStatuses(), row), part
 	}
 	for _, index := range answer.GetDeclined() {
 		parts[int(index)] = nil

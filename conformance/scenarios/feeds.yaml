@@ -172,7 +172,7 @@
           - {position: 2-1, text: grüße}
 
 - name: follow-polls
-  title: One of eight followers polls for further chunks, and reads again when a poll is declined or fails
+  title: One of eight followers polls for further chunks and the end, and reads again when a poll is declined or fails
   steps:
     - client: {}
     - for_each: [{id: "1"}, {id: "2"}, {id: "3"}, {id: "4"}, {id: "5"}, {id: "6"}, {id: "7"}]
@@ -216,6 +216,21 @@
           - {value: 1, position: 2-3, first: false, missed: 0}
           - {position: 2-4, first: false, missed: 0}
           - {position: 3-1, first: true}
+    - for_each:
+        - {polled: {ended: [0], statuses: [failed]}, chunks: 1}
+        - {polled: {indexes: [0], counts: [1], entries: [{feed: [*one]}], ended: [0], statuses: [succeeded]}, chunks: 2}
+      steps:
+        - send: follow
+          with: {target: {id: "9"}}
+          as: ending
+        - call: a
+          method: ReadFeed
+          answer: {task_id: 9, attempt: 1, first: 1, count: 1, entries: {feed: [*one]}}
+        - call: a
+          method: PollLive
+          answer: "{polled}"
+        - await: ending
+          expect: {chunks: {size: "{chunks}"}}
     - for_each: [{id: "1"}, {id: "2"}, {id: "3"}, {id: "4"}, {id: "5"}, {id: "6"}, {id: "7"}]
       steps:
         - answer: "held{id}"

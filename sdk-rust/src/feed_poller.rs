@@ -1,6 +1,7 @@
-//! Lets many followers of live output share `PollLive` calls. Polling only continues a running
-//! output. Whatever else happens, a failed call included, is left to `ReadFeed`.
+//! Lets many followers of live output share `PollLive` calls. Polling only continues or ends
+//! an output. Whatever else happens, a failed call included, is left to `ReadFeed`.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -91,11 +92,18 @@ async fn poll(caller: &Caller, waiting: &mut [Option<Waiting>]) {
     for index in answer.declined {
         take(index);
     }
-    let rows = answer.indexes.into_iter().zip(answer.counts).zip(answer.entries);
-    for ((index, count), entries) in rows {
+    let mut parts: BTreeMap<u32, FeedPart> = BTreeMap::new();
+    for ((index, count), entries) in
+        answer.indexes.into_iter().zip(answer.counts).zip(answer.entries)
+    {
+        parts.insert(index, FeedPart { count, entries, ..Default::default() });
+    }
+    for (index, status) in answer.ended.into_iter().zip(answer.statuses) {
+        parts.entry(index).or_default().ended = status;
+    }
+    for (index, found) in parts {
         if let Some(Waiting { task_id, attempt, after, part }) = take(index) {
-            let first = after.saturating_add(1);
-            let next = FeedPart { task_id, attempt, first, count, entries, ..Default::default() };
+            let next = FeedPart { task_id, attempt, first: after.saturating_add(1), ..found };
             let _ = part.send(next); // Its follower may have left.
         }
     }

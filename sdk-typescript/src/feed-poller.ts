@@ -1,6 +1,6 @@
 /**
- * Lets many followers of live output share `PollLive` calls. Polling only continues a running
- * output. Whatever else happens, a failed call included, is left to `ReadFeed`.
+ * Lets many followers of live output share `PollLive` calls. Polling only continues or ends
+ * an output. Whatever else happens, a failed call included, is left to `ReadFeed`.
  */
 
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
@@ -84,11 +84,18 @@ export class Poller {
     for (const index of answer.declined) {
       waiting[index]?.settle();
     }
-    for (const [row, index] of answer.indexes.entries()) {
-      const [one, count, entries] = [waiting[index], answer.counts[row], answer.entries[row]];
-      if (count !== undefined && entries !== undefined) {
-        one?.settle({ ...one.last, first: one.after + 1n, missed: 0n, count, entries });
-      }
+    const rows = new Map(answer.indexes.map((index, row) => [index, row]));
+    const statuses = new Map(answer.ended.map((index, row) => [index, answer.statuses[row]]));
+    for (const index of new Set([...answer.indexes, ...answer.ended])) {
+      const [one, row] = [waiting[index], rows.get(index) ?? -1];
+      one?.settle({
+        ...one.last,
+        first: one.after + 1n,
+        missed: 0n,
+        count: answer.counts[row] ?? 0,
+        entries: answer.entries[row] ?? new Uint8Array(0),
+        ended: statuses.get(index) ?? one.last.ended,
+      });
     }
   }
 }

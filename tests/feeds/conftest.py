@@ -11,3 +11,4 @@ from tests.api.conftest import edge, web  # noqa: F401 (fixtures)
 def _independent_of_time(monkeypatch):
     monkeypatch.setattr(service, "STORE_EVERY_S", 0.001)
     monkeypatch.setattr(feed_calls, "POLL_IDLE_S", 3600)
+    monkeypatch.setattr(feed_calls, "ENDED_FOR_S", 3600)

@@ -5,11 +5,12 @@ import sys
 from unittest.mock import Mock
 
 import cronoq
+from cronoq_server.feeds.blocks import Position
 from cronoq_server.feeds.memory import Memory
 from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal
 from tests.feeds import doomed_worker
-from tests.feeds.writer import LIVE, block, running
+from tests.feeds.writer import LIVE, block, read_all, running
 from tests.stores.proxy import Proxy
 
 
@@ -107,16 +108,42 @@ async def test_output_lost_in_a_restart_is_a_gap(tmp_path, capsys):
             assert await read(sleeper, "1-1") == await read(silent) == [(0, "tail")]
 
 
-def test_an_evicted_attempt_is_a_gap(monkeypatch):
+def test_an_attempt_that_is_gone_without_a_trace_is_a_gap(monkeypatch):
     """Tasks submitted after it are not affected."""
-    clock = Mock(time_ns=Mock(side_effect=[10, 20]), monotonic=lambda: 0)
+    clock = Mock(time_ns=Mock(side_effect=[10, 20, 30, 30]), monotonic=lambda: 0)
     monkeypatch.setattr("cronoq_server.feeds.memory.time", clock)
-    memory, key = Memory(1000), (1, "default")
+    memory, key, later = Memory(1000), (1, "default"), (2, "default")
     memory.add([(key, 1, 1, 1, b"x", False)])
-    assert not memory.may_have_lost(key, 15, 0)
-    memory.evict()
-    assert memory.may_have_lost(key, 15, 0)
-    assert not memory.may_have_lost((2, "default"), 25, 0)
+    while memory.size:
+        memory.evict()
+    memory.add([(one, 2, 1, 1, b"x", True) for one in (key, later)])
+    assert memory.lost_between(key, 15, Position(), 2) == 1
+    assert memory.lost_between(later, 25, Position(), 2) == 0
+
+
+async def test_evicted_chunks_of_an_earlier_attempt_are_counted(edge):
+    """A reader that was in the middle of them would otherwise join two pieces of text."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LIVE, 1, "abc"))
+    await writer.retry()
+    await writer.send(block(task, LIVE, 1, "d", attempt=2, continues=True))
+    edge.server.api.feeds.live.evict()
+    assert await read_all(edge, task, LIVE) == [3, "d"]
+    assert await read_all(edge, task, LIVE, attempt=1, after=1) == [2, "d"]
+    assert await read_all(edge, task, LIVE, attempt=1, after=3) == ["d"]
+
+
+async def test_an_evicted_answer_does_not_read_as_empty_or_complete(monkeypatch):
+    """Its last chunk stays, and says what is missing."""
+    monkeypatch.setattr("cronoq_server.feeds.memory.ACTIVE_S", -1)
+    async with serving("[feeds]\nmemory_bytes = 1_048_576") as edge:
+        task, writer = await running(edge)
+        await writer.send(block(task, LIVE, 1, "ab"), block(task, LIVE, 3, "cd"))
+        await writer.complete()
+        for other in range(1, 40):
+            await writer.send(block(task + other, LIVE, 1, ["x" * 60_000, "y"]))
+        assert await read_all(edge, task, LIVE) == [3, "d"]
+        assert await read_all(edge, task, LIVE, attempt=1, after=1) == [2, "d"]
 
 
 def test_active_feeds_share_a_full_memory(monkeypatch):
@@ -132,4 +159,4 @@ def test_active_feeds_share_a_full_memory(monkeypatch):
             while memory.size > 1_500_000:
                 memory.evict()
     assert min(len(list(memory.extents(key))) for key in keys) >= 15
-    assert sorted(memory.tasks()) == keys
+    assert memory.tasks()[0] == (999, "default")  # remnants come first

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from cronoq_server.feeds.blocks import Position
+from cronoq_server.feeds.blocks import Block, Position
 from cronoq_server.feeds.memory import Memory
 from tests.feeds.writer import LIVE, block, texts
 
@@ -34,13 +34,34 @@ def test_gaps_repeats_and_limits(seed):
         added += [number for number in numbers if number > last]
         last, extents = added[-1], list(memory.extents(KEY))
         assert [n for e in extents for n in range(e.first, e.last + 1)] == added[memory.dropped :]
-        if len(extents) > 1 and chance.random() < 0.1:
+        if last > extents[0].first and chance.random() < 0.1:
             memory.evict()
         after = max(0, last - chance.choice((0, 1, 2, 3, 9, 10_000)))
         expected = [number for number in added[memory.dropped :] if number > after]
         assert numbers_after(memory, after, chance.choice((1, 200, 9999))) == expected
-        if not isinstance(polled := memory.poll(KEY, 1, after, 0), bool):
-            assert texts(polled) == list(map(str, range(after + 1, last + 1)))
+        if tail := memory.newest(KEY).tail(after, 9999):
+            assert texts(Block(1, 0, 0, tail)) == list(map(str, range(after + 1, last + 1)))
     for stored in list(memory.blocks(KEY, 200)):
         memory.release(KEY, stored)
     assert (memory.size, memory.tasks()) == (0, [])
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_remnants_take_their_share_and_the_oldest_go(seed, monkeypatch):
+    """Whatever is left of a task ends with its last entry, and all bytes are accounted for."""
+    monkeypatch.setattr("cronoq_server.feeds.memory.ACTIVE_S", -1)
+    chance, memory, lasts = random.Random(seed), Memory(1 << 20), {}
+    for step in range(600):
+        key = (max(1, step // 3 - chance.choice((0, 0, 1, 30))), "default")
+        first, count = lasts.pop(key, 0) + 1, chance.randint(1, 40)
+        memory.add([(key, 1, first, count, block(1, LIVE, first, "x" * count).entries, False)])
+        lasts[key] = first + count - 1
+        while memory.size > 60_000:
+            memory.evict()
+    kept = {key: list(memory.extents(key)) for key in memory.tasks()}
+    assert set(kept) == set(list(lasts)[-len(kept) :])
+    assert all(extents[-1].last == lasts[key] for key, extents in kept.items())
+    assert 15 <= sum(extents[0].first == lasts[key] for key, extents in kept.items()) <= 25
+    while memory.size:
+        memory.evict()
+    assert (memory.tasks(), memory.dropped) == ([], memory.received)

@@ -55,9 +55,32 @@ async def test_a_poll_continues_output_and_declines_everything_else(edge, monkey
     assert await poll(edge, [(task, 1, 6), (task, 1, 7)]) == [None, ""]
     await writer.retry()
     await writer.send(block(task, LIVE, 1, "a", attempt=2))
+    assert await poll(edge, [(task, 1, 7)]) == [None]
+    await read(edge, task, LIVE, attempt=1, after=7)
     assert await poll(edge, [(task, 1, 7), (task, 2, 1)]) == [None, ""]
     monkeypatch.setattr(feed_calls, "POLL_IDLE_S", -1)
     assert await poll(edge, [(task, 2, 1)]) == [None]
+
+
+async def test_the_end_comes_with_the_last_chunks(edge):
+    """In a poll and in a read, but never ahead of chunks that are still to be read."""
+    task, writer = await followed(edge)
+    await writer.send(block(task, LIVE, 2, "b"), block(task, LIVE, 4, "d"))
+    await writer.complete()
+    assert (await read(edge, task, LIVE, attempt=1, after=4)).ended
+    assert await poll(edge, [(task, 1, after) for after in (1, 3, 4)]) == [None, "d.", "."]
+    parts = [await read(edge, task, LIVE, attempt=1, after=after) for after in (0, 2)]
+    assert [(part.count, bool(part.ended)) for part in parts] == [(2, False), (1, True)]
+
+
+async def test_a_follower_of_a_redriven_task_is_not_told_of_its_earlier_end(edge):
+    """Polls remember an end for a while."""
+    task, _ = await followed(edge)
+    await edge.tasks.Cancel(tasks_pb2.CancelRequest(task={"id": task}))
+    assert (await read(edge, task, LIVE, attempt=1, after=1)).ended
+    await edge.tasks.Retry(tasks_pb2.RetryRequest(task={"id": task}))
+    assert not (await read(edge, task, LIVE)).ended
+    assert await poll(edge, [(task, 1, 1)]) == [""]
 
 
 async def test_a_refused_wait_is_not_passed_on_to_later_readers(edge, monkeypatch):
@@ -96,6 +119,10 @@ async def test_a_poll_reaches_every_shard_and_its_answer_is_bounded():
         assert await poll(edge, unknown + positions) == [None, None, web, cpu]
         assert await poll(edge, positions * 50) == ([web, cpu] * 50)[:69] + [""] * 31
         assert await poll(edge, positions[1:] * 100) == [cpu] * 69 + [""] * 31
+        await writer.complete()
+        await read(edge, task, LIVE, attempt=1, after=2)
+        assert await poll(edge, positions * 50) == ([web, f"{cpu}."] * 50)[:69] + [""] * 31
+        assert await poll(edge, positions[1:] * 100) == [f"{cpu}."] * 69 + [""] * 31
 
 
 async def sdk_chunks(client, task):
@@ -115,7 +142,7 @@ async def event_chunks(web, task):
 
 @pytest.mark.parametrize("chunks_of", [sdk_chunks, event_chunks])
 async def test_many_readers_share_polls_through_a_gap_a_retry_and_the_end(reads, chunks_of):
-    """Consecutive chunks need no `ReadFeed`, and a reader that leaves does not harm the others."""
+    """Consecutive chunks and the end need no `ReadFeed`, and a reader may leave at any time."""
     async with serving() as edge, AsyncExitStack() as stack:
         way = cronoq.Client(edge.server.address) if chunks_of is sdk_chunks else browsing(edge)
         source = await stack.enter_async_context(way)
@@ -140,10 +167,12 @@ async def test_many_readers_share_polls_through_a_gap_a_retry_and_the_end(reads,
         assert await each_gets(block(task, LIVE, 7, "g")) == ("1-7", "g", 2, False)
         await writer.retry()
         assert await each_gets(block(task, LIVE, 1, "x", attempt=2)) == ("2-1", "x", 0, True)
+        reads.clear()
         await writer.send(block(task, LIVE, 2, "y", attempt=2))
         await writer.complete()
         assert await each_gets() == ("2-2", "y", 0, False)
         assert await each_gets() is None
+        assert not reads
 
 
 async def test_a_polled_stream_survives_an_empty_chunk_and_a_full_socket(edge, web, monkeypatch):

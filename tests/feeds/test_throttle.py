@@ -17,7 +17,7 @@ def interval(spent_s, sizes=TOKENS):
     return now - before
 
 
-@pytest.mark.parametrize(("spent_s", "expected"), [(0.003, 0.1), (0.006, 0.15), (0.05, 0.2)])
+@pytest.mark.parametrize(("spent_s", "expected"), [(0.003, 0.1), (0.005, 0.125), (0.05, 0.15)])
 def test_workers_are_slowed_as_far_as_needed(spent_s, expected):
     """Not at all within the budget, and never beyond the longest interval."""
     assert interval(spent_s) == pytest.approx(expected)
@@ -32,8 +32,8 @@ def test_a_backlog_is_not_slowed(sizes):
 def test_ending_attempts_do_not_put_a_receipt_off():
     """Their messages come out of turn; and the first after a silence is never held."""
     one = Throttle(Budget())
-    delays = [one.delay(TOKENS, 1, now) for now in (0, 0.05, 0.1, 0.15, 5)]
-    assert delays == pytest.approx([0, 0.15, 0.1, 0.05, 0])
+    delays = [one.delay(TOKENS, 1, now) for now in (0, 0.05, 0.1, 5)]
+    assert delays == pytest.approx([0, 0.1, 0.05, 0])
 
 
 async def test_a_held_receipt_holds_neither_readers_nor_reports(edge, monkeypatch):

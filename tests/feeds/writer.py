@@ -93,7 +93,10 @@ async def read_all(edge, task_id, feed=LOG, **fields):
 
 
 async def poll(edge, positions, metadata=()):
-    """The new text after each task, attempt and number; None where the server declines."""
+    """The new text after each task, attempt and number; None where the server declines.
+
+    A full stop follows if the task has succeeded.
+    """
     ids, attempts, afters = zip(*positions, strict=True)
     request = tasks_pb2.PollLiveRequest(task_ids=ids, attempts=attempts, afters=afters)
     answer = await edge.tasks.PollLive(request, metadata=metadata)
@@ -102,4 +105,7 @@ async def poll(edge, positions, metadata=()):
         chunks = texts(tasks_pb2.FeedPart(entries=entries))
         assert len(chunks) == count
         found[index] = "".join(chunks)
+    for index, status in zip(answer.ended, answer.statuses, strict=True):
+        assert status == task_pb2.TASK_STATUS_SUCCEEDED
+        found[index] = found.get(index, "") + "."
     return [found.get(index, "") for index in range(len(positions))]

@@ -89,7 +89,8 @@ ListTasksRequest: 1 pools string *, 2 statuses TaskStatus *, 3 after uint64, 4 l
 ListTasksResponse: 1 tasks TaskInfo *, 2 next_after uint64, 3 unavailable_shards string *,
     4 searched bool
 PollLiveRequest: 1 task_ids uint64 *, 2 attempts uint32 *, 3 afters uint64 *
-PollLiveResponse: 1 indexes uint32 *, 2 counts uint32 *, 3 entries bytes *, 4 declined uint32 *
+PollLiveResponse: 1 indexes uint32 *, 2 counts uint32 *, 3 entries bytes *, 4 declined uint32 *,
+    5 ended uint32 *, 6 statuses TaskStatus *
 ReadFeedRequest: 1 task TaskRef, 2 feed Feed, 3 attempt uint32, 4 after uint64, 5 wait_s double ?,
     6 max_bytes uint32, 7 last uint32
 ResultColumns: 1 ids uint64 *, 2 outputs bytes *, 3 content_type string

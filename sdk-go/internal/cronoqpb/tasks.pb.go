@@ -2510,9 +2510,13 @@ type PollLiveResponse struct {
 	Counts []uint32 `protobuf:"varint,2,rep,packed,name=counts,proto3" json:"counts,omitempty"`
 	// A serialized FeedEntries for each.
 	Entries [][]byte `protobuf:"bytes,3,rep,name=entries,proto3" json:"entries,omitempty"`
-	// Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, the
-	// task's end, an error, a backlog of over 16 KiB or 5 s without chunks.
-	Declined      []uint32 `protobuf:"varint,4,rep,packed,name=declined,proto3" json:"declined,omitempty"`
+	// Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, an
+	// error, a backlog of over 16 KiB or 5 s without chunks.
+	Declined []uint32 `protobuf:"varint,4,rep,packed,name=declined,proto3" json:"declined,omitempty"`
+	// Indexes of the positions whose task has ended: nothing follows their chunks in this response.
+	Ended []uint32 `protobuf:"varint,5,rep,packed,name=ended,proto3" json:"ended,omitempty"`
+	// How each of those tasks ended.
+	Statuses      []TaskStatus `protobuf:"varint,6,rep,packed,name=statuses,proto3,enum=cronoq.v1.TaskStatus" json:"statuses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2571,6 +2575,20 @@ func (x *PollLiveResponse) GetEntries() [][]byte {
 func (x *PollLiveResponse) GetDeclined() []uint32 {
 	if x != nil {
 		return x.Declined
+	}
+	return nil
+}
+
+func (x *PollLiveResponse) GetEnded() []uint32 {
+	if x != nil {
+		return x.Ended
+	}
+	return nil
+}
+
+func (x *PollLiveResponse) GetStatuses() []TaskStatus {
+	if x != nil {
+		return x.Statuses
 	}
 	return nil
 }
@@ -2921,12 +2939,14 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x0fPollLiveRequest\x12\x19\n" +
 	"\btask_ids\x18\x01 \x03(\x04R\ataskIds\x12\x1a\n" +
 	"\battempts\x18\x02 \x03(\rR\battempts\x12\x16\n" +
-	"\x06afters\x18\x03 \x03(\x04R\x06afters\"z\n" +
+	"\x06afters\x18\x03 \x03(\x04R\x06afters\"\xc3\x01\n" +
 	"\x10PollLiveResponse\x12\x18\n" +
 	"\aindexes\x18\x01 \x03(\rR\aindexes\x12\x16\n" +
 	"\x06counts\x18\x02 \x03(\rR\x06counts\x12\x18\n" +
 	"\aentries\x18\x03 \x03(\fR\aentries\x12\x1a\n" +
-	"\bdeclined\x18\x04 \x03(\rR\bdeclined\"\xb2\x02\n" +
+	"\bdeclined\x18\x04 \x03(\rR\bdeclined\x12\x14\n" +
+	"\x05ended\x18\x05 \x03(\rR\x05ended\x121\n" +
+	"\bstatuses\x18\x06 \x03(\x0e2\x15.cronoq.v1.TaskStatusR\bstatuses\"\xb2\x02\n" +
 	"\fFailureGroup\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\tR\tsignature\x12\x18\n" +
@@ -3077,53 +3097,54 @@ var file_cronoq_v1_tasks_proto_depIdxs = []int32{
 	45, // 32: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
 	49, // 33: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
 	46, // 34: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	41, // 35: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
-	37, // 36: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
-	1,  // 37: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	3,  // 38: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	9,  // 39: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	18, // 40: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	19, // 41: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	21, // 42: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	25, // 43: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	5,  // 44: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	22, // 45: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	25, // 46: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	11, // 47: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	14, // 48: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	18, // 49: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	16, // 50: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	27, // 51: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
-	6,  // 52: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
-	31, // 53: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
-	33, // 54: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	35, // 55: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
-	19, // 56: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
-	2,  // 57: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	4,  // 58: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	10, // 59: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	47, // 60: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	20, // 61: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	43, // 62: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	48, // 63: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	7,  // 64: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	23, // 65: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	26, // 66: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	12, // 67: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	15, // 68: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	50, // 69: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	17, // 70: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	28, // 71: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	7,  // 72: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
-	32, // 73: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	34, // 74: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	36, // 75: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
-	38, // 76: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
-	57, // [57:77] is the sub-list for method output_type
-	37, // [37:57] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	46, // 35: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
+	41, // 36: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	37, // 37: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
+	1,  // 38: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	3,  // 39: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	9,  // 40: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	18, // 41: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	19, // 42: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	21, // 43: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	25, // 44: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	5,  // 45: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	22, // 46: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	25, // 47: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	11, // 48: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	14, // 49: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	18, // 50: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	16, // 51: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	27, // 52: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	6,  // 53: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
+	31, // 54: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	33, // 55: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	35, // 56: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
+	19, // 57: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	2,  // 58: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	4,  // 59: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	10, // 60: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	47, // 61: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	20, // 62: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	43, // 63: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	48, // 64: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	7,  // 65: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	23, // 66: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	26, // 67: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	12, // 68: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	15, // 69: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	50, // 70: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	17, // 71: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	28, // 72: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	7,  // 73: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
+	32, // 74: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	34, // 75: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	36, // 76: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
+	38, // 77: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	58, // [58:78] is the sub-list for method output_type
+	38, // [38:58] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }

@@ -98,7 +98,7 @@ type TasksClient interface {
 	// Reads a task's log or live output after a position, and waits if there is nothing yet.
 	ReadFeed(ctx context.Context, in *ReadFeedRequest, opts ...grpc.CallOption) (*FeedPart, error)
 	// Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
-	// that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+	// that ReadFeed has just delivered chunks of, and leaves all but further chunks and the end to it.
 	PollLive(ctx context.Context, in *PollLiveRequest, opts ...grpc.CallOption) (*PollLiveResponse, error)
 	// Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
 	// missed and shed tasks.
@@ -393,7 +393,7 @@ type TasksServer interface {
 	// Reads a task's log or live output after a position, and waits if there is nothing yet.
 	ReadFeed(context.Context, *ReadFeedRequest) (*FeedPart, error)
 	// Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
-	// that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+	// that ReadFeed has just delivered chunks of, and leaves all but further chunks and the end to it.
 	PollLive(context.Context, *PollLiveRequest) (*PollLiveResponse, error)
 	// Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
 	// missed and shed tasks.

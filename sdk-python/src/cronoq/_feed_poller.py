@@ -1,7 +1,7 @@
 """Lets many followers of live output share `PollLive` calls, instead of one call per part each.
 
-Polling only continues a running output. Whatever else happens, a failed call included, the follower
-gets None and asks `ReadFeed`, so gaps, ends, errors and retries are handled in one place.
+Polling only continues or ends an output. Whatever else happens, a failed call included, the
+follower gets None and asks `ReadFeed`, so gaps, errors and retries are handled in one place.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TypeAlias
+
+import msgspec
 
 from ._calls import Caller
 from ._proto import tasks_pb2
@@ -24,7 +26,20 @@ POSITIONS_MAX = 1000
 POLL_EVERY_S = 0.05
 TIMEOUT_S = 15.0
 
-_Polled: TypeAlias = asyncio.Future[tasks_pb2.FeedPart | None]
+
+class Part(msgspec.Struct, gc=False):
+    """Consecutive entries of one attempt; cheaper to make and to read than a `FeedPart`."""
+
+    attempt: int
+    first: int
+    count: int
+    entries: bytes
+    is_last: bool
+    missed: int = 0
+    restarts: bool = False
+
+
+_Polled: TypeAlias = asyncio.Future[Part | None]
 _Waiting: TypeAlias = tuple[int, int, int, _Polled]
 
 
@@ -39,12 +54,12 @@ class Poller:
         self._waiting: list[_Waiting] = []
         self._task: asyncio.Task[None] | None = None
 
-    async def next(self, last: tasks_pb2.FeedPart) -> tasks_pb2.FeedPart | None:
+    async def next(self, task_id: int, last: Part) -> Part | None:
         """The part that directly follows another; None = use `ReadFeed`."""
         if self.followers < FOLLOWERS_MIN or len(last.entries) > PART_BYTES_MAX:
             return None
         polled: _Polled = self._loop.create_future()
-        self._waiting.append((last.task_id, last.attempt, last.first + last.count - 1, polled))
+        self._waiting.append((task_id, last.attempt, last.first + last.count - 1, polled))
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="cronoq-follow")
         return await polled
@@ -74,15 +89,15 @@ class Poller:
         for index in answer.declined:
             if not futures[index].done():
                 futures[index].set_result(None)
-        for index, count, entries in zip(
-            answer.indexes, answer.counts, answer.entries, strict=True
-        ):
-            task_id, attempt, after, polled = waiting[index]
+        rows = zip(answer.counts[:], answer.entries[:], strict=True)
+        chunks = dict(zip(answer.indexes[:], rows, strict=True))
+        for index in answer.ended:
+            chunks.setdefault(index, (0, b""))
+        ended = set(answer.ended)
+        for index, (count, entries) in chunks.items():
+            _, attempt, after, polled = waiting[index]
             if not polled.done():
-                part = tasks_pb2.FeedPart(
-                    task_id=task_id, attempt=attempt, first=after + 1, count=count, entries=entries
-                )
-                polled.set_result(part)
+                polled.set_result(Part(attempt, after + 1, count, entries, index in ended))
 
 
 _pollers: dict[tuple[Caller, asyncio.AbstractEventLoop], Poller] = {}

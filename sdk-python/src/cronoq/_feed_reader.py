@@ -12,7 +12,7 @@ import msgspec
 
 from ._calls import BackoffSeries, Caller
 from ._convert import fill_ref, instant_of
-from ._feed_poller import Poller, following
+from ._feed_poller import Part, Poller, following
 from ._proto import task_pb2, tasks_pb2
 from ._transport import Method, is_unavailable
 from .errors import CronoqError, DeadlineError, ErrorReason, InvalidFieldError
@@ -73,7 +73,7 @@ async def read_logs(
 ) -> AsyncIterator[LogLine]:
     """See `Client.logs`."""
     request = _request(target, task_pb2.FEED_LOG, after, attempt, last)
-    async for part, _ in _parts(caller, request, attempt, follow=follow):
+    async for part in _parts(caller, request, attempt, follow=follow):
         of, missed = part.attempt, part.missed
         for number, entry in _numbered(part):
             at, text = instant_of(entry.at_unix_ns), entry.content.decode(errors="replace")
@@ -97,8 +97,8 @@ async def read_chunks(
     decode = caller.options.codec.decode
     with following(caller) as poller:
         parts = _parts(caller, request, attempt, poller if follow else None, follow=follow)
-        async for part, restarts in parts:
-            of, missed, first = part.attempt, part.missed, restarts
+        async for part in parts:
+            of, missed, first = part.attempt, part.missed, part.restarts
             for number, entry in _numbered(part):
                 at = instant_of(entry.at_unix_ns)
                 value = decode(entry.content, entry.content_type, as_type)
@@ -123,7 +123,7 @@ def _request(
     return request
 
 
-def _numbered(part: tasks_pb2.FeedPart) -> Iterator[tuple[int, task_pb2.FeedEntry]]:
+def _numbered(part: Part) -> Iterator[tuple[int, task_pb2.FeedEntry]]:
     entries = task_pb2.FeedEntries.FromString(part.entries).entries[:]  # a list iterates faster
     return enumerate(entries, part.first)
 
@@ -135,22 +135,29 @@ async def _parts(
     poller: Poller | None = None,
     *,
     follow: bool,
-) -> AsyncIterator[tuple[tasks_pb2.FeedPart, bool]]:
-    """Each part that has entries, and whether the output starts again with it."""
+) -> AsyncIterator[Part]:
+    """Each part that has entries, and perhaps an empty one at the end."""
     while True:
-        part = await (_wait_for_part if follow else _read_part)(caller, request)
-        request.task.id, request.last = part.task_id, 0
-        attempt = part.attempt
-        if part.count:
-            if 0 < only_attempt < attempt:
+        read = await (_wait_for_part if follow else _read_part)(caller, request)
+        task_id = request.task.id = read.task_id
+        request.last = 0
+        if not read.count:
+            if read.ended or not follow:
                 return
-            yield part, not part.continues and (attempt != request.attempt or not request.after)
-            while poller and not part.ended and (polled := await poller.next(part)):
-                part = polled
-                yield part, False
-            request.attempt, request.after = attempt, part.first + part.count - 1
-        if part.ended or not (follow or part.count):
+            continue
+        attempt = read.attempt
+        if 0 < only_attempt < attempt:
             return
+        restarts = not read.continues and (attempt != request.attempt or not request.after)
+        is_last = bool(read.ended)
+        part = Part(attempt, read.first, read.count, read.entries, is_last, read.missed, restarts)
+        yield part
+        while poller and not part.is_last and (polled := await poller.next(task_id, part)):
+            part = polled
+            yield part
+        if part.is_last:
+            return
+        request.attempt, request.after = attempt, part.first + part.count - 1
 
 
 async def _read_part(caller: Caller, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:

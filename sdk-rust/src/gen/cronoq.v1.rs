@@ -2452,10 +2452,16 @@ pub struct PollLiveResponse {
     /// A serialized FeedEntries for each.
     #[prost(bytes="bytes", repeated, tag="3")]
     pub entries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, the
-    /// task's end, an error, a backlog of over 16 KiB or 5 s without chunks.
+    /// Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, an
+    /// error, a backlog of over 16 KiB or 5 s without chunks.
     #[prost(uint32, repeated, tag="4")]
     pub declined: ::prost::alloc::vec::Vec<u32>,
+    /// Indexes of the positions whose task has ended: nothing follows their chunks in this response.
+    #[prost(uint32, repeated, tag="5")]
+    pub ended: ::prost::alloc::vec::Vec<u32>,
+    /// How each of those tasks ended.
+    #[prost(enumeration="TaskStatus", repeated, tag="6")]
+    pub statuses: ::prost::alloc::vec::Vec<i32>,
 }
 /// Tasks of one kind whose messages have the same signature.
 #[derive(Clone, PartialEq, ::prost::Message)]

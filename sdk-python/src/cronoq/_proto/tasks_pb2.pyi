@@ -1380,6 +1380,8 @@ class PollLiveResponse(_message.Message):
     COUNTS_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     DECLINED_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    STATUSES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Indexes in the request of the positions that have new chunks."""
@@ -1394,9 +1396,17 @@ class PollLiveResponse(_message.Message):
 
     @_builtins.property
     def declined(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, the
-        task's end, an error, a backlog of over 16 KiB or 5 s without chunks.
+        """Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, an
+        error, a backlog of over 16 KiB or 5 s without chunks.
         """
+
+    @_builtins.property
+    def ended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Indexes of the positions whose task has ended: nothing follows their chunks in this response."""
+
+    @_builtins.property
+    def statuses(self) -> _containers.RepeatedScalarFieldContainer[_task_pb2.TaskStatus.ValueType]:
+        """How each of those tasks ended."""
 
     def __init__(
         self,
@@ -1405,10 +1415,12 @@ class PollLiveResponse(_message.Message):
         counts: _abc.Iterable[_builtins.int] | None = ...,
         entries: _abc.Iterable[_builtins.bytes] | None = ...,
         declined: _abc.Iterable[_builtins.int] | None = ...,
+        ended: _abc.Iterable[_builtins.int] | None = ...,
+        statuses: _abc.Iterable[_task_pb2.TaskStatus.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "declined", b"declined", "entries", b"entries", "indexes", b"indexes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "declined", b"declined", "ended", b"ended", "entries", b"entries", "indexes", b"indexes", "statuses", b"statuses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -278,7 +278,7 @@ class TasksServicer(object):
 
     def PollLive(self, request, context):
         """Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
-        that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+        that ReadFeed has just delivered chunks of, and leaves all but further chunks and the end to it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

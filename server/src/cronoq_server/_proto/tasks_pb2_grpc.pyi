@@ -71,7 +71,7 @@ class TasksStub:
     """Reads a task's log or live output after a position, and waits if there is nothing yet."""
     PollLive: _aio.UnaryUnaryMultiCallable[_tasks_pb2.PollLiveRequest, _tasks_pb2.PollLiveResponse]
     """Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
-    that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+    that ReadFeed has just delivered chunks of, and leaves all but further chunks and the end to it.
     """
     ListFailures: _aio.UnaryUnaryMultiCallable[_tasks_pb2.ListTasksRequest, _tasks_pb2.ListFailuresResponse]
     """Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
@@ -225,7 +225,7 @@ class TasksServicer:
         context: _aio.ServicerContext[_tasks_pb2.PollLiveRequest, _tasks_pb2.PollLiveResponse],
     ) -> _abc.Awaitable[_tasks_pb2.PollLiveResponse]:
         """Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
-        that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+        that ReadFeed has just delivered chunks of, and leaves all but further chunks and the end to it.
         """
 
     def ListFailures(

@@ -2,7 +2,7 @@
 
 A feed is read only through its task, so that of a deleted or foreign task is unknown. All readers
 of a task share one wait for its end; while that stands, a read does not ask the engine. A poll
-never does: it declines tasks without such a wait.
+never does: it declines tasks without such a wait, unless the wait has just seen their end.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import aclosing
+from itertools import count
 from typing import Final
 
 from cronoq_server._proto import tasks_pb2
@@ -22,6 +23,7 @@ from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskRef, TaskView
 from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block, Position
+from cronoq_server.feeds.buffer import FeedBuffer
 from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
 from cronoq_server.runtime.refusals import NOT_LEADER, Refused, task_unknown
@@ -37,6 +39,12 @@ POSITIONS_PER_STEP: Final = 64
 POLL_IDLE_S = 5.0
 """A feed that has been silent for this long is cheaper to wait for than to poll."""
 
+POLL_BYTES_MAX: Final = 16 * 1024
+"""A longer backlog is worth a read of its own."""
+
+ENDED_FOR_S = 5.0
+"""For this long after a task's end, polls are told of it."""
+
 DISABLED: Final = Refusal(
     ErrorReason.UNSUPPORTED, "logs and live output are disabled on this server (feeds.enabled)"
 )
@@ -47,16 +55,21 @@ NO_LOGS_FOR_TENANTS: Final = Refusal(
 
 
 class _Task:
-    """What readers know of a task; `ended` is its final status, or 0."""
+    """What readers know of a task.
 
-    __slots__ = ("created_at", "ended", "is_polled", "key", "refusal", "tenant", "waiting")
+    Attributes:
+        ended: Its final status, or 0.
+        feed: The live output that polls continue.
+    """
+
+    __slots__ = ("created_at", "ended", "feed", "key", "refusal", "tenant", "waiting")
 
     def __init__(self, view: TaskView) -> None:
         self.key = (view.task_id, view.spec.pool)
         self.created_at = view.created_at
         self.tenant = view.spec.tenant
         self.ended = view.status if view.status >= Status.SUCCEEDED else 0
-        self.is_polled = False
+        self.feed: FeedBuffer | None = None
         self.refusal: Refusal | None = None
         self.waiting: asyncio.Task[None] | None = None
 
@@ -72,6 +85,7 @@ class FeedCalls:
         self._reader = reader
         self._feeds = feeds
         self._awaited: dict[TaskRef, _Task] = {}  # by id
+        self._just_ended: dict[int, _Task] = {}
 
     def calls(self) -> dict[str, Call]:
         """The calls by their names in the contract."""
@@ -95,28 +109,45 @@ class FeedCalls:
 
     async def poll_live(self, request: tasks_pb2.PollLiveRequest) -> tasks_pb2.PollLiveResponse:
         """The chunks that directly follow many positions; declines whatever needs more."""
-        positions = polled_positions(request)
+        ids, attempts, afters = polled_columns(request)
         self._engine.leader()
-        who, poll = call_context().who, self._feeds.live.poll
+        who, awaited, just_ended = call_context().who, self._awaited, self._just_ended
         sees_all = who.pools is None and who.tenant is None
         active_since, room = time.monotonic() - POLL_IDLE_S, poll_bytes_max(self._engine.limits)
-        indexes, counts, entries, declined = [], [], [], []
-        async for some in slices(len(positions), POSITIONS_PER_STEP, self._feeds.idle):
-            for index, (task_id, attempt, after) in enumerate(positions[some], some.start):
-                task = self._awaited.get(task_id)
-                if task is None or not (sees_all or task.is_visible_to(who)):
+        indexes, counts, entries, declined, ended, statuses = [], [], [], [], [], []
+        async for some in slices(len(ids), POSITIONS_PER_STEP, self._feeds.idle):
+            for index, task_id, attempt, after in zip(
+                count(some.start), ids[some], attempts[some], afters[some]
+            ):
+                task = awaited.get(task_id) or just_ended.get(task_id)
+                if (
+                    task is None
+                    or (feed := task.feed) is None
+                    or feed.attempt != attempt
+                    or not (feed.is_newest and (sees_all or task.is_visible_to(who)))
+                ):
                     declined.append(index)
                     continue
-                task.is_polled = True
-                block = poll(task.key, attempt, after, active_since)
-                if block is False:
-                    declined.append(index)
-                elif block is not True and (room := room - len(block.entries)) >= 0:
+                if feed.last > after:
+                    if not (tail := feed.tail(after, POLL_BYTES_MAX)):
+                        declined.append(index)
+                    if not tail or (room := room - len(tail)) < 0:
+                        continue
                     indexes.append(index)
-                    counts.append(block.last - after)
-                    entries.append(block.entries)
+                    counts.append(feed.last - after)
+                    entries.append(tail)
+                elif feed.written_at < active_since and not task.ended:
+                    declined.append(index)
+                if task.ended:
+                    ended.append(index)
+                    statuses.append(task.ended)
         return tasks_pb2.PollLiveResponse(
-            indexes=indexes, counts=counts, entries=entries, declined=declined
+            indexes=indexes,
+            counts=counts,
+            entries=entries,
+            declined=declined,
+            ended=ended,
+            statuses=statuses,  # type: ignore[arg-type]
         )
 
     async def _find(self, who: Principal, target: TaskRef) -> _Task:
@@ -142,12 +173,7 @@ class FeedCalls:
                 if block is not None:
                     part = _part(key[0], block, position)
                     if feed == LIVE:
-                        # Nobody knows how many chunks lost attempts had: they count as one.
-                        part.missed += self._feeds.may_lack_output(
-                            key, task.created_at, position, block
-                        )
-                        if wait_s and not task.ended and task.refusal is None:
-                            self._await_end(task)  # a follower may poll next
+                        self._complete_live(part, task, position, follows=bool(wait_s))
                     return part
                 if task.refusal is not None:
                     raise Refused(task.refusal)
@@ -161,10 +187,26 @@ class FeedCalls:
                     finally:
                         timer.cancel()
 
+    def _complete_live(
+        self, part: tasks_pb2.FeedPart, task: _Task, position: Position, *, follows: bool
+    ) -> None:
+        """Adds what earlier attempts lost, and the task's end or the means to poll on."""
+        live = self._feeds.live
+        if part.continues:
+            part.missed += live.lost_between(task.key, task.created_at, position, part.attempt)
+        feed = live.newest(task.key)
+        assert feed is not None
+        if not task.ended:
+            if follows and task.refusal is None:
+                self._await_end(task).feed = feed
+        elif (part.attempt, part.first + part.count - 1) == (feed.attempt, feed.last):
+            part.ended = task.ended  # type: ignore[assignment]
+
     def _await_end(self, task: _Task) -> _Task:
         """Makes sure that the task's end wakes its readers; returns what they share."""
         task = self._awaited.setdefault(task.key[0], task)
         if task.waiting is None:
+            self._just_ended.pop(task.key[0], None)  # it was redriven
             task.waiting = asyncio.create_task(self._wait(task))
         return task
 
@@ -172,7 +214,6 @@ class FeedCalls:
         task_id = task.key[0]
         try:
             while True:
-                task.is_polled = False
                 stream = self._engine.results((task_id,), (), END_WAIT, None, outputs=False)
                 async with aclosing(stream):
                     async for results in stream:
@@ -180,13 +221,19 @@ class FeedCalls:
                             task.ended = result.status
                         for _, refusal in results.refusals:
                             task.refusal = refusal
-                if task.ended or task.refusal is not None or not task.is_polled:
+                is_active = task.feed and task.feed.written_at >= time.monotonic() - POLL_IDLE_S
+                if task.ended or task.refusal is not None or not is_active:
                     break
         except Refused as refused:
             task.refusal = refused.refusal
         finally:
             task.waiting = None
             del self._awaited[task_id]
+            if task.ended and task.feed is not None:
+                self._just_ended[task_id] = task
+                asyncio.get_running_loop().call_later(
+                    ENDED_FOR_S, self._just_ended.pop, task_id, None
+                )
             for feed in (LOG, LIVE):
                 self._feeds.readers.wake(feed, (task.key,))
 
@@ -198,14 +245,14 @@ def feed_wait_s(reader: SpecReader, request: tasks_pb2.ReadFeedRequest) -> float
     return wait_s if within_s is None else min(wait_s, within_s)
 
 
-def polled_positions(request: tasks_pb2.PollLiveRequest) -> list[tuple[int, int, int]]:
-    """The task, attempt and number of each position of a poll."""
-    count = len(request.task_ids)
-    if count > POLL_POSITIONS_MAX:
+def polled_columns(request: tasks_pb2.PollLiveRequest) -> tuple[list[int], list[int], list[int]]:
+    """The tasks, attempts and numbers of a poll's positions."""
+    size = len(request.task_ids)
+    if size > POLL_POSITIONS_MAX:
         raise validators.invalid("task_ids", f"may have at most {POLL_POSITIONS_MAX} elements")
-    if not count == len(request.attempts) == len(request.afters):
+    if not size == len(request.attempts) == len(request.afters):
         raise validators.invalid("task_ids", "must be as many as attempts and afters")
-    return list(zip(request.task_ids[:], request.attempts[:], request.afters[:], strict=True))
+    return request.task_ids[:], request.attempts[:], request.afters[:]
 
 
 def poll_bytes_max(limits: LimitsConfig) -> int:

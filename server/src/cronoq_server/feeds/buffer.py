@@ -8,29 +8,50 @@ from collections.abc import Iterator
 from itertools import accumulate, takewhile
 from typing import Final
 
-from cronoq_server.feeds.blocks import Block, Extent
+from cronoq_server.feeds.blocks import Block, Extent, Position
 
 BLOCK_OVERHEAD: Final = 64
-FEED_OVERHEAD: Final = 650
+FEED_OVERHEAD: Final = 700
 """Approximate bytes that Python needs beside the entries; they count against the limit."""
 
 
 class FeedBuffer:
-    """One attempt's blocks in order; `length` is the bytes of their entries.
+    """One attempt's blocks in order.
 
     Block `i` has the entries after `numbers[i]` up to `numbers[i + 1]`. An empty block is a gap,
     and is never the first or the last. One growing buffer per feed would fragment the heap.
+
+    Attributes:
+        last: The number of the newest entry.
+        length: The bytes of all entries.
+        written_at: The monotonic time of the last write.
+        is_newest: Whether it is in memory, and no later attempt of its task is.
+        follows: The end of the feed before it, if that was evicted.
     """
 
-    __slots__ = ("attempt", "blocks", "continues", "created_at", "length", "numbers", "written_at")
+    __slots__ = (
+        "attempt",
+        "blocks",
+        "continues",
+        "created_at",
+        "follows",
+        "is_newest",
+        "last",
+        "length",
+        "numbers",
+        "written_at",
+    )
 
     def __init__(self, attempt: int, after: int, created_at: int, *, continues: bool) -> None:
         self.attempt = attempt
         self.continues = continues
         self.created_at = created_at
-        self.written_at = 0.0  # monotonic
+        self.written_at = 0.0
+        self.is_newest = False
+        self.follows: Position | None = None
         self.blocks: list[bytes] = []
         self.numbers = array("q", (after,))
+        self.last = after
         self.length = 0
 
     @property
@@ -42,15 +63,25 @@ class FeedBuffer:
         """Adds the next entries up to a number, or a gap; returns by how much `size` grew."""
         self.blocks.append(entries)
         self.numbers.append(last)
+        self.last = last
         self.length += len(entries)
         return len(entries) + BLOCK_OVERHEAD
+
+    def tail(self, after: int, max_bytes: int) -> bytes:
+        """All entries after a number; empty if there are none, too many, or a gap."""
+        if after == self.numbers[-2]:  # a reader that keeps up
+            entries = self.blocks[-1]
+        else:
+            block = self.read(after, max_bytes)
+            if block is None or (block.first, block.last) != (after + 1, self.last):
+                return b""
+            entries = block.entries
+        return entries if len(entries) <= max_bytes else b""
 
     def read(self, after: int, max_bytes: int) -> Block | None:
         """The next consecutive entries after a number: the blocks that fit, at least one."""
         blocks, numbers = self.blocks, self.numbers
-        if after == numbers[-2]:  # a reader that keeps up
-            return Block(self.attempt, after + 1, numbers[-1], blocks[-1], self.continues)
-        if after >= numbers[-1]:
+        if after >= self.last:
             return None
         start = self._skip_gap(self.blocks_up_to(after))
         stop, size = start + 1, len(blocks[start])
@@ -79,10 +110,20 @@ class FeedBuffer:
     def remove(self, count: int) -> int:
         """Removes the oldest blocks; returns how many entries they had."""
         blocks, numbers, count = self.blocks, self.numbers, self._skip_gap(count)
-        gaps = [numbers[i + 1] - numbers[i] for i in range(count) if not blocks[i]]
-        removed = numbers[count] - numbers[0] - sum(gaps)
-        self.length -= sum(map(len, blocks[:count]))
+        gone, removed = blocks[:count], numbers[count] - numbers[0]
+        if not all(gone):
+            removed -= sum([numbers[i + 1] - numbers[i] for i in range(count) if not gone[i]])
+        self.length -= sum(map(len, gone))
         del blocks[:count], numbers[:count]
+        return removed
+
+    def keep_last_entry(self) -> int:
+        """Removes all other entries; returns how many."""
+        block, before = self.read(self.last - 1, 0), self.last - 1
+        assert block is not None
+        removed = self.remove(len(self.blocks)) - 1
+        self.blocks, self.numbers = [], array("q", (before,))
+        self.append(block.last, block.entries)
         return removed
 
     def _skip_gap(self, index: int) -> int:

@@ -5,15 +5,12 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final
 
 from cronoq_server.feeds.blocks import Block, Extent, Key, Position, Received
 from cronoq_server.feeds.buffer import FeedBuffer
-
-POLL_BYTES_MAX: Final = 16 * 1024
-"""A longer backlog is worth a read of its own."""
 
 ACTIVE_S = 5.0
 """A feed counts as active for this long after a write."""
@@ -21,11 +18,16 @@ ACTIVE_S = 5.0
 EVICT_BYTES_MIN: Final = 4096
 """A silent feed loses at least this much at a time."""
 
+REMNANTS_SHARE: Final = 0.25
+"""The part of the memory that is kept for last entries."""
+
 _ATTEMPT: Final = attrgetter("attempt")
 
 
 class Memory:
     """The newest `feed_bytes` of each attempt, rounded up to a whole block.
+
+    Eviction leaves a task's last entry as a remnant, whose `missed` tells readers of the loss.
 
     Attributes:
         size: Bytes in use.
@@ -40,10 +42,12 @@ class Memory:
         self._feed_bytes = feed_bytes
         self._complete_since = time.time_ns()  # no feed that began later was dropped whole
         self._tasks: OrderedDict[Key, list[FeedBuffer]] = OrderedDict()  # longest silent first
+        self._remnants: OrderedDict[Key, FeedBuffer] = OrderedDict()  # oldest first
+        self._remnants_size = 0
 
     def add(self, new: Iterable[Received]) -> None:
         """Appends the entries that come after those already here."""
-        tasks, now = self._tasks, time.monotonic()
+        tasks, now, limit = self._tasks, time.monotonic(), self._feed_bytes
         for key, attempt, first, count, entries, continues in new:
             self.received += count
             self.received_bytes += len(entries)
@@ -52,47 +56,49 @@ class Memory:
                 feed = FeedBuffer(attempt, after, time.time_ns(), continues=continues)
                 feed = self._register(key, feed)
             tasks.move_to_end(key)
-            last, known = after + count, feed.numbers[-1]
-            if after > known:
+            if after > feed.last:
                 self.size += feed.append(after, b"")
-            elif after < known:
-                if last <= known:
+            elif after < feed.last:
+                if after + count <= feed.last:
                     continue
-                entries = Block(attempt, first, last, entries).after(known).entries
-            self.size += feed.append(last, entries)
+                entries = Block(attempt, first, after + count, entries).after(feed.last).entries
+            self.size += feed.append(after + count, entries)
             feed.written_at = now
-            if feed.length > self._feed_bytes:
-                self._drop_oldest(key, feed, feed.blocks_within(feed.length - self._feed_bytes))
+            if feed.length > limit:
+                self.dropped += self._remove(key, feed, feed.blocks_within(feed.length - limit))
 
     def _register(self, key: Key, new: FeedBuffer) -> FeedBuffer:
         """The feed to write to: the new one, unless its attempt has one already."""
-        feeds = self._tasks.setdefault(key, [])
+        feeds = self._active(key)
         index = bisect_left(feeds, new.attempt, key=_ATTEMPT)
         if index == len(feeds) or feeds[index].attempt != new.attempt:
+            if feeds:
+                feeds[-1].is_newest = False
             feeds.insert(index, new)
+            feeds[-1].is_newest = True
             self.size += new.size
         return feeds[index]
 
-    def poll(self, key: Key, attempt: int, after: int, active_since: float) -> Block | bool:
-        """All entries after a position near the end of a task's newest feed.
+    def _active(self, key: Key) -> list[FeedBuffer]:
+        """A task's feeds, to be changed: a remnant becomes an ordinary feed again."""
+        feeds = self._tasks.setdefault(key, [])
+        if (remnant := self._remnants.pop(key, None)) is not None:
+            self._remnants_size -= remnant.size
+            feeds.append(remnant)
+        return feeds
 
-        True if there are none yet and the feed was written since a monotonic time. False if the
-        position needs `read`.
-        """
-        feeds = self._tasks.get(key)
-        if not feeds or (feed := feeds[-1]).attempt != attempt:
-            return False
-        last = feed.numbers[-1]
-        if last <= after:
-            return feed.written_at >= active_since
-        block = feed.read(after, POLL_BYTES_MAX)
-        if block is None or block.first != after + 1 or block.last != last:
-            return False
-        return len(block.entries) <= POLL_BYTES_MAX and block
+    def _feeds(self, key: Key) -> Sequence[FeedBuffer]:
+        remnant = self._remnants.get(key)
+        return self._tasks.get(key, ()) if remnant is None else (remnant,)
+
+    def newest(self, key: Key) -> FeedBuffer | None:
+        """The feed of a task's latest attempt that has one."""
+        feeds = self._feeds(key)
+        return feeds[-1] if feeds else None
 
     def read(self, key: Key, position: Position, max_bytes: int) -> Block | None:
         """The next consecutive entries after a position, if there are any."""
-        feeds = self._tasks.get(key, ())
+        feeds = self._feeds(key)
         start = bisect_left(feeds, position.attempt, key=_ATTEMPT)
         for feed in feeds[start : start + 2]:
             after = position.number if feed.attempt == position.attempt else 0
@@ -100,25 +106,33 @@ class Memory:
                 return block
         return None
 
-    def may_have_lost(self, key: Key, submitted_at: int, after_attempt: int) -> bool:
-        """Whether whole feeds after an attempt may be gone, by eviction or with another leader."""
-        feeds = self._tasks.get(key)
-        if feeds and feeds[0].attempt <= after_attempt:
-            return False  # the oldest go first
-        return submitted_at <= self._complete_since
+    def lost_between(self, key: Key, submitted_at: int, position: Position, attempt: int) -> int:
+        """How many entries between a position and a later attempt are gone.
+
+        Attempts that may be gone without a trace, by eviction or with another leader, count as one.
+        """
+        feeds = self._feeds(key)
+        if not feeds or feeds[0].attempt <= position.attempt:
+            return 0  # the oldest go first
+        if (end := feeds[0].follows) is not None and end.attempt >= position.attempt:
+            if end.attempt == position.attempt:
+                return max(0, end.number - position.number)
+            return end.number
+        unread = position.attempt + 1 if position.number else max(position.attempt, 1)
+        return int(attempt > unread and submitted_at <= self._complete_since)
 
     def extents(self, key: Key) -> Iterator[Extent]:
         """What is here of a task."""
-        for feed in self._tasks.get(key, ()):
+        for feed in self._feeds(key):
             yield from feed.extents()
 
     def tasks(self) -> list[Key]:
         """The tasks that have entries here."""
-        return list(self._tasks)
+        return [*self._remnants, *self._tasks]
 
     def blocks(self, key: Key, max_bytes: int) -> Iterator[Block]:
         """All entries of a task, in few blocks."""
-        for feed in self._tasks.get(key, ()):
+        for feed in self._feeds(key):
             after = 0
             while (block := feed.read(after, max_bytes)) is not None:
                 yield block
@@ -126,41 +140,61 @@ class Memory:
 
     def release(self, key: Key, stored: Block) -> None:
         """Frees the entries up to the end of a block that was stored."""
-        for feed in self._tasks.get(key, ()):
+        for feed in self._feeds(key):
             if feed.attempt == stored.attempt:
                 self._remove(key, feed, feed.blocks_up_to(stored.last))
                 return
 
     def evict(self) -> None:
-        """Drops the oldest eighth of a feed of the task that has been silent for longest.
+        """Drops the oldest remnant if they have their share, or else some of a feed."""
+        if self._remnants_size > self.size * REMNANTS_SHARE:
+            self._drop(*next(iter(self._remnants.items())))
+            return
+        key, feeds, size = self._victim()
+        feed = feeds[0]
+        count = max(1, feed.blocks_within(size))
+        if count < len(feed.blocks):
+            self.dropped += self._remove(key, feed, count)
+        elif len(feeds) > 1:
+            feeds[1].follows = Position(feed.attempt, feed.last)
+            self._drop(key, feed)
+        else:
+            self.size -= feed.size
+            self.dropped += feed.keep_last_entry()
+            self.size += feed.size
+            self._remnants_size += feed.size
+            self._remnants[key] = self._tasks.pop(key)[0]
+
+    def _victim(self) -> tuple[Key, list[FeedBuffer], int]:
+        """The task that has been silent for longest, its feeds, and the bytes to take: an eighth.
 
         If all are active they take turns, and small ones are spared: their readers may not have the
         newest entries yet.
         """
         tasks, active_since = self._tasks, time.monotonic() - ACTIVE_S
+        half_the_mean = (self.size - self._remnants_size) / len(tasks) / 2
         while True:
             key, feeds = next(iter(tasks.items()))
             size = feeds[0].length // 8
             if feeds[-1].written_at < active_since:
-                size = max(size, EVICT_BYTES_MIN)
-                break
+                return key, feeds, max(size, EVICT_BYTES_MIN)
             tasks.move_to_end(key)
-            if 2 * sum([feed.size for feed in feeds]) * len(tasks) >= self.size:  # half the mean
-                break
-        self._drop_oldest(key, feeds[0], max(1, feeds[0].blocks_within(size)))
+            if sum([feed.size for feed in feeds]) >= half_the_mean:
+                return key, feeds, size
 
-    def _drop_oldest(self, key: Key, feed: FeedBuffer, count: int) -> None:
-        self.dropped += self._remove(key, feed, count)
-        if not feed.blocks:
-            self._complete_since = max(self._complete_since, feed.created_at)
+    def _drop(self, key: Key, feed: FeedBuffer) -> None:
+        self.dropped += self._remove(key, feed, len(feed.blocks))
+        self._complete_since = max(self._complete_since, feed.created_at)
 
     def _remove(self, key: Key, feed: FeedBuffer, count: int) -> int:
+        feeds = self._active(key)
         self.size -= feed.size
         removed = feed.remove(count)
         if feed.blocks:
             self.size += feed.size
         else:
-            self._tasks[key].remove(feed)
-            if not self._tasks[key]:
+            feed.is_newest = False
+            feeds.remove(feed)
+            if not feeds:
                 del self._tasks[key]
         return removed

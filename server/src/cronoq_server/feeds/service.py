@@ -197,14 +197,6 @@ class Feeds:
         """The live output of the current leadership."""
         return self._live
 
-    def may_lack_output(
-        self, key: Key, submitted_at: int, position: Position, block: Block
-    ) -> bool:
-        """Whether a live block may continue attempts after a position whose output is gone."""
-        unread = position.attempt + 1 if position.number else max(position.attempt, 1)
-        skips_attempts = block.continues and block.attempt > unread
-        return skips_attempts and self._live.may_have_lost(key, submitted_at, position.attempt)
-
     async def before_last(self, feed: int, key: Key, attempt: int, count: int) -> Position:
         """The position before the last entries of an attempt, or with 0 of the task.
 

@@ -14,8 +14,8 @@ LOOP_SHARE = 0.04
 BURST_S: Final = 1.0
 """Unused time is saved up for this long."""
 
-INTERVAL_MAX_S = 0.2
-"""Between a worker's receipts; leaves 50 ms of the 250 in which a chunk should reach a reader."""
+INTERVAL_MAX_S = 0.15
+"""Between a worker's receipts; leaves 100 ms of the 250 in which a chunk should reach a reader."""
 
 LARGE_BLOCK_BYTES: Final = 16 * 1024
 FULL_MESSAGE_BYTES: Final = 240 * 1024

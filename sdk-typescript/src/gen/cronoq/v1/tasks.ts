@@ -525,10 +525,14 @@ export interface PollLiveResponse {
   /** A serialized FeedEntries for each. */
   entries: Uint8Array[];
   /**
-   * Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, the
-   * task's end, an error, a backlog of over 16 KiB or 5 s without chunks.
+   * Indexes of the positions to continue with ReadFeed, for example after a gap, a new attempt, an
+   * error, a backlog of over 16 KiB or 5 s without chunks.
    */
   declined: number[];
+  /** Indexes of the positions whose task has ended: nothing follows their chunks in this response. */
+  ended: number[];
+  /** How each of those tasks ended. */
+  statuses: TaskStatus[];
 }
 
 /** Tasks of one kind whose messages have the same signature. */
@@ -3939,7 +3943,7 @@ export const PollLiveRequest: MessageFns<PollLiveRequest> = {
 };
 
 function createBasePollLiveResponse(): PollLiveResponse {
-  return { indexes: [], counts: [], entries: [], declined: [] };
+  return { indexes: [], counts: [], entries: [], declined: [], ended: [], statuses: [] };
 }
 
 export const PollLiveResponse: MessageFns<PollLiveResponse> = {
@@ -3965,6 +3969,20 @@ export const PollLiveResponse: MessageFns<PollLiveResponse> = {
       writer.uint32(34).fork();
       for (const v of message.declined) {
         writer.uint32(v);
+      }
+      writer.join();
+    }
+    if (message.ended.length !== 0) {
+      writer.uint32(42).fork();
+      for (const v of message.ended) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    if (message.statuses.length !== 0) {
+      writer.uint32(50).fork();
+      for (const v of message.statuses) {
+        writer.int32(v);
       }
       writer.join();
     }
@@ -4046,6 +4064,42 @@ export const PollLiveResponse: MessageFns<PollLiveResponse> = {
 
             break;
           }
+          case 5: {
+            if (tag === 40) {
+              message.ended.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 42) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.ended.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 6: {
+            if (tag === 48) {
+              message.statuses.push(reader.int32() as any);
+
+              continue;
+            }
+
+            if (tag === 50) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.statuses.push(reader.int32() as any);
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4067,6 +4121,8 @@ export const PollLiveResponse: MessageFns<PollLiveResponse> = {
     message.counts = object.counts?.map((e) => e) || [];
     message.entries = object.entries?.map((e) => e) || [];
     message.declined = object.declined?.map((e) => e) || [];
+    message.ended = object.ended?.map((e) => e) || [];
+    message.statuses = object.statuses?.map((e) => e) || [];
     return message;
   },
 };
@@ -4571,7 +4627,7 @@ export const TasksService = {
   },
   /**
    * Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
-   * that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+   * that ReadFeed has just delivered chunks of, and leaves all but further chunks and the end to it.
    */
   pollLive: {
     path: "/cronoq.v1.Tasks/PollLive" as const,
@@ -4654,7 +4710,7 @@ export interface TasksServer extends UntypedServiceImplementation {
   readFeed: handleUnaryCall<ReadFeedRequest, FeedPart>;
   /**
    * Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
-   * that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+   * that ReadFeed has just delivered chunks of, and leaves all but further chunks and the end to it.
    */
   pollLive: handleUnaryCall<PollLiveRequest, PollLiveResponse>;
   /**
@@ -4920,7 +4976,7 @@ export interface TasksClient extends Client {
   ): ClientUnaryCall;
   /**
    * Continues the live output of many tasks in one call, without waiting. It is a shortcut for tasks
-   * that ReadFeed has just delivered chunks of, and leaves everything but further chunks to ReadFeed.
+   * that ReadFeed has just delivered chunks of, and leaves all but further chunks and the end to it.
    */
   pollLive(
     request: PollLiveRequest,

@@ -38,7 +38,7 @@ class _Stream:
     attempt: int
     after: int
     try_write: Callable[[bytes], bool]
-    released: asyncio.Future[None]
+    released: asyncio.Future[int]
     written_at: float = 0.0
 
     def write(self, count: int, content: bytes) -> None:
@@ -50,9 +50,9 @@ class _Stream:
         else:
             self.release()
 
-    def release(self) -> None:
+    def release(self, ended: int = 0) -> None:
         if not self.released.done():
-            self.released.set_result(None)
+            self.released.set_result(ended)
 
 
 class Poller:
@@ -69,17 +69,21 @@ class Poller:
 
     async def forward(
         self, request: tasks_pb2.ReadFeedRequest, try_write: Callable[[bytes], bool]
-    ) -> None:
-        """Writes chunks until a poll or a write is declined, and moves the request past them."""
+    ) -> int:
+        """Writes chunks until a poll or a write is declined, and moves the request past them.
+
+        Returns:
+            The task's final status if nothing follows, or else 0.
+        """
         if self.streams < STREAMS_MIN:
-            return
+            return 0
         position = (request.task.id, request.attempt, request.after)
         stream = _Stream(*position, try_write, self._loop.create_future())
         self._waiting[stream] = None
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="feed poller")
         try:
-            await stream.released
+            return await stream.released
         finally:
             del self._waiting[stream]
             request.after = stream.after
@@ -121,6 +125,8 @@ class Poller:
             parts = [(one.attempt, one.after + 1, count, raw) for one, count, raw in rows[some]]
             for (stream, count, _), content in zip(rows[some], self._render(parts), strict=True):
                 stream.write(count, content)
+        for index, status in zip(answer.ended, answer.statuses, strict=True):
+            streams[index].release(status)
 
 
 class Pollers:

@@ -14,6 +14,7 @@ from starlette.responses import Response
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import UNAUTHENTICATED
 from cronoq_server.api.backend import Backend
+from cronoq_server.api.feeds import POLL_BYTES_MAX
 from cronoq_server.api.http import answers, names
 from cronoq_server.api.http import feed_shapes as shapes
 from cronoq_server.api.http.chunk_events import chunk_events
@@ -26,7 +27,6 @@ from cronoq_server.api.http.task_routes import TaskRoutes
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import Refusal
-from cronoq_server.feeds.memory import POLL_BYTES_MAX
 from cronoq_server.runtime.refusals import Refused
 
 KEEPALIVE_S = 15.0
@@ -80,6 +80,12 @@ class _Cursor:
         request.attempt, request.after = max((self._only, 0), (int(found[1]), int(found[2])))
         request.last = 0
 
+    def end_with(self, status: int) -> None:
+        """Notes that the task has ended and everything was read, unless the status is 0."""
+        if status:
+            self.ended = names.STATUS_WORDS.get(status)
+            self.is_done, self.has_more, self.may_poll = True, False, False
+
     async def read(self, wait_s: float, limit: int = PART_BYTES) -> list[FeedEntry]:
         """The next entries that the query lets through."""
         request = self.request
@@ -88,8 +94,9 @@ class _Cursor:
         request.task.id, request.last = part.task_id, 0
         self.may_poll = False
         if not part.count or 0 < self._only < part.attempt:
-            self.ended = names.STATUS_WORDS.get(part.ended) if part.ended else None
-            self.is_done, self.has_more = bool(part.count or part.ended), False
+            self.is_done, self.has_more = bool(part.count), False
+            if not part.count:
+                self.end_with(part.ended)
             return []
         entries = shapes.entries_of(
             part.attempt, part.first, part.entries, limit, is_log=self.is_log
@@ -99,6 +106,8 @@ class _Cursor:
         request.attempt, request.after = part.attempt, entries[-1].number
         self.has_more = True
         self.may_poll = not self.is_log and len(part.entries) <= POLL_BYTES_MAX
+        if len(entries) == part.count:
+            self.end_with(part.ended)
         self.size += len(part.entries)
         self._missed += part.missed
         if self._hidden:
@@ -221,7 +230,7 @@ async def _stream(
                 await asyncio.sleep(0)  # neither a read from memory nor a write has to yield
                 await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
                 if follow and cursor.may_poll:
-                    await poller.forward(cursor.request, call.try_write)
+                    cursor.end_with(await poller.forward(cursor.request, call.try_write))
             last = form.end(cursor.ended)
         except Refused as refused:
             last = form.error(_with_position(refused.refusal, cursor))

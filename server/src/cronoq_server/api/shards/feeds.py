@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.api.feeds import poll_bytes_max, polled_positions
+from cronoq_server.api.feeds import poll_bytes_max, polled_columns
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import OnTask
@@ -15,7 +15,7 @@ from cronoq_server.sharding import OnTask
 
 async def poll_live(shards: ShardClient, method: str, request: tasks_pb2.PollLiveRequest) -> Any:
     """Asks each shard once. The positions of one that fails are declined: `ReadFeed` says why."""
-    positions = polled_positions(request)
+    positions = list(zip(*polled_columns(request), strict=True))
     by_shard: defaultdict[str, list[int]] = defaultdict(list)
     for index, (task_id, _, _) in enumerate(positions):
         by_shard[(shards.topology.of_id(task_id) or shards.own).name].append(index)
@@ -31,6 +31,7 @@ async def poll_live(shards: ShardClient, method: str, request: tasks_pb2.PollLiv
             return None
 
     found: list[tuple[int, int, bytes]] = []
+    ended: dict[int, Any] = {}
     response = tasks_pb2.PollLiveResponse()
     answers = await asyncio.gather(*map(ask, by_shard.values()))
     for indexes, answer in zip(by_shard.values(), answers, strict=True):
@@ -40,11 +41,15 @@ async def poll_live(shards: ShardClient, method: str, request: tasks_pb2.PollLiv
             outer = indexes.__getitem__
             response.declined.extend(map(outer, answer.declined))
             found += zip(map(outer, answer.indexes), answer.counts, answer.entries, strict=True)
+            ended.update(zip(map(outer, answer.ended), answer.statuses, strict=True))
     room = poll_bytes_max(shards.engine.limits)
     for index, count, entries in sorted(found):
         if (room := room - len(entries)) < 0:
-            break
-        response.indexes.append(index)
-        response.counts.append(count)
-        response.entries.append(entries)
+            ended.pop(index, None)  # its last chunks have to come first
+        else:
+            response.indexes.append(index)
+            response.counts.append(count)
+            response.entries.append(entries)
+    response.ended.extend(ended)
+    response.statuses.extend(ended.values())
     return response
