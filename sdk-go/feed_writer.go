@@ -70,6 +70,9 @@ func (f *feedBuffer) take(room int) *pb.FeedBlock {
 	if block.Count == 0 {
 		return nil
 	}
+	if f.kind == pb.Feed_FEED_LIVE {
+		f.recent.push(sentBlock{block: block}, unsentLiveBytes)
+	}
 	close(f.room)
 	f.room, f.isDropping = make(chan struct{}), false
 	return block
@@ -113,7 +116,7 @@ type feedWriter struct {
 	addedBytes   int // Since the last message.
 	isPausing    bool
 
-	// Must be read before more is sent. Not the rest of ended attempts, which may never pause.
+	// Must be read before more is sent. Not those that precede reports, which may never pause.
 	awaited uint64
 }
 
@@ -208,21 +211,21 @@ func (w *feedWriter) awaitRoom(feed *feedBuffer) {
 	}
 }
 
-// finish closes the feeds of attempts that ended and sends their rest, ahead of their reports.
-func (w *feedWriter) finish(ends []endedAttempt) {
+// hurry sends the rest of these attempts' feeds ahead of their reports, and closes those that ended.
+// A recorded step does not run again, so its entries would be lost with the worker.
+func (w *feedWriter) hurry(ends []endedAttempt) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var blocks []*pb.FeedBlock
 	for _, end := range ends {
-		if end.isStep() {
-			continue
-		}
-		end.run.areFeedsClosed = true
 		for _, key := range [...]feedKey{{end.run, pb.Feed_FEED_LOG}, {end.run, pb.Feed_FEED_LIVE}} {
 			for feed := w.feeds[key]; feed != nil && len(feed.unsent) > 0; {
 				blocks = append(blocks, feed.take(feedMessageBytes))
 			}
-			delete(w.feeds, key)
+			if !end.isStep() {
+				end.run.areFeedsClosed = true
+				delete(w.feeds, key)
+			}
 		}
 	}
 	if len(blocks) > 0 {
@@ -260,9 +263,6 @@ func (w *feedWriter) takePending() (blocks []*pb.FeedBlock) {
 			return blocks
 		}
 		blocks, room, w.pending = append(blocks, block), room-blockSize(block), w.pending[1:]
-		if feed.kind == pb.Feed_FEED_LIVE {
-			feed.recent.push(sentBlock{block: block}, unsentLiveBytes)
-		}
 		if len(feed.unsent) > 0 {
 			w.pending = append(w.pending, feed)
 		}

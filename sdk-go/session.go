@@ -333,7 +333,7 @@ func (s *session) flush() {
 	}
 	ends := s.held
 	s.held, s.holdTimer = nil, nil
-	s.feeds.finish(ends)
+	s.feeds.hurry(ends)
 	s.put(ends)
 }
 

@@ -33,6 +33,34 @@
       calls: []
       reports: [{complete: {lease: 3}}]
 
+- name: entries-precede-their-step
+  title: What a step wrote goes out before its record, even while earlier entries are unread
+  rules: [WP-60]
+  steps:
+    - script_worker: {feeds: true}
+    - script: 1
+      calls:
+        - {op: emit, value: 1}
+        - {op: do, does: {act: block}}
+        - {op: emit, value: 2}
+        - {op: log, text: line}
+        - {op: step, name: a}
+        - {op: emit, value: 3}
+    - feeds: s
+      count: 1
+      confirm: []
+      live: [{number: 1}]
+    - ask: finish_attempt
+      with: {task_id: "1001", behaviour: {act: complete}}
+    - feeds: s
+      confirm: []
+      report: {record: {name: a}}
+      live: [{number: 2}]
+      log: [{number: 1}]
+    - feeds: s
+      report: {complete: {lease: 1}}
+      live: [{number: 3}]
+
 - name: flow-control
   title: Emit waits for a server that reads; the log drops its oldest lines rather than wait for one that does not
   rules: [WP-62]

@@ -110,7 +110,7 @@ pub(crate) struct FeedWriter {
     unconfirmed: Blocks,
     number: u64,
     read: u64,
-    /// Must be read before more is sent. Not the rest of ended attempts, which may never pause.
+    /// Must be read before more is sent. Not those that precede reports, which may never pause.
     awaited: u64,
     /// Since the last message.
     added_bytes: usize,
@@ -171,24 +171,38 @@ impl FeedWriter {
         self.due() < was_due
     }
 
-    /// Closes the feeds of attempts that ended, and returns their rest.
-    pub(crate) fn finish<'a>(
+    /// Returns the rest of these attempts' feeds, and closes those that have ended. A recorded step
+    /// does not run again, so its entries would be lost with the worker.
+    pub(crate) fn hurry<'a>(
         &mut self,
-        ended: impl Iterator<Item = &'a RunningAttempt>,
+        runs: impl Iterator<Item = (&'a RunningAttempt, bool)>,
     ) -> Vec<proto::Feeds> {
         let mut blocks = Vec::new();
-        for run in ended {
-            run.are_feeds_closed.store(true, Ordering::Relaxed);
-            for feed in [Feed::Log, Feed::Live] {
-                if let Some(mut buffer) = self.buffers.remove(&(run.serial, feed)) {
-                    blocks.extend(std::iter::from_fn(|| buffer.take(MESSAGE_BYTES)));
+        for (run, has_ended) in runs {
+            for key in [(run.serial, Feed::Log), (run.serial, Feed::Live)] {
+                while let Some(block) = self.take(key, MESSAGE_BYTES) {
+                    blocks.push(block);
+                }
+                if has_ended {
+                    run.are_feeds_closed.store(true, Ordering::Relaxed);
+                    self.buffers.remove(&key);
                 }
             }
         }
         if !blocks.is_empty() {
-            self.pending.retain(|key| self.buffers.contains_key(key));
+            let buffers = &self.buffers;
+            self.pending.retain(|key| buffers.get(key).is_some_and(|it| !it.unsent.is_empty()));
         }
         self.pack(blocks)
+    }
+
+    fn take(&mut self, key: Key, room: usize) -> Option<FeedBlock> {
+        let buffer = self.buffers.get_mut(&key)?;
+        let block = buffer.take(room)?;
+        if key.1 == Feed::Live {
+            buffer.recent.push(0, &block, UNSENT_LIVE_BYTES);
+        }
+        Some(block)
     }
 
     pub(crate) fn due(&self) -> Moment {
@@ -208,15 +222,11 @@ impl FeedWriter {
         }
         let (mut blocks, mut room) = (Vec::new(), MESSAGE_BYTES);
         while let Some(&key) = self.pending.front()
-            && let Some(buffer) = self.buffers.get_mut(&key)
-            && let Some(block) = buffer.take(room)
+            && let Some(block) = self.take(key, room)
         {
             self.pending.pop_front();
-            if !buffer.unsent.is_empty() {
+            if self.buffers.get(&key).is_some_and(|buffer| !buffer.unsent.is_empty()) {
                 self.pending.push_back(key);
-            }
-            if key.1 == Feed::Live {
-                buffer.recent.push(0, &block, UNSENT_LIVE_BYTES);
             }
             room -= block_size(&block);
             blocks.push(block);

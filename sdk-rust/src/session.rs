@@ -386,8 +386,8 @@ impl Session {
     fn flush(&mut self) {
         let held = std::mem::take(&mut self.held);
         self.held_until = Moment::MAX;
-        let finished = held.iter().filter(|(_, how)| how.is_final()).map(|(run, _)| &**run);
-        self.write_feeds(self.shared.feeds().finish(finished)); // WP-60
+        let runs = held.iter().map(|(run, how)| (&**run, how.is_final()));
+        self.write_feeds(self.shared.feeds().hurry(runs)); // WP-60
         self.put_reports(held);
     }
 

@@ -129,7 +129,7 @@ export class FeedWriter {
     sizeOf(block),
   );
   #number = 0n;
-  /** Must be read before more is sent. Not the rest of ended attempts, which may never pause. */
+  /** Must be read before more is sent. Not those that precede reports, which may never pause. */
   #awaited = 0n;
   #isUnread = false;
   #addedBytes = 0;
@@ -208,12 +208,21 @@ export class FeedWriter {
     return buffer;
   }
 
-  /** Sends the rest of ended attempts now, ahead of their reports. */
-  finish(runs: readonly RunningAttempt[]): void {
+  /**
+   * Sends the rest of these attempts now, ahead of their reports, and forgets those that ended. A
+   * recorded step does not run again, so its entries would be lost with the worker.
+   */
+  hurry(runs: readonly (readonly [run: RunningAttempt, hasEnded: boolean])[]): void {
     const blocks: FeedBlock[] = [];
     for (const buffers of [this.#logs, this.#live].filter(({ size }) => size > 0)) {
-      for (const buffer of runs.flatMap((run) => buffers.get(run) ?? [])) {
-        buffers.delete(buffer.run);
+      for (const [run, hasEnded] of runs) {
+        const buffer = buffers.get(run);
+        if (buffer === undefined) {
+          continue;
+        }
+        if (hasEnded) {
+          buffers.delete(run);
+        }
         this.#pending.delete(buffer);
         let block: FeedBlock | undefined;
         while ((block = buffer.take(MESSAGE_BYTES_MAX)) !== undefined) {

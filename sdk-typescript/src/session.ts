@@ -334,7 +334,7 @@ export class Session {
     clearTimeout(this.#holdTimer);
     this.#holdTimer = undefined;
     const held = this.#held.splice(0);
-    this.feeds.finish(held.filter(([, told]) => told.type !== "recorded").map(([run]) => run)); // WP-60
+    this.feeds.hurry(held.map(([run, told]) => [run, told.type !== "recorded"])); // WP-60
     this.#report(held);
   }
 

@@ -4,13 +4,18 @@ import asyncio
 import sys
 from unittest.mock import Mock
 
+import pytest
+
 import cronoq
+from cronoq_server._proto import workers_pb2
+from cronoq_server.feeds import intake, service
 from cronoq_server.feeds.blocks import Position
 from cronoq_server.feeds.memory import Memory
 from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal
 from tests.feeds import doomed_worker
-from tests.feeds.writer import LIVE, block, read_all, running
+from tests.feeds.test_reading import readers_wait
+from tests.feeds.writer import LIVE, Writer, block, read, read_all, running, texts
 from tests.stores.proxy import Proxy
 
 
@@ -73,7 +78,7 @@ async def test_a_follower_whose_connection_is_cut_again_and_again(edge, capsys):
 
 
 async def test_output_lost_in_a_restart_is_a_gap(tmp_path, capsys):
-    """But not for a reader who has it, nor for attempts known to have been silent."""
+    """But not for attempts known to have been silent."""
     store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
 
     async def speak(word: str, task: cronoq.Attempt) -> None:
@@ -104,8 +109,44 @@ async def test_output_lost_in_a_restart_is_a_gap(tmp_path, capsys):
             for task in sleeper, silent:
                 await client.signal(task, "go")
                 await client.wait(task)
-            assert await read(sleeper) == [(1, "tail")]
-            assert await read(sleeper, "1-1") == await read(silent) == [(0, "tail")]
+            assert await read(sleeper) == await read(sleeper, "1-1") == [(1, "tail")]
+            assert await read(silent) == [(0, "tail")]
+
+
+async def test_a_slow_reader_gets_the_rest_of_an_ended_task_after_a_restart(tmp_path, monkeypatch):
+    """Its worker sends it again, and the new leader does not tell the end before that."""
+    monkeypatch.setattr(intake, "KEEP_LIVE_S", 3600)
+    monkeypatch.setattr(service, "RESEND_WAIT_S", 3600)
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/queue.db'\n"
+    async with serving(store) as edge:
+        task, writer = await running(edge)
+        await writer.send(block(task, LIVE, 1, "abc"), until="feeds_read")
+        await writer.complete()
+        assert (await read(edge, task, LIVE)).ended
+    assert writer.receipt.feeds == 0
+    async with serving(store) as edge:
+        waiting = read(edge, task, LIVE, attempt=1, after=1)
+        await readers_wait(edge, 1)
+        await Writer(await edge.worker()).send(block(task, LIVE, 1, "abc"), until="feeds_read")
+        part = await waiting
+        assert (texts(part), part.ended) == (["b", "c"], 0)
+    monkeypatch.setattr(service, "RESEND_WAIT_S", 0.2)
+    async with serving(store) as edge:
+        assert (await read(edge, task, LIVE, attempt=1, after=3)).ended
+
+
+@pytest.mark.parametrize("keep_s", [0.01, 3600], ids=["with time", "when the worker stops"])
+async def test_chunks_are_confirmed_in_the_end(edge, monkeypatch, keep_s):
+    """Also those that came while earlier ones were aging."""
+    monkeypatch.setattr(intake, "KEEP_LIVE_S", keep_s)
+    task, writer = await running(edge)
+    for number, text in enumerate("ab", 1):
+        await writer.send(block(task, LIVE, number, text), until="feeds_read")
+    if keep_s > 1:
+        assert writer.receipt.feeds == 0
+        await writer.worker.say(set_slots=workers_pb2.SetSlots(slots=0))
+    await writer.receipted()
+    assert writer.receipt.feeds == 2
 
 
 def test_an_attempt_that_is_gone_without_a_trace_is_a_gap(monkeypatch):

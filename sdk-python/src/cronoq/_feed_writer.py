@@ -59,6 +59,9 @@ class AttemptFeeds(Protocol):
     def is_full(self) -> bool:
         """Whether a writer of chunks should wait."""
 
+    def hurry(self) -> None:
+        """A step has ended: its entries must not be lost once it is recorded."""
+
     def close(self) -> None:
         """The attempt has ended: later entries are dropped."""
 
@@ -147,8 +150,11 @@ class BufferedFeeds:
         live = self._live
         return live.size >= live.limit and not live.is_dropping and self._sender.is_enabled
 
+    def hurry(self) -> None:
+        self._sender.hurry((self._log, self._live), close=False)
+
     def close(self) -> None:
-        self._sender.finish((self._log, self._live))
+        self._sender.hurry((self._log, self._live), close=True)
 
 
 class FeedSender:
@@ -160,10 +166,10 @@ class FeedSender:
         self._write: Callable[[workers_pb2.WorkerMessage], None] | None = None
         self._pending: collections.OrderedDict[_Feed, None] = collections.OrderedDict()
         self._live: set[_Feed] = set()
-        self._final: list[_Block] = []
+        self._hurried: list[_Feed] = []
         self._unconfirmed = _Blocks(UNCONFIRMED_MAX)
         self._number = self._read = self._added_bytes = 0
-        # Must be read before more is sent. Not the rest of ended attempts, which may never pause.
+        # Must be read before more is sent. Not those that precede reports, which may never pause.
         self._awaited = 0
         self._has_thread = False
 
@@ -207,22 +213,33 @@ class FeedSender:
                 self._added_bytes += len(entry)
                 self._wake()
 
-    def finish(self, feeds: Iterable[_Feed]) -> None:
-        """Closes feeds; their rest goes out with the next `flush`."""
+    def hurry(self, feeds: Iterable[_Feed], *, close: bool) -> None:
+        """The rest of these feeds goes out with the next `flush`."""
         with self._changed:
             for feed in feeds:
-                feed.is_closed = True
-                self._pending.pop(feed, None)
-                self._live.discard(feed)
-                while (block := feed.take(MESSAGE_BYTES_MAX)) is not None:
-                    self._final.append(block)
+                feed.is_closed |= close
+                self._hurried.append(feed)
 
     def flush(self) -> None:
-        """Sends the rest of closed feeds now, ahead of their attempts' reports."""
-        if self._final:
+        """Sends the rest of hurried feeds now, ahead of their attempts' reports."""
+        if self._hurried:
             with self._changed:
-                final, self._final = self._final, []
-                self._send(final)
+                blocks = []
+                for feed in self._hurried:
+                    self._pending.pop(feed, None)
+                    while (block := self._take(feed, MESSAGE_BYTES_MAX)) is not None:
+                        blocks.append(block)
+                    if feed.is_closed:
+                        self._live.discard(feed)
+                self._hurried.clear()
+                self._send(blocks)
+
+    def _take(self, feed: _Feed, room: int) -> _Block | None:
+        block = feed.take(room)
+        if block is not None and block.feed == task_pb2.FEED_LIVE:
+            feed.recent.add(block)
+            self._live.add(feed)
+        return block
 
     def _may_send(self) -> bool:
         return bool(self._pending) and self._write is not None and self._read >= self._awaited
@@ -251,12 +268,9 @@ class FeedSender:
     def _take_pending(self) -> list[_Block]:
         """One message's worth, from the feeds in turn."""
         blocks, room = [], MESSAGE_BYTES_MAX
-        while self._pending and (block := (feed := next(iter(self._pending))).take(room)):
+        while self._pending and (block := self._take(feed := next(iter(self._pending)), room)):
             blocks.append(block)
             room -= len(block.entries) + BLOCK_ROOM
-            if block.feed == task_pb2.FEED_LIVE:
-                feed.recent.add(block)
-                self._live.add(feed)
             del self._pending[feed]
             if feed.unsent:
                 self._pending[feed] = None

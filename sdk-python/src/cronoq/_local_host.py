@@ -80,6 +80,9 @@ class LocalHost:
     def is_full(self) -> bool:
         return False
 
+    def hurry(self) -> None:
+        pass
+
     def close(self) -> None:
         pass
 

@@ -312,6 +312,8 @@ class Session:
             if type(outcome) is StepRecord:
                 if run.stop is not aborted:
                     reports.append((lease, run.task_id, outcome))
+                    if run.feeds is not None:
+                        run.feeds.hurry()
                 continue
             del runs[lease]
             remember(lease)

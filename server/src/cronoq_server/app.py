@@ -362,7 +362,8 @@ class Server:
             assert self._leadership is not None
             store = store_settings(localized(self._config))
             volumes = volumes_of(store, self._leadership.high_water)
-            feeds = self.api.feeds.serving(self._config.feeds, volumes, self._stop_for)
+            since = self._clock.now().wall
+            feeds = self.api.feeds.serving(self._config.feeds, volumes, self._stop_for, since)
             await stack.enter_async_context(feeds)
             told = told_of_leader(self._config, self._leadership.epoch, self.address)
             await self._listener.lead(told)

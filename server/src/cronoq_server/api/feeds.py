@@ -59,12 +59,23 @@ class _Task:
 
     Attributes:
         ended: Its final status, or 0.
+        complete_at: The loop time before which its end is not told; see `Feeds.complete_at`.
         feed: The live output that polls continue.
     """
 
-    __slots__ = ("created_at", "ended", "feed", "key", "refusal", "tenant", "waiting")
+    __slots__ = (
+        "complete_at",
+        "created_at",
+        "ended",
+        "feed",
+        "key",
+        "refusal",
+        "tenant",
+        "waiting",
+    )
 
-    def __init__(self, view: TaskView) -> None:
+    def __init__(self, view: TaskView, feeds: Feeds) -> None:
+        self.complete_at = feeds.complete_at(view.finished_at)
         self.key = (view.task_id, view.spec.pool)
         self.created_at = view.created_at
         self.tenant = view.spec.tenant
@@ -151,7 +162,9 @@ class FeedCalls:
         )
 
     async def _find(self, who: Principal, target: TaskRef) -> _Task:
-        task = self._awaited.get(target) or _Task(await self._engine.get(target, who.pools))
+        task = self._awaited.get(target)
+        if task is None:
+            task = _Task(await self._engine.get(target, who.pools), self._feeds)
         if not task.is_visible_to(who):
             raise Refused(task_unknown(target))
         return task
@@ -168,12 +181,15 @@ class FeedCalls:
                     # Feeds close a moment before that, and a reader must go on at the next leader.
                     raise Refused(NOT_LEADER if self._feeds.was_enabled else DISABLED)
                 changed.clear()
-                ended = task.ended  # before the read: entries arrive ahead of the end
+                # Before the read: entries arrive ahead of the end.
+                ended = task.ended if loop.time() >= task.complete_at else 0
                 block = await self._feeds.read(feed, key, position, max_bytes)
                 if block is not None:
                     part = _part(key[0], block, position)
                     if feed == LIVE:
-                        self._complete_live(part, task, position, follows=bool(wait_s))
+                        self._complete_live(part, task, position, ended)
+                        if wait_s and not task.ended and task.refusal is None:
+                            self._await_end(task).feed = self._feeds.live.newest(key)  # for polls
                     return part
                 if task.refusal is not None:
                     raise Refused(task.refusal)
@@ -181,26 +197,23 @@ class FeedCalls:
                     return tasks_pb2.FeedPart(task_id=key[0], ended=ended)  # type: ignore[arg-type]
                 if not task.ended:
                     task = self._await_end(task)
-                    timer = loop.call_at(until, changed.set)
-                    try:
-                        await changed.wait()
-                    finally:
-                        timer.cancel()
+                wake_at = min(until, task.complete_at) if task.ended else until
+                timer = loop.call_at(wake_at, changed.set)
+                try:
+                    await changed.wait()
+                finally:
+                    timer.cancel()
 
     def _complete_live(
-        self, part: tasks_pb2.FeedPart, task: _Task, position: Position, *, follows: bool
+        self, part: tasks_pb2.FeedPart, task: _Task, position: Position, ended: int
     ) -> None:
-        """Adds what earlier attempts lost, and the task's end or the means to poll on."""
+        """Adds what earlier attempts lost, and the task's end if nothing follows."""
         live = self._feeds.live
         if part.continues:
             part.missed += live.lost_between(task.key, task.created_at, position, part.attempt)
         feed = live.newest(task.key)
-        assert feed is not None
-        if not task.ended:
-            if follows and task.refusal is None:
-                self._await_end(task).feed = feed
-        elif (part.attempt, part.first + part.count - 1) == (feed.attempt, feed.last):
-            part.ended = task.ended  # type: ignore[assignment]
+        if feed and (part.attempt, part.first + part.count - 1) == (feed.attempt, feed.last):
+            part.ended = ended  # type: ignore[assignment]
 
     def _await_end(self, task: _Task) -> _Task:
         """Makes sure that the task's end wakes its readers; returns what they share."""

@@ -222,6 +222,7 @@ class WorkerStream:
                 await self._intake.take(message.feeds)
             elif which == "set_slots":
                 session.set_slots(message.set_slots.slots)
+                self._intake.set_draining(not message.set_slots.slots)
             elif which == "register":
                 raise validators.invalid("register", "may come only once")
             elif which is not None:

@@ -23,6 +23,10 @@ BLOCK_BYTES_MAX: Final = 512 * 1024
 ENTRY_BYTES_MAX: Final = 128 * 1024
 """Twice what SDKs send."""
 
+KEEP_LIVE_S = 5.0
+"""Workers keep chunks for one to two times this long, so a new leader gets those that readers may
+still lack, also of attempts that have ended."""
+
 _FIELDS: Final = attrgetter("feed", "task_id", "attempt", "first", "count", "entries", "continues")
 
 log = logging.getLogger(__name__)
@@ -46,36 +50,42 @@ class Intake:
         self._throttle = Throttle(feeds.budget)
         self._timer: asyncio.TimerHandle | None = None
         self._taken = self._last_to_store = self._stored = 0
-        self._has_warned = False
+        self._last_live = self._aged = 0
+        self._aging: asyncio.TimerHandle | None = None
+        self._is_draining = self._has_warned = False
 
     async def take(self, message: workers_pb2.Feeds) -> None:
         """Makes a message's entries readable.
 
         A malformed block is dropped: ending the stream would only make the worker send it again.
         """
-        feeds, blocks, has_lines = self._feeds, message.blocks, False
+        feeds, blocks = self._feeds, message.blocks
+        kinds: set[int] = set()
         sizes: list[int] = []
         spent_s = 0.0
         async for some in slices(len(blocks), BLOCKS_PER_STEP, feeds.idle):
             if feeds.enabled:
                 began = perf_counter()
-                has_lines |= self._add(blocks[some], sizes)
+                kinds |= self._add(blocks[some], sizes)
                 spent_s += perf_counter() - began
         if not feeds.enabled:
             return
         self._taken = max(self._taken, message.number)
-        if has_lines and feeds.stores_logs:
+        if LOG in kinds and feeds.stores_logs:
             self._last_to_store = self._taken
             feeds.store_soon(self._confirm, self._taken)
-        self._cancel_timer()
         loop = asyncio.get_running_loop()
+        if LIVE in kinds:
+            self._last_live = self._taken
+            self._aging = self._aging or loop.call_later(KEEP_LIVE_S, self._age, self._taken)
+        self._cancel_timer()
         if delay := self._throttle.delay(sizes, spent_s, loop.time()):
             self._timer = loop.call_later(delay, self._ask_for_next)
         else:
             self._ask_for_next()
 
-    def _add(self, blocks: Iterable[workers_pb2.FeedBlock], sizes: list[int]) -> bool:
-        """Adds the valid blocks and notes their sizes; returns whether any has log lines."""
+    def _add(self, blocks: Iterable[workers_pb2.FeedBlock], sizes: list[int]) -> set[int]:
+        """Adds the valid blocks and notes their sizes; returns the kinds of feed among them."""
         by_feed: dict[int, list[Received]] = {LOG: [], LIVE: []}
         # Parsing all into one message takes half as long as into one each.
         scratch, pool, parsed = task_pb2.FeedEntries(), self._pool, 0
@@ -103,7 +113,7 @@ class Intake:
         for feed, valid in by_feed.items():
             if valid:
                 self._feeds.add(feed, valid)
-        return bool(by_feed[LOG])
+        return {feed for feed, valid in by_feed.items() if valid}
 
     def _warn(self) -> None:
         if not self._has_warned:
@@ -111,8 +121,16 @@ class Intake:
             text = "a worker of pool %s sends malformed feed blocks; they are dropped"
             log.warning(text, self._pool, extra={"action": "feed_block_dropped"})
 
+    def set_draining(self, is_draining: bool) -> None:
+        """A worker that stops waits for its receipts, so it is not asked to keep chunks."""
+        self._is_draining = is_draining
+        if self._aged < self._last_live:
+            self._confirm(self._stored)
+
     def close(self) -> None:
         """The stream has ended."""
+        if self._aging is not None:
+            self._aging.cancel()
         self._cancel_timer()
         self._feeds.unconfirmed.pop(self._confirm, None)
 
@@ -120,6 +138,13 @@ class Intake:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+    def _age(self, number: int) -> None:
+        self._aged, self._aging = number, None
+        if number < self._last_live:
+            loop = asyncio.get_running_loop()
+            self._aging = loop.call_later(KEEP_LIVE_S, self._age, self._taken)
+        self._confirm(self._stored)
 
     def _ask_for_next(self) -> None:
         self.read = self._taken
@@ -129,6 +154,8 @@ class Intake:
         self._stored = stored
         # Never ahead of `read`: workers take what is kept as read.
         kept = self.read if stored >= self._last_to_store else min(stored, self.read)
+        if self._aged < self._last_live and not self._is_draining:
+            kept = min(kept, self._aged)
         self.kept = max(self.kept, kept)
         self._send_receipt()
 

@@ -109,7 +109,7 @@ class Memory:
     def lost_between(self, key: Key, submitted_at: int, position: Position, attempt: int) -> int:
         """How many entries between a position and a later attempt are gone.
 
-        Attempts that may be gone without a trace, by eviction or with another leader, count as one.
+        What may be gone without a trace, by eviction or with another leader, counts as one.
         """
         feeds = self._feeds(key)
         if not feeds or feeds[0].attempt <= position.attempt:
@@ -118,8 +118,7 @@ class Memory:
             if end.attempt == position.attempt:
                 return max(0, end.number - position.number)
             return end.number
-        unread = position.attempt + 1 if position.number else max(position.attempt, 1)
-        return int(attempt > unread and submitted_at <= self._complete_since)
+        return int(attempt > max(position.attempt, 1) and submitted_at <= self._complete_since)
 
     def extents(self, key: Key) -> Iterator[Extent]:
         """What is here of a task."""

@@ -18,6 +18,7 @@ from operator import itemgetter
 from typing import Any, Final, NoReturn
 
 from cronoq_server.config import FeedsConfig
+from cronoq_server.engine import SECOND, Instant
 from cronoq_server.feeds.archive import Archive, Volumes
 from cronoq_server.feeds.blocks import LOG, Block, Key, Position, Received, before_last
 from cronoq_server.feeds.memory import Memory
@@ -28,6 +29,12 @@ from cronoq_server.stores.base import StoreError
 
 STORE_EVERY_S = 1.0
 CLOSE_WITHIN_S: Final = 1.0
+RESEND_WAIT_S = 6.0
+"""A new leader gives workers this long to return; they back off for 5 s at most."""
+
+RESEND_HORIZON: Final = 60 * SECOND
+"""No resend is awaited for tasks that ended this long before the leadership."""
+
 ROW_BYTES: Final = 64 * 1024
 BATCH_ROWS: Final = 500
 BATCH_BYTES: Final = 256 * 1024
@@ -51,6 +58,8 @@ class Feeds:
         self.was_enabled = False
         self.readers = Readers()
         self.budget = Budget()
+        self._since: Instant = 0
+        self._resent_at = 0.0
         self._reset(FeedsConfig(enabled=False), None)
 
     def _reset(self, config: FeedsConfig, archive: Archive | None) -> None:
@@ -91,8 +100,10 @@ class Feeds:
         config: FeedsConfig,
         volumes: Volumes | None,
         on_done: Callable[[asyncio.Task[Any]], object],
+        since: Instant = 0,
     ) -> AsyncIterator[None]:
-        """Serves for one leadership; `on_done` is told when the storing task ends."""
+        """Serves for a leadership that began at `since`; `on_done` is told when storing ends."""
+        self._since, self._resent_at = since, asyncio.get_running_loop().time() + RESEND_WAIT_S
         storing, self.was_enabled = None, config.enabled
         if volumes is not None and config.enabled and config.total_bytes:
             archive = Archive(volumes, config)
@@ -196,6 +207,11 @@ class Feeds:
     def live(self) -> Memory:
         """The live output of the current leadership."""
         return self._live
+
+    def complete_at(self, finished_at: Instant | None) -> float:
+        """The loop time until which a worker may resend entries of a task that ended then."""
+        is_recent = finished_at is not None and 0 < self._since - finished_at < RESEND_HORIZON
+        return self._resent_at if is_recent else 0.0
 
     async def before_last(self, feed: int, key: Key, attempt: int, count: int) -> Position:
         """The position before the last entries of an attempt, or with 0 of the task.
