@@ -260,6 +260,21 @@ def test_timeout_does_not_wait_for_the_leader() -> None:
     assert world.status(task) == Status.RETRYING
 
 
+@pytest.mark.parametrize(
+    ("reports", "status"), [(True, Status.SUCCEEDED), (False, Status.RETRYING)]
+)
+def test_a_stalled_leader_reads_reports_before_it_times_out(reports, status) -> None:
+    """EN-43: but a second stall gives no more time."""
+    world, session, task = running(timeout=5 * SECOND)
+    world.leap(6 * SECOND)
+    world.advance(SECOND // 2 - 1)
+    assert world.status(task) == Status.RUNNING
+    if reports:
+        world.complete(session)
+    world.leap(3 * SECOND)
+    assert world.status(task) == status
+
+
 def test_last_attempt_that_times_out_is_dead_lettered() -> None:
     """EN-43: a timeout uses an attempt up like a failure."""
     world, _, task = running(timeout=SECOND, retry=RetryPolicy(max_attempts=1))

@@ -170,6 +170,24 @@ def test_a_worker_that_misses_a_heartbeat_shows_as_unresponsive(timeout) -> None
     assert [after(11), after(2), after(60)] == [False, True, True]
 
 
+def test_a_running_task_says_what_is_wrong_with_its_worker() -> None:
+    """The pool counts the worker as well."""
+    world = World(PoolSettings("default", lease_ttl=30 * SECOND))
+    session = world.join()
+    task = world.add(spec())
+
+    def trouble() -> tuple[list[str], int]:
+        reasons = world.ask(events.Get(world.call(), task)).waiting_for
+        (pool,) = world.ask(events.SnapshotQuery(world.call())).pools
+        return [reason.partition(":")[0] for reason in reasons], pool.unresponsive
+
+    assert trouble() == ([], 0)
+    world.advance(13 * SECOND)
+    assert trouble() == (["its worker does not respond"], 1)
+    world.step(events.WorkerLost(session, False))
+    assert trouble() == (["its worker is disconnected"], 0)
+
+
 def test_tasks_that_no_worker_fits_are_found_behind_a_backlog() -> None:
     """Until they end, or a worker for them joins."""
     world = World(PoolSettings("default"))

@@ -509,6 +509,18 @@ class TestFullBatch:
             assert len(rig.scripted.steps) > steps
 
 
+async def test_a_stall_is_logged(caplog) -> None:
+    """Time that passes with the timers on time is none."""
+    async with scripted() as rig:
+        for passes in (rig.clock.advance, rig.clock.stand_still):
+            assert "stalled" not in caplog.text
+            rig.scripted.wake_at = Now(NEVER, rig.clock.now().mono + seconds(1))
+            await done(rig.submit())
+            rig.scripted.wake_at = Now(NEVER, NEVER)
+            await (passes(seconds(4)) or settle())
+        assert "stalled for at least 3.0 s" in caplog.text
+
+
 class TestSessions:
     """What comes back to the engine about what was sent."""
 

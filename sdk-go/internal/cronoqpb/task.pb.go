@@ -1135,8 +1135,8 @@ type TaskInfo struct {
 	NextRunUnixNs *int64 `protobuf:"varint,17,opt,name=next_run_unix_ns,json=nextRunUnixNs,proto3,oneof" json:"next_run_unix_ns,omitempty"`
 	// Last progress reported. Absent: none.
 	Progress *Progress `protobuf:"bytes,18,opt,name=progress,proto3" json:"progress,omitempty"`
-	// Human-readable description of what it waits for: a resource, label, kind, dependency or pool.
-	// Empty: no known reason.
+	// Human-readable description of what it waits for: a resource, label, kind, dependency, pool or
+	// silent worker. Empty: no known reason.
 	WaitingFor []string `protobuf:"bytes,19,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	// Name of the schedule that created it. Empty: it was submitted.
 	Schedule string `protobuf:"bytes,20,opt,name=schedule,proto3" json:"schedule,omitempty"`

@@ -212,8 +212,8 @@ pub struct TaskInfo {
     /// Last progress reported. Absent: none.
     #[prost(message, optional, tag="18")]
     pub progress: ::core::option::Option<Progress>,
-    /// Human-readable description of what it waits for: a resource, label, kind, dependency or pool.
-    /// Empty: no known reason.
+    /// Human-readable description of what it waits for: a resource, label, kind, dependency, pool or
+    /// silent worker. Empty: no known reason.
     #[prost(string, repeated, tag="19")]
     pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Name of the schedule that created it. Empty: it was submitted.

@@ -54,6 +54,7 @@ ACTIONS = frozenset(
         "scaler_failed",
         "server_ready",
         "server_report_failed",
+        "server_stalled",
         "server_starting",
         "server_stopped",
         "server_stopping",

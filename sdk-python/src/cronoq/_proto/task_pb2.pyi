@@ -827,8 +827,8 @@ class TaskInfo(_message.Message):
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Human-readable description of what it waits for: a resource, label, kind, dependency or pool.
-        Empty: no known reason.
+        """Human-readable description of what it waits for: a resource, label, kind, dependency, pool or
+        silent worker. Empty: no known reason.
         """
 
     def __init__(

@@ -48,7 +48,7 @@ CODES: tuple[tuple[type[BaseException], int], ...] = (
     (CronoqError, FAILED),
 )
 HINTS = {
-    "not_leader": "if no server leads, the store may be down: see store_late in the servers' logs",
+    "not_leader": "ask the leader or the load balancer; if none leads, see store_late in the logs",
     "unsupported": "the server may be older than this command",
 }
 """What to check, for reasons whose message does not name the cause."""

@@ -132,6 +132,7 @@ FAMILIES: Final = (
     _counter("signals", "Signals sent to tasks, by outcome.", "outcome"),
     _histogram("wake_seconds", "From the end of a task's waits to its next start.", "pool"),
     _gauge("workers", "Connected workers.", "pool"),
+    _gauge("workers_unresponsive", "Connected workers whose heartbeat is overdue.", "pool"),
     _gauge("slots", "Slots of connected workers.", "pool"),
     _gauge("slots_busy", "Slots with an attempt in them.", "pool"),
     _gauge("slots_stuck", "Slots whose aborted attempt has not ended.", "pool"),
@@ -377,6 +378,7 @@ def _of_pools(pools: tuple[PoolView, ...], at: Instant) -> Iterator[Metric]:
         [((pool.name, end.name.lower()), pool.by_status[end]) for pool in pools for end in ends],
     )
     yield each("workers", lambda pool: pool.workers_connected)
+    yield each("workers_unresponsive", lambda pool: pool.unresponsive)
     yield each("slots", lambda pool: pool.capacity)
     yield each("slots_busy", lambda pool: pool.busy)
     yield each("slots_stuck", lambda pool: pool.stuck)

@@ -47,6 +47,10 @@ from cronoq_server.engine.unit_of_work import UnitOfWork
 EXCLUDE_AFTER_ABORT = SECOND
 """How long a retry is kept for other workers than the one that may be frozen."""
 
+STALLED_AFTER = SECOND // 20
+STALL_GRACE = SECOND // 2
+"""A timeout that is noticed this much too late is put off by this much, once."""
+
 LEADER_LOST = "the server that led this attempt was lost"
 
 _STARTED = Cause.STARTED
@@ -361,10 +365,21 @@ def expire(unit: UnitOfWork) -> None:
     for timeouts in list(state.timeout_lists.values()):
         while (node := timeouts.first_due(unit.now.mono)) is not None:
             assert isinstance(node, Timeout)
-            _timed_out(unit, node.attempt)
-    if state.resumed_timeouts:
-        for _, _, attempt in state.resumed_timeouts.due(unit.now.mono):
+            if unit.now.mono - node.at > STALLED_AFTER:
+                _await_report(unit, node)
+            else:
+                _timed_out(unit, node.attempt)
+    if state.late_timeouts:
+        for _, _, attempt in state.late_timeouts.due(unit.now.mono):
             _timed_out(unit, attempt)
+
+
+def _await_report(unit: UnitOfWork, timeout: Timeout) -> None:
+    """The leader stalled past a timeout, so a report that came in time may still be unread."""
+    attempt = timeout.attempt
+    attempt.timeout = None
+    unit.state.end_timeout(timeout, attempt.task.spec.timeout or 0)
+    unit.state.late_timeouts.arm(unit.now.mono + STALL_GRACE, TimerKind.TIMEOUT, attempt)
 
 
 def _lease_expired(unit: UnitOfWork, attempt: Attempt) -> None:

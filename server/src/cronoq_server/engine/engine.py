@@ -248,8 +248,8 @@ class Engine:
                 mono = min(mono, due + state.ttl_shift, unit.now.mono + LISTENING_GAP)
         for timeouts in state.timeout_lists.values():
             mono = min(mono, timeouts.next())
-        if state.resumed_timeouts:
-            mono = min(mono, state.resumed_timeouts.next())
+        if state.late_timeouts:
+            mono = min(mono, state.late_timeouts.next())
         mono = min(mono, capacity.next_sample(state))
         if state.dispatching and not state.resting:
             # Else nothing could be started then, and asking for it again and again would never end.

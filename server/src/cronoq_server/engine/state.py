@@ -142,8 +142,8 @@ class State:
         self.signals: Counter[str] = Counter()
         self.wall_timers: TimerHeap[Task | str] = TimerHeap(self._wall_alive)
         self.mono_timers: TimerHeap[Task | int] = TimerHeap(self._mono_alive)
-        # Attempts of an earlier leader have only a part of their timeout left.
-        self.resumed_timeouts: TimerHeap[Attempt] = TimerHeap(_still_runs)
+        # Timeouts of odd lengths: of an earlier leader's attempts, and put off after a stall.
+        self.late_timeouts: TimerHeap[Attempt] = TimerHeap(_still_runs)
         self.ttl_shift = 0
         self.last_mono = 0
         self.dispatching = True
@@ -493,7 +493,7 @@ class State:
         self.retention.clear()
         self.wall_timers.clear()
         self.mono_timers.clear()
-        self.resumed_timeouts.clear()
+        self.late_timeouts.clear()
 
 
 def _still_runs(_at: int, _kind: int, attempt: Attempt) -> bool:

@@ -75,7 +75,9 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
 
 def waiting_for(state: State, task: Task) -> tuple[str, ...]:
     """What a task lacks before it can run, in words."""
-    if task.status != Status.RUNNING and (missing := _unconfigured(state, task.spec)):
+    if task.status == Status.RUNNING:
+        return _worker_trouble(state, state.sessions[task.session])
+    if missing := _unconfigured(state, task.spec):
         return tuple(f"{name} is not in the configuration" for name in missing)
     if task.status == Status.READY:
         lacks = tuple(_PLAIN_WORDS.get(lack, lack) for lack in state.placement.waiting_for(task))
@@ -90,6 +92,14 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
             for parent in parent_views(state, task.spec)
             if 0 < parent.status < FIRST_TERMINAL or parent.target in state.awaited
         )
+    return ()
+
+
+def _worker_trouble(state: State, session: Session) -> tuple[str, ...]:
+    if not session.connected:
+        return ("its worker is disconnected: the attempt goes on if it returns within the lease",)
+    if _is_unresponsive(state, session, state.last_mono - state.ttl_shift):
+        return ("its worker does not respond: the attempt fails when its lease expires",)
     return ()
 
 
@@ -176,12 +186,14 @@ def worker_view(state: State, session: Session, lease_now: int) -> WorkerView:
         session.busy,
         session.connected_at,
         session.sdk,
-        session.unresponsive or _is_overdue(state, session, lease_now),
+        _is_unresponsive(state, session, lease_now),
     )
 
 
-def _is_overdue(state: State, session: Session, lease_now: int) -> bool:
+def _is_unresponsive(state: State, session: Session, lease_now: int) -> bool:
     """Whether it has missed a heartbeat; a busy worker sends one every third of the TTL."""
+    if session.unresponsive:
+        return True
     ttl = state.pools[session.pool].leases.length
     heard_at = session.heard_at if session.stuck else None
     oldest = next(iter(session.leases.values()), None)
@@ -253,6 +265,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         quality.woke.spread(),
         by_status=tuple(counts),
         waiting_for=waiting_for(state, state.tasks[min(since)[1]]) if since else (),
+        unresponsive=sum(_is_unresponsive(state, s, now.mono - state.ttl_shift) for s in sessions),
     )
 
 

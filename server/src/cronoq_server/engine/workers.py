@@ -136,7 +136,7 @@ def _resume_timeout(unit: UnitOfWork, attempt: Attempt) -> None:
     timeout = attempt.task.spec.timeout
     if timeout is not None:
         at = max(attempt.began + timeout, unit.now.mono + REPORT_GRACE)
-        unit.state.resumed_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
+        unit.state.late_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
 
 
 def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set[int]) -> list[int]:

@@ -59,6 +59,8 @@ RESTORED_INLINE = 10_000
 PROOF_COUNTS: Duration = 2 * SECOND
 """For this long after the store confirmed leadership, heartbeats need no new check."""
 
+STALL_LOGGED: Duration = 2 * SECOND
+
 LAST_COMMIT: Duration = 2 * SECOND
 """How long the last commit of a server that stops may take beyond its grace."""
 
@@ -352,6 +354,9 @@ class Driver:
     def _ring(self) -> None:
         self._alarm = None
         self._wakeup.set()
+        if (late := self.clock.now().mono - self._alarm_at.mono) >= STALL_LOGGED:
+            text = "the server stalled for at least %.1f s: it was paused, swapped or overloaded"
+            log.warning(text, late / SECOND, extra={"action": "server_stalled"})
 
     def _settle(self, now: Now) -> None:
         """Starts the next commit if the last one has ended, and releases what is durable."""

@@ -379,8 +379,8 @@ export interface TaskInfo {
     | Progress
     | undefined;
   /**
-   * Human-readable description of what it waits for: a resource, label, kind, dependency or pool.
-   * Empty: no known reason.
+   * Human-readable description of what it waits for: a resource, label, kind, dependency, pool or
+   * silent worker. Empty: no known reason.
    */
   waitingFor: string[];
   /** Name of the schedule that created it. Empty: it was submitted. */
