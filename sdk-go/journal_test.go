@@ -99,7 +99,7 @@ func TestFeedWriter_WaitsOnceForRoomThenDropsTheOldest(t *testing.T) {
 		for range 20 {
 			writer.add(feedKey{run, pb.Feed_FEED_LIVE}, &pb.FeedEntry{Content: make([]byte, chunkBytesMax)})
 		}
-		writer.finish([]endedAttempt{{run, completed{}}})
+		writer.hurry([]endedAttempt{{run, completed{}}})
 		if waited := time.Since(began); waited != emitTimeout || !slices.Equal(firsts, []uint64{1, 17, 20}) {
 			t.Fatal(waited, firsts)
 		}
