@@ -226,15 +226,16 @@ class TestResultStream:
         inbox.push(Results(number, [result]))
         assert await done(reading) == Results(number, [result])
 
-    async def test_outputs_are_loaded_in_portions(self) -> None:
-        """So many at once and no more, since each may be large."""
+    @pytest.mark.parametrize(("size", "counts"), [(1000, [PULL_MAX, 10]), (1, [PULL_MAX + 10])])
+    async def test_outputs_are_loaded_in_portions(self, size, counts) -> None:
+        """So many at once and no more, since each may be large; small portions are joined."""
         store = MemoryStore(MemoryDisk())
         term = await lead(store)
         numbers = range(1, PULL_MAX + 11)
         rows = [
             row
             for n in numbers
-            for row in (inserted(n), changed(n, has_output=True), output(n, str(n).encode(), "t"))
+            for row in (inserted(n), changed(n, has_output=True), output(n, b"%d" % n * size, "t"))
         ]
         await store.commit(term, batch(1, *rows))
         inbox = make_inbox(store=store)
@@ -242,10 +243,10 @@ class TestResultStream:
         results = [Result(n, Status.SUCCEEDED, fetch=True) for n in numbers]
         inbox.push(Results(number, results, last=True))
         batches = [batch async for batch in stream]
-        assert [len(batch.results) for batch in batches] == [PULL_MAX, 10]
-        assert [batch.last for batch in batches] == [False, True]
+        assert [len(batch.results) for batch in batches] == counts
+        assert [batch.last for batch in batches] == [False] * (len(counts) - 1) + [True]
         told = [result for batch in batches for result in batch.results]
-        assert told == [Result(n, Status.SUCCEEDED, "", str(n).encode(), "t") for n in numbers]
+        assert told == [Result(n, Status.SUCCEEDED, "", b"%d" % n * size, "t") for n in numbers]
 
     async def test_an_output_that_is_gone_is_none(self) -> None:
         """The end is told all the same."""

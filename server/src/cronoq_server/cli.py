@@ -240,6 +240,8 @@ def _serve(config: Config, reread: Callable[[], Config], *, test_clock: bool) ->
 
     gc.freeze()
     gc.enable()
+    # The store's thread needs the GIL after every statement, and would wait 5 ms for a busy loop.
+    sys.setswitchinterval(0.001)
     try:
         return app.run(
             config,

@@ -56,7 +56,9 @@ PULL_MAX = 128
 """Most results handed to a waiting caller at once, since their outputs are loaded together."""
 
 PULL_LOADED_MAX = 2000
-"""The same when no output has to be loaded."""
+"""The same when no output has to be loaded, or those loaded so far are small."""
+
+PULL_BYTES = 64 * 1024
 
 
 def weight(event: Event) -> int:
@@ -225,13 +227,25 @@ class ResultStream:
             refusals = (*refusals, *(each for each in missing if each[0] in self._again))
             self._ask_again([target for target, _ in missing if target not in self._again])
         if self._with_outputs:
-            results = await loader.with_outputs(results)
+            results = await self._with_small_outputs(await loader.with_outputs(results))
         last = self._last and not (self._results or self._unknown or self._refusals)
         if last:
             self._last = False
             self._over = True
         timed_out = last and self._timed_out
         return Results(self._number, results, refusals, last=last, timed_out=timed_out)
+
+    async def _with_small_outputs(self, results: list[Result]) -> list[Result]:
+        """Adds further results while outputs are small: a message costs more than loading them."""
+        added, size = results, 0
+        while self._results and len(results) + PULL_MAX <= PULL_LOADED_MAX:
+            size += sum([len(result.output or b"") for result in added])
+            if size >= PULL_BYTES:
+                break
+            added = await self._inbox.loader.with_outputs(self._results[:PULL_MAX])
+            del self._results[: len(added)]
+            results = results + added
+        return results
 
     def _ask_again(self, targets: list[TaskRef]) -> None:
         """Asks the engine once more for tasks that the store does not know either."""
