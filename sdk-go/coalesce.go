@@ -16,9 +16,9 @@ import (
 )
 
 // How concurrent submits share requests. A submit goes out as soon as the scheduler comes to it,
-// together with all that arrived by then for its pool. Two requests of a pool may be in flight; what
-// arrives meanwhile forms the next ones, each bounded by count and by half a message. Every caller
-// keeps its own deadline, cancellation and outcome.
+// together with all that arrived by then for its pool. Two requests of a pool may be in flight,
+// more if they are full; what arrives meanwhile forms the next ones, each bounded by count and by
+// half a message. Every caller keeps its own deadline, cancellation and outcome.
 //
 // Rules a change must keep: tasks of different pools share no request and do not wait for each other,
 // since they may be of different shards, one of which is slow or gone; a caller that gave up before its request went out is not submitted; a
@@ -27,6 +27,8 @@ import (
 
 const (
 	submitsInFlight = 2
+	// Full requests gain nothing from waiting, and more of them keep a server busy during its commits.
+	fullSubmitsInFlight = 5
 	// Calls that park for a full pool occupy the server each; the rest wait here in order.
 	parkedMax = 64
 	// fillAhead is how many requests SubmitMany fills ahead of those in flight.
@@ -270,10 +272,18 @@ func (c *poolBatcher) settle(waiting *member, id uint64, duplicate bool, err err
 
 // schedule has the queue sent soon; the lock is held.
 func (c *poolBatcher) schedule() {
-	if !c.isScheduled && c.inFlight < submitsInFlight && !c.caller.isClosed() {
+	if !c.isScheduled && c.maySend() && !c.caller.isClosed() {
 		c.isScheduled = true
 		c.caller.spawn(c.pump)
 	}
+}
+
+func (c *poolBatcher) maySend() bool {
+	if len(c.queue) == 0 {
+		return false
+	}
+	isFull := len(c.queue[0].members) >= c.caller.options.MaxTasksPerBatch
+	return c.inFlight < submitsInFlight || (isFull && c.inFlight < fullSubmitsInFlight)
 }
 
 func (c *poolBatcher) pump() {
@@ -282,7 +292,7 @@ func (c *poolBatcher) pump() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.isScheduled = false
-	for c.inFlight < submitsInFlight && len(c.queue) > 0 {
+	for c.maySend() {
 		next := c.queue[0]
 		c.queue = slices.Delete(c.queue, 0, 1)
 		if next == c.open {

@@ -1,7 +1,7 @@
 # What a client sends, when it sends it again, and what it makes of the answers.
 
 - name: coalescing
-  title: Submits that are begun together go out together, at most two requests at a time
+  title: Submits that are begun together go out together, at most two requests at a time unless they are full
   steps:
     - client: {}
     - send: submit_together

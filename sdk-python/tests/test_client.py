@@ -167,6 +167,27 @@ async def test_two_requests_are_in_flight_and_the_rest_gather(
     assert _sizes(server) == [3, 3, 20]
 
 
+async def test_five_full_requests_are_in_flight(
+    server: ScriptedServer, admission: Admission
+) -> None:
+    """Waiting would not make them larger."""
+    go, arrived = asyncio.Event(), asyncio.Semaphore(0)
+
+    async def before() -> None:
+        arrived.release()
+        await go.wait()
+
+    admission.before = before
+    async with Client(server.endpoint, max_tasks_per_batch=2) as client:
+        submits = [asyncio.create_task(client.submit("echo", n)) for n in range(13)]
+        for _ in range(5):
+            await arrived.acquire()
+        assert _sizes(server) == [2] * 5
+        go.set()
+        await asyncio.gather(*submits)
+    assert sum(_sizes(server)) == 13
+
+
 async def test_pools_do_not_wait_for_each_other(
     server: ScriptedServer, client: Client, admission: Admission
 ) -> None:

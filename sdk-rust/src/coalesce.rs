@@ -1,9 +1,9 @@
 //! Coalesces concurrent submits into batched requests.
 //!
 //! A submit goes out as soon as the scheduler comes to it, together with all that arrived by then
-//! for its pool. Two requests of a pool may be in flight; what arrives meanwhile forms the next ones,
-//! each bounded by count and by half a message. Every caller keeps its own deadline, cancellation and
-//! outcome.
+//! for its pool. Two requests of a pool may be in flight, more if they are full; what arrives
+//! meanwhile forms the next ones, each bounded by count and by half a message. Every caller keeps
+//! its own deadline, cancellation and outcome.
 //!
 //! Rules a change must keep: tasks of different pools share no request and do not wait for each
 //! other, since they may be of different shards, one of which is slow or gone; a caller that gave up before its request went out is not submitted; a
@@ -28,6 +28,8 @@ use crate::spec::TaskSpec;
 use crate::transport::status_error;
 
 pub(crate) const SUBMITS_IN_FLIGHT: usize = 2;
+/// Full requests gain nothing from waiting, and more of them keep a server busy during its commits.
+const FULL_SUBMITS_IN_FLIGHT: usize = 5;
 /// Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX: usize = 64;
 /// Pools beyond which those are forgotten for which nothing is in flight.
@@ -300,9 +302,15 @@ impl PoolBatcher {
         self.schedule(&state);
     }
 
+    fn may_send(&self, state: &State) -> bool {
+        state.queue.front().is_some_and(|next| {
+            let is_full = next.entries.len() >= self.caller.options.max_tasks_per_batch;
+            state.in_flight < if is_full { FULL_SUBMITS_IN_FLIGHT } else { SUBMITS_IN_FLIGHT }
+        })
+    }
+
     fn schedule(self: &Arc<Self>, state: &State) {
-        let has_work = state.in_flight < SUBMITS_IN_FLIGHT && !state.queue.is_empty();
-        if has_work && !self.is_scheduled.swap(true, Ordering::AcqRel) {
+        if self.may_send(state) && !self.is_scheduled.swap(true, Ordering::AcqRel) {
             let scheduled = Scheduled(Arc::clone(self));
             self.caller.spawn(async move {
                 // Whoever is about to submit gets a chance to come along.
@@ -325,7 +333,7 @@ impl PoolBatcher {
     fn next_flights(self: &Arc<Self>) -> Vec<(Flight, Batch)> {
         let mut state = self.state();
         let mut flights = Vec::new();
-        while state.in_flight < SUBMITS_IN_FLIGHT
+        while self.may_send(&state)
             && let Some(mut batch) = state.queue.pop_front()
         {
             batch.entries.retain(|(member, _)| !member.is_gone());

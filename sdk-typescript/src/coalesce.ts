@@ -2,9 +2,9 @@
  * Coalesces concurrent submits into batched requests.
  *
  * A submit goes out at the next turn of the event loop, together with all that arrived by then for
- * its pool. Two requests of a pool may be in flight; what arrives meanwhile forms the next ones, each
- * bounded by count and by half a message. Every caller keeps its own deadline, cancellation and
- * outcome.
+ * its pool. Two requests of a pool may be in flight, more if they are full; what arrives meanwhile
+ * forms the next ones, each bounded by count and by half a message. Every caller keeps its own
+ * deadline, cancellation and outcome.
  *
  * Rules a change must keep: tasks of different pools share no request and do not wait for each other,
  * since they may be of different shards, one of which is slow or gone; a caller that gave up before its request went out is not submitted; a
@@ -31,6 +31,8 @@ import type { TaskSpec } from "./spec.js";
 import { statusError } from "./status.js";
 
 export const IN_FLIGHT_MAX = 2;
+/** Full requests gain nothing from waiting, and more of them keep a server busy during its commits. */
+const FULL_IN_FLIGHT_MAX = 5;
 // Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX = 64;
 // With less time left the answer may come too late, and a known refusal would become unknown.
@@ -277,8 +279,13 @@ class PoolBatcher {
 
   // --- requests ---------------------------------------------------------------------------------
 
+  get #hasRoomInFlight(): boolean {
+    const isFull = (this.#queue[0]?.members.length ?? 0) >= this.#countMax;
+    return this.#inFlight < (isFull ? FULL_IN_FLIGHT_MAX : IN_FLIGHT_MAX);
+  }
+
   #schedule(): void {
-    if (!this.#isScheduled && this.#inFlight < IN_FLIGHT_MAX) {
+    if (!this.#isScheduled && this.#hasRoomInFlight) {
       this.#isScheduled = true;
       setImmediate(() => {
         this.#pump();
@@ -288,7 +295,7 @@ class PoolBatcher {
 
   #pump(): void {
     this.#isScheduled = false;
-    while (this.#inFlight < IN_FLIGHT_MAX) {
+    while (this.#hasRoomInFlight) {
       const batch = this.#queue.shift();
       if (batch === undefined) {
         break;

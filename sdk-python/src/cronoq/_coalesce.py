@@ -1,8 +1,9 @@
 """Coalesces concurrent submits into batched requests.
 
 A submit goes out at the next turn of the event loop, together with all that arrived by then. Two
-requests of a pool may be in flight; what arrives meanwhile forms the next ones, each bounded by
-count and by half a message. Every caller keeps its own deadline, cancellation and outcome.
+requests of a pool may be in flight, more if they are full; what arrives meanwhile forms the next
+ones, each bounded by count and by half a message. Every caller keeps its own deadline, cancellation
+and outcome.
 
 Rules a change must keep: tasks of different pools share no request and do not wait for each other,
 since they may be of different shards, one of which is slow or gone; a caller that gave up before
@@ -47,6 +48,8 @@ from .options import MESSAGE_ROOM
 from .spec import TaskSpec
 
 IN_FLIGHT_MAX = 2
+# Full requests gain nothing from waiting, and more of them keep a server busy during its commits.
+FULL_IN_FLIGHT_MAX = 5
 # Calls that park for a full pool occupy the server each; the rest wait here in order.
 PARKED_MAX = 64
 # With less time left, another try would only turn "queue full" into "outcome unknown".
@@ -170,13 +173,19 @@ class _PoolBatcher:
             member.settle(DeadlineError("submit: the deadline passed, outcome unknown"))
 
     def _schedule(self) -> None:
-        if not self._is_scheduled and len(self._in_flight) < IN_FLIGHT_MAX:
+        if not self._is_scheduled and self._may_send():
             self._is_scheduled = True
             self._loop.call_soon(self._pump)
 
+    def _may_send(self) -> bool:
+        if not self._queue:
+            return False
+        is_full = len(self._queue[0].members) >= self._count_max
+        return len(self._in_flight) < (FULL_IN_FLIGHT_MAX if is_full else IN_FLIGHT_MAX)
+
     def _pump(self) -> None:
         self._is_scheduled = False
-        while len(self._in_flight) < IN_FLIGHT_MAX and self._queue:
+        while self._may_send():
             batch = self._queue.popleft()
             if batch is self._open:
                 self._open = None
