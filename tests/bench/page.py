@@ -171,7 +171,7 @@ def _recovery() -> str:
         (
             f"{_grouped(results[0]['pending'])} waiting tasks, until calls are taken, s",
             *(row["recovered_s"] for row in best),
-            "20; PostgreSQL 30",
+            "10",
         ),
         ("processor time of the server, s", *(row["processor_s"] for row in best), ""),
         ("memory of the server after it, MB", *(row["rss_mb"] for row in best), ""),

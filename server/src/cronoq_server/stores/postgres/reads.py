@@ -248,21 +248,23 @@ async def live(
     found: dict[int, StoredTask] = {}
     for segment, some in segments.by_segment(ids).items():
         numbers = signed_list(some)
+        # The longest statement goes first: recovery works on the chunk before while it runs.
+        singles = await db.fetch(
+            "SELECT id, created_at, key, spec, payload, change FROM cronoq_tasks "
+            "WHERE segment = $1 AND id = ANY($2::text::bigint[]) AND first_id IS NULL",
+            segment,
+            id_array(numbers),
+        )
         changes: dict[int, bytes | None] = dict.fromkeys(numbers)
         for number, (_, blob) in (await last_changes(db, segment, numbers)).items():
             changes[number] = blob
-        found |= read_live_members(await groups(db, segment, numbers), changes)
-        if singles := [number for number in numbers if number not in found]:
-            for number, at, key, spec, payload, first in await db.fetch(
-                "SELECT id, created_at, key, spec, payload, change FROM cronoq_tasks "
-                "WHERE segment = $1 AND id = ANY($2::text::bigint[]) AND first_id IS NULL",
-                segment,
-                id_array(singles),
-            ):
-                last = changes[number]
-                task = read_live(number, at, key, spec, payload, first if last is None else last)
-                if task is not None:
-                    found[number] = task
+        for number, at, key, spec, payload, first in singles:
+            last = changes.pop(number, None)
+            task = read_live(number, at, key, spec, payload, first if last is None else last)
+            if task is not None:
+                found[number] = task
+        if changes:
+            found |= read_live_members(await groups(db, segment, list(changes)), changes)
     numbers = signed_list(ids)
     read = [found[number] for number in numbers if number in found]
     broken = [unsigned(number) for number in numbers if number not in found]
