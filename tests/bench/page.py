@@ -189,7 +189,7 @@ def _churn() -> str:
     results = saved("churn")
     names = [NAMES[result["store"]] for result in results]
     rows: list[tuple[object, ...]] = [
-        ("", *(f"{name}, {when}" for name in names for when in ("second report", "last report")))
+        ("", *(f"{name}, {when}" for name in names for when in ("halfway", "at the end")))
     ]
     for what, name in (
         ("mb", "tables and indexes, MB"),
@@ -200,7 +200,7 @@ def _churn() -> str:
         ("lives_per_s", "lives/s"),
         ("load", "load of the machine"),
     ):
-        cells = [result["churn"][at].get(what) for result in results for at in (1, -1)]
+        cells = [result["churn"][at].get(what) for result in results for at in (9, -1)]
         rows.append((name, *(_cell(cell) for cell in cells)))
     lives = "; ".join(
         f"{NAMES[result['store']]} {_grouped(result['churned'])} lives" for result in results
