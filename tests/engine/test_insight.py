@@ -185,7 +185,9 @@ def test_a_running_task_says_what_is_wrong_with_its_worker() -> None:
     world.advance(13 * SECOND)
     assert trouble() == (["its worker does not respond"], 1)
     world.step(events.WorkerLost(session, False))
-    assert trouble() == (["its worker is disconnected"], 0)
+    assert trouble() == (["its worker is disconnected"], 1)
+    world.advance(31 * SECOND)
+    assert trouble()[1] == 0
 
 
 def test_tasks_that_no_worker_fits_are_found_behind_a_backlog() -> None:

@@ -132,7 +132,7 @@ FAMILIES: Final = (
     _counter("signals", "Signals sent to tasks, by outcome.", "outcome"),
     _histogram("wake_seconds", "From the end of a task's waits to its next start.", "pool"),
     _gauge("workers", "Connected workers.", "pool"),
-    _gauge("workers_unresponsive", "Connected workers whose heartbeat is overdue.", "pool"),
+    _gauge("workers_unresponsive", "Workers that are silent, or gone with leases.", "pool"),
     _gauge("slots", "Slots of connected workers.", "pool"),
     _gauge("slots_busy", "Slots with an attempt in them.", "pool"),
     _gauge("slots_stuck", "Slots whose aborted attempt has not ended.", "pool"),

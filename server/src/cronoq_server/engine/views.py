@@ -235,7 +235,10 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
     ]
     capacity = sum(group[0] for group in groups.values())
     busy = sum(group[1] for group in groups.values())
-    quality = pool.quality
+    quality, lease_now = pool.quality, now.mono - state.ttl_shift
+    gone = sum(
+        1 for s in state.sessions.values() if s.leases and s.pool == name and not s.connected
+    )
     return PoolView(
         name,
         capacity,
@@ -265,7 +268,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         quality.woke.spread(),
         by_status=tuple(counts),
         waiting_for=waiting_for(state, state.tasks[min(since)[1]]) if since else (),
-        unresponsive=sum(_is_unresponsive(state, s, now.mono - state.ttl_shift) for s in sessions),
+        unresponsive=gone + sum(_is_unresponsive(state, s, lease_now) for s in sessions),
     )
 
 
