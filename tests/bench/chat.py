@@ -60,8 +60,9 @@ async def measure(address: str, pids: Sequence[int], users: int, seconds: float)
         delays.clear()
         before, begun = [cpu_seconds(pid) for pid in pids], time.perf_counter()
         await asyncio.sleep(seconds)
-        while len(delays) < 3:  # noqa: ASYNC110 - a short run on a busy machine
-            await asyncio.sleep(seconds)
+        async with asyncio.timeout(120):  # no answer ever comes if the worker has died
+            while len(delays) < 3:  # noqa: ASYNC110 - a short run on a busy machine
+                await asyncio.sleep(seconds)
         took = time.perf_counter() - begun
         server, worker = (cpu_seconds(pid) - was for pid, was in zip(pids, before, strict=True))
         for user in asking:
