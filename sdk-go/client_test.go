@@ -130,6 +130,7 @@ func refusedOutcome(from *status.Status) *pb.SubmitOutcome {
 }
 
 // TestClient_ConcurrentSubmitsShareRequests holds the first two requests while others gather.
+// They do not fill a request, which would leave at once.
 func TestClient_ConcurrentSubmitsShareRequests(t *testing.T) {
 	var requests, inFlight, most atomic.Int32
 	held, release := make(chan struct{}, 100), make(chan struct{})
@@ -143,7 +144,7 @@ func TestClient_ConcurrentSubmitsShareRequests(t *testing.T) {
 		<-release
 		return admitAll(asked), nil
 	}}
-	client := newTestClient(t, tasks, ClientOptions{MaxTasksPerBatch: 50})
+	client := newTestClient(t, tasks, ClientOptions{})
 	var callers sync.WaitGroup
 	submit := func() {
 		if _, err := client.Submit(within(t), TaskSpec{Kind: "k"}); err != nil {
@@ -172,7 +173,7 @@ func TestClient_ConcurrentSubmitsShareRequests(t *testing.T) {
 	}
 	close(release)
 	callers.Wait()
-	if requests.Load() != 4 || most.Load() != submitsInFlight {
+	if requests.Load() != 3 || most.Load() != submitsInFlight {
 		t.Errorf("%d requests, %d at a time", requests.Load(), most.Load())
 	}
 }

@@ -156,20 +156,15 @@ func (c *coalescer) admitted(waiting *member) (uint64, bool, error) {
 	return waiting.batcher.admitted(waiting)
 }
 
-// hasBacklog is true while enough requests wait to be sent.
+// hasBacklog is true while enough requests wait for an answer to earlier ones.
 func (c *coalescer) hasBacklog() bool {
-	return c.queued() > fillAhead
-}
-
-// queued is how many requests wait to be sent.
-func (c *coalescer) queued() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	queued := 0
+	backlog := 0
 	for _, batcher := range c.byPool {
-		queued += batcher.queued()
+		backlog += batcher.backlog()
 	}
-	return queued
+	return backlog > fillAhead
 }
 
 // poolBatcher joins the submits of one client to one pool into requests.
@@ -457,11 +452,11 @@ func (c *poolBatcher) submitParked() {
 	}
 }
 
-// queued is how many requests wait to be sent.
-func (c *poolBatcher) queued() int {
+// backlog counts queued requests, except those that may only be waiting for the scheduler.
+func (c *poolBatcher) backlog() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return len(c.queue)
+	return max(0, c.inFlight+len(c.queue)-fullSubmitsInFlight)
 }
 
 // isIdle is true while nothing is in flight.

@@ -17,6 +17,28 @@
       method: Submit
       total: 0
 
+- name: full-requests
+  title: Five full requests are in flight at once, since waiting would not make them larger
+  steps:
+    - client: {max_tasks_per_batch: 2}
+    - numbered_tasks: tasks
+      count: 10
+    - send: submit_many
+      with: {tasks: "{tasks}"}
+      as: submitted
+    - for_each: [{n: 1}, {n: 2}, {n: 3}, {n: 4}, {n: 5}]
+      steps:
+        - call: a
+          method: SubmitMany
+          request: {tasks: {size: 2}}
+          as: "call-{n}"
+    - for_each: [{n: 1}, {n: 2}, {n: 3}, {n: 4}, {n: 5}]
+      steps:
+        - answer: "call-{n}"
+          with: {outcomes: [{response: {id: "{n}"}}, {response: {id: "1{n}"}}]}
+    - await: submitted
+      expect: {outcomes: {size: 10, each: {task_id: {present: true}}}}
+
 - name: pools-apart
   title: Submits to a pool whose shard does not answer hold up nobody else's
   steps:

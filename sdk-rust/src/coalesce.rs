@@ -202,10 +202,14 @@ impl Coalescer {
         Ok(waiting)
     }
 
-    /// True while enough requests wait to be sent.
+    /// True while enough requests wait for an answer to earlier ones. Those that only wait for the
+    /// scheduler do not count.
     pub(crate) fn has_backlog(&self) -> bool {
-        self.batchers().values().map(|batcher| batcher.state().queue.len()).sum::<usize>()
-            > SUBMITS_IN_FLIGHT
+        let backlog = |batcher: &Arc<PoolBatcher>| {
+            let state = batcher.state();
+            (state.in_flight + state.queue.len()).saturating_sub(FULL_SUBMITS_IN_FLIGHT)
+        };
+        self.batchers().values().map(backlog).sum::<usize>() > SUBMITS_IN_FLIGHT
     }
 }
 

@@ -154,6 +154,8 @@ class _PoolBatcher:
             is_ahead = len(self._queue) > FILL_AHEAD
         batch.members.append(member)
         batch.size += size
+        if len(batch.members) == self._count_max:
+            self._schedule()  # A full request may leave where another had to wait.
         return is_ahead
 
     async def wait_for_room(self, ends_at: float) -> None:
