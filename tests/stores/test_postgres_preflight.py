@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
+from cronoq_server.stores.postgres import reads
 from cronoq_server.stores.postgres import session as pg_session
 from cronoq_server.stores.postgres.session import quoted
-from cronoq_server.testing.builders import batch, inserted
-from cronoq_server.testing.store_suite import acquire, lead, written
+from cronoq_server.testing.builders import batch, changed, inserted
+from cronoq_server.testing.store_suite import acquire, ids, lead, recovered, written
 from tests.stores.pg_place import PostgresPlace
 from tests.stores.test_postgres_sessions import lead_soon
 
@@ -102,3 +103,18 @@ async def test_an_old_server_is_refused(
     monkeypatch.setattr(pg_session, "VERSION_MIN", 99)
     with pytest.raises(Unusable, match="99 or newer"):
         await acquire(postgres.open_with())
+
+
+async def test_recovery_needs_no_more_connections_than_leading(
+    postgres: PostgresPlace, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a failover, dead sessions may fill the database's limit."""
+    monkeypatch.setattr(reads, "CHUNK", 7)
+    store = postgres.open_with(url=url)
+    term = await lead(store)
+    ended = {3, 4, 7, 8, 20, 21, 49}
+    await store.commit(
+        term, batch(1, *(inserted(n, key=f"k{n}") for n in range(1, 51)), *map(changed, ended))
+    )
+    await postgres.execute("ALTER ROLE app CONNECTION LIMIT 1")
+    assert ids((await recovered(store, term)).live) == [n for n in range(1, 51) if n not in ended]

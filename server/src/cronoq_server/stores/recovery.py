@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
@@ -80,3 +81,21 @@ async def read_ahead(
         if reading is not None:
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
+
+
+async def read_overlapped(
+    read: Callable[[P], Awaitable[T]], places: Iterable[P], at_once: int
+) -> AsyncIterator[T]:
+    """`read_ahead` for places that are known beforehand, so that several reads can be under way."""
+    reading: deque[asyncio.Future[T]] = deque()
+    try:
+        for place in places:
+            reading.append(asyncio.ensure_future(read(place)))
+            if len(reading) >= at_once:
+                yield await reading.popleft()
+        while reading:
+            yield await reading.popleft()
+    finally:
+        for future in reading:
+            future.cancel()
+        await asyncio.gather(*reading, return_exceptions=True)

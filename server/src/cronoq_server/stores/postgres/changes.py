@@ -16,7 +16,7 @@ from cronoq_server.engine.model import Status
 from cronoq_server.engine.mutations import StatusChanged
 from cronoq_server.stores.codec import encode_change, signed
 from cronoq_server.stores.groups import BLOCK_MASK, MEMBERS_MIN
-from cronoq_server.stores.postgres.session import Connection, id_array
+from cronoq_server.stores.postgres.session import ID_RANGES, Connection, id_ranges
 
 Row: TypeAlias = tuple[int, int, int, bytes]
 """Segment, signed id (of a task, or the last of a block), position, blob."""
@@ -57,11 +57,11 @@ async def last_changes(
 ) -> dict[int, tuple[int, bytes]]:
     """Position and blob of the last change of those of these (signed) ids that have one."""
     rows = await db.fetch(
-        "SELECT w.id, c.position, c.change FROM unnest($2::text::bigint[]) w (id) "
-        "CROSS JOIN LATERAL (SELECT position, change FROM cronoq_changes "
-        "WHERE segment = $1 AND id = w.id ORDER BY position DESC LIMIT 1) c",
+        f"SELECT c.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
+        "SELECT DISTINCT ON (id) id, position, change FROM cronoq_changes WHERE segment = $1 "
+        "AND id BETWEEN w.low AND w.high ORDER BY id DESC, position DESC) c",
         segment,
-        id_array(numbers),
+        *id_ranges(numbers),
     )
     last = {number: (position, blob) for number, position, blob in rows}
     wanted = set(numbers)

@@ -36,11 +36,14 @@ from cronoq_server.stores.pages import Statement, Window
 from cronoq_server.stores.postgres.changes import last_changes
 from cronoq_server.stores.postgres.keys import KeyFilter
 from cronoq_server.stores.postgres.ledger import STRAGGLERS, Blocks, Ledger, Segments
-from cronoq_server.stores.postgres.session import Connection, id_array, transaction
+from cronoq_server.stores.postgres.session import ID_RANGES, Connection, id_ranges, transaction
 from cronoq_server.stores.timebase import shift_schedule, shift_task
 
 CHUNK = 1000
 """Tasks read at once."""
+
+CHUNKS_AT_ONCE = 3
+"""A chunk takes four round trips, during which recovery works on the others."""
 
 ONE_STATE = "ISOLATION LEVEL REPEATABLE READ READ ONLY"
 """Mode of a transaction whose statements all see the same."""
@@ -248,12 +251,12 @@ async def live(
     found: dict[int, StoredTask] = {}
     for segment, some in segments.by_segment(ids).items():
         numbers = signed_list(some)
-        # The longest statement goes first: recovery works on the chunk before while it runs.
         singles = await db.fetch(
+            f"SELECT t.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
             "SELECT id, created_at, key, spec, payload, change FROM cronoq_tasks "
-            "WHERE segment = $1 AND id = ANY($2::text::bigint[]) AND first_id IS NULL",
+            "WHERE segment = $1 AND id BETWEEN w.low AND w.high AND first_id IS NULL OFFSET 0) t",
             segment,
-            id_array(numbers),
+            *id_ranges(numbers),
         )
         changes: dict[int, bytes | None] = dict.fromkeys(numbers)
         for number, (_, blob) in (await last_changes(db, segment, numbers)).items():
@@ -267,7 +270,7 @@ async def live(
             found |= read_live_members(await groups(db, segment, list(changes)), changes)
     numbers = signed_list(ids)
     read = [found[number] for number in numbers if number in found]
-    broken = [unsigned(number) for number in numbers if number not in found]
+    broken = [unsigned(n) for n in numbers if n not in found] if len(read) < len(numbers) else []
     return [shift_task(task, -base) for task in read] if base else read, broken
 
 

@@ -96,14 +96,35 @@ class ConnectionLost(Unavailable):
     """The connection ended under the work; it may or may not have been done."""
 
 
+class TooManyConnections(Unavailable):
+    """The server, the database or the role has no room for another connection."""
+
+
 def quoted(name: str) -> str:
     """A name as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
+ID_RANGES = "unnest($2::text::bigint[], $3::text::bigint[]) w (low, high)"
+"""The table of `id_ranges`, given as second and third parameter."""
+
+
 def id_array(numbers: list[int]) -> str:
     """The parameter for `$n::text::bigint[]`: asyncpg encodes a long list much more slowly."""
     return f"{{{msgspec.json.encode(numbers)[1:-1].decode()}}}"
+
+
+def id_ranges(numbers: list[int]) -> tuple[str, str]:
+    """The firsts and the lasts of consecutive ids, as `id_array`s.
+
+    A backlog has long ranges, and scanning one costs half as much as finding each of its ids.
+    """
+    wanted = set(numbers)
+    if wanted and max(wanted) - min(wanted) + 1 == len(wanted):
+        return id_array([min(wanted)]), id_array([max(wanted)])
+    firsts = sorted(number for number in wanted if number - 1 not in wanted)
+    lasts = sorted(number for number in wanted if number + 1 not in wanted)
+    return id_array(firsts), id_array(lasts)
 
 
 def literal(text: str) -> str:
@@ -260,6 +281,8 @@ def as_store_error(error: Exception) -> StoreError:
         ),
     ):
         return ConnectionLost(text)
+    if isinstance(error, asyncpg.TooManyConnectionsError):
+        return TooManyConnections(text)
     if isinstance(error, (asyncpg.IntegrityConstraintViolationError, asyncpg.DataError)):
         column = getattr(error, "column_name", None) or getattr(error, "constraint_name", None)
         return Rejected(text, "Batch", column=column or "")
@@ -300,6 +323,11 @@ class ManagedConnection:
         """Whether work is in flight."""
         return self._lock.locked()
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the next work needs no new connection."""
+        return self._connection is not None and not self._connection.is_closed()
+
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Runs an operation on the connection.
 
@@ -320,7 +348,7 @@ class ManagedConnection:
                 raise
 
     async def _attempt(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        if not self._closed and (self._connection is None or self._connection.is_closed()):
+        if not self._closed and not self.is_open:
             self.drop()
             self._connection = await self._open()
         if self._closed or self._connection is None:  # also if closed while it was connecting
@@ -356,22 +384,38 @@ class ConnectionPool:
         assert count > 0, count
         self._connections = [ManagedConnection(open_connection) for _ in range(count)]
         self._turn = 0
+        self._is_refused = False
 
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Runs an operation on the first free connection, or round-robin if all are busy.
 
-        Raises as `ManagedConnection.run` does.
+        If the database has no room for another connection, those that are open are shared until
+        all are idle again. Raises as `ManagedConnection.run` does.
         """
+        if not any(connection.is_busy for connection in self._connections):
+            self._is_refused = False
         try:
-            for connection in self._connections:
-                if not connection.is_busy:
-                    return await connection.run(work)
-            self._turn = (self._turn + 1) % len(self._connections)
-            return await self._connections[self._turn].run(work)
+            try:
+                return await self._next().run(work)
+            except TooManyConnections:
+                if not any(connection.is_open for connection in self._connections):
+                    raise
+                self._is_refused = True
+                return await self._next().run(work)
         except Unusable as error:
             if any(connection.has_worked for connection in self._connections):
                 raise Unavailable(str(error)) from error
             raise
+
+    def _next(self) -> ManagedConnection:
+        usable = self._connections
+        if self._is_refused:
+            usable = [connection for connection in usable if connection.is_open] or usable
+        for connection in usable:
+            if not connection.is_busy:
+                return connection
+        self._turn = (self._turn + 1) % len(usable)
+        return usable[self._turn]
 
     def drop(self) -> None:
         """Closes all, whatever they are doing; the next work opens others."""

@@ -92,7 +92,7 @@ from cronoq_server.stores.postgres.session import (
     session_name,
     transaction,
 )
-from cronoq_server.stores.recovery import Parents, ended_within, read_ahead
+from cronoq_server.stores.recovery import Parents, ended_within, read_ahead, read_overlapped
 
 log = logging.getLogger(__name__)
 
@@ -474,14 +474,13 @@ class PostgresStore:
         segments, base = term.ledger.segments, self._base
         ids = list(term.ledger.blocks.ids())
 
-        async def some(start: int) -> tuple[tuple[list[StoredTask], list[int]], int | None]:
-            part, end = ids[start : start + reads.CHUNK], start + reads.CHUNK
-            found = await self._read(
+        async def some(start: int) -> tuple[list[StoredTask], list[int]]:
+            part = ids[start : start + reads.CHUNK]
+            return await self._read(
                 term, partial(reads.live, segments=segments, ids=part, base=base)
             )
-            return found, end if end < len(ids) else None
 
-        return read_ahead(some, 0 if ids else None)
+        return read_overlapped(some, range(0, len(ids), reads.CHUNK), reads.CHUNKS_AT_ONCE)
 
     async def _read(
         self, term: PostgresLeadership, work: Callable[[Connection], Awaitable[T]]
