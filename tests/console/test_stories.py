@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Locator, Route, expect
 
-from cronoq import RetryPolicy, TaskFilter, TaskSpec, TaskStatus
+from cronoq import RetryPolicy, ScheduleSpec, TaskFilter, TaskSpec, TaskStatus
 from cronoq_server.api import tasks
 from cronoq_server.engine import views
 from tests.console.conftest import Visit
@@ -243,3 +243,31 @@ async def test_the_overview_admits_a_hung_server_and_then_shows_ongoing_trouble(
         await tab.page.clock.fast_forward(13_000)
         await me.sees("ongoing", "3 retrying", "HTTP 503", "2 without a tenant", "typo cannot run")
         await expect(me.main.get_by_role("alert")).to_have_count(0)
+
+
+async def test_the_overview_tells_a_lost_worker(visit) -> None:
+    """A worker without a connection is in no list, but its attempts still count as running."""
+    tab = await visit("[[pools]]\nname = 'default'\nlease_ttl_s = 3600")
+    me, worker = Operator(tab, "desktop"), await tab.edge.worker(slots=1)
+    await tab.edge.submit(kind="export", key="march")
+    await worker.leases(1)
+    worker.stream.cancel()
+    await me.begin()
+    await me.sees("lost-worker", "Pool default has lost 1 busy worker")
+    await me.click("has lost 1 busy worker")
+    await me.open_first_task()
+    await me.sees("lost-attempt", "march", "its worker is disconnected")
+    assert not tab.complaints
+
+
+async def test_a_schedule_that_was_due_while_paused_is_not_called_missed(visit) -> None:
+    """The reader's clock is past its next occurrence."""
+    tab = await visit()
+    me = Operator(tab, "desktop")
+    async with working(tab.edge, asyncio.Event()) as client:
+        yearly = ScheduleSpec(name="yearly", cron="0 0 1 1 *", template=TaskSpec("t"), paused=True)
+        await client.put_schedule(yearly)
+        await tab.page.clock.set_fixed_time("2200-01-01")
+        await me.begin()
+        entry = me.main.get_by_role("listitem").filter(has_text="Schedule yearly did not run")
+        await expect(entry.locator(".badge")).to_have_text("paused")

@@ -202,7 +202,7 @@ PoolSnapshot: 1 name string, 2 capacity uint32, 3 busy uint32, 4 held uint32, 5 
     13 utilization double, 14 schedule_efficiency double, 15 wait_p50_s double,
     16 wait_p90_s double, 17 wait_p99_s double, 18 cost double, 19 workers_connected uint64,
     20 groups WorkerGroup *, 21 paused bool, 22 oldest_ready_s double, 30 ready uint64,
-    31 retrying uint64, 32 waiting_for string *
+    31 retrying uint64, 32 waiting_for string *, 33 workers_disconnected uint64
 PreviewRecurringRequest: 1 name string |, 2 spec RecurringRequest |, 3 count uint32,
     4 pool string ?
 PreviewRecurringResponse: 1 at_unix_ns int64 *

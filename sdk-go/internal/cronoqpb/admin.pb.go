@@ -309,9 +309,11 @@ type PoolSnapshot struct {
 	// Tasks that wait for their next attempt after a failure.
 	Retrying uint64 `protobuf:"varint,31,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// Human-readable reasons why the oldest ready task has not started. Empty: none.
-	WaitingFor    []string `protobuf:"bytes,32,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	WaitingFor []string `protobuf:"bytes,32,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
+	// Workers that have lost their connection and still hold leases.
+	WorkersDisconnected uint64 `protobuf:"varint,33,opt,name=workers_disconnected,json=workersDisconnected,proto3" json:"workers_disconnected,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *PoolSnapshot) Reset() {
@@ -517,6 +519,13 @@ func (x *PoolSnapshot) GetWaitingFor() []string {
 		return x.WaitingFor
 	}
 	return nil
+}
+
+func (x *PoolSnapshot) GetWorkersDisconnected() uint64 {
+	if x != nil {
+		return x.WorkersDisconnected
+	}
+	return 0
 }
 
 // Workers of one pool with equal labels.
@@ -3523,7 +3532,7 @@ var File_cronoq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x14cronoq/v1/task.proto\"\xb3\x06\n" +
+	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x14cronoq/v1/task.proto\"\xe6\x06\n" +
 	"\fPoolSnapshot\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x12\n" +
@@ -3556,7 +3565,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x05ready\x18\x1e \x01(\x04R\x05ready\x12\x1a\n" +
 	"\bretrying\x18\x1f \x01(\x04R\bretrying\x12\x1f\n" +
 	"\vwaiting_for\x18  \x03(\tR\n" +
-	"waitingFor\"\xb4\x01\n" +
+	"waitingFor\x121\n" +
+	"\x14workers_disconnected\x18! \x01(\x04R\x13workersDisconnected\"\xb4\x01\n" +
 	"\vWorkerGroup\x12:\n" +
 	"\x06labels\x18\x01 \x03(\v2\".cronoq.v1.WorkerGroup.LabelsEntryR\x06labels\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x12\n" +

@@ -882,6 +882,9 @@ pub struct PoolSnapshot {
     /// Human-readable reasons why the oldest ready task has not started. Empty: none.
     #[prost(string, repeated, tag="32")]
     pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Workers that have lost their connection and still hold leases.
+    #[prost(uint64, tag="33")]
+    pub workers_disconnected: u64,
 }
 /// Workers of one pool with equal labels.
 #[derive(Clone, PartialEq, ::prost::Message)]

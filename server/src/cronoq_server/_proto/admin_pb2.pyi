@@ -172,6 +172,7 @@ class PoolSnapshot(_message.Message):
     READY_FIELD_NUMBER: _builtins.int
     RETRYING_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
+    WORKERS_DISCONNECTED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     capacity: _builtins.int
@@ -216,6 +217,8 @@ class PoolSnapshot(_message.Message):
     """Tasks that are ready."""
     retrying: _builtins.int
     """Tasks that wait for their next attempt after a failure."""
+    workers_disconnected: _builtins.int
+    """Workers that have lost their connection and still hold leases."""
     @_builtins.property
     def pending_by_class(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Pending tasks by priority: critical, high, normal, low."""
@@ -256,10 +259,11 @@ class PoolSnapshot(_message.Message):
         ready: _builtins.int = ...,
         retrying: _builtins.int = ...,
         waiting_for: _abc.Iterable[_builtins.str] | None = ...,
+        workers_disconnected: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "held", b"held", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "held", b"held", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected", "workers_disconnected", b"workers_disconnected"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

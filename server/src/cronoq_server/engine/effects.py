@@ -292,6 +292,7 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     by_status: tuple[int, ...] = (0,) * 13
     waiting_for: tuple[str, ...] = ()
     unresponsive: int = 0
+    workers_disconnected: int = 0
 
 
 class TotalsView(msgspec.Struct, frozen=True, gc=False):

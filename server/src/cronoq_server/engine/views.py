@@ -269,6 +269,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         by_status=tuple(counts),
         waiting_for=waiting_for(state, state.tasks[min(since)[1]]) if since else (),
         unresponsive=gone + sum(_is_unresponsive(state, s, lease_now) for s in sessions),
+        workers_disconnected=gone,
     )
 
 

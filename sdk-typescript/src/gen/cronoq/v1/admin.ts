@@ -134,6 +134,8 @@ export interface PoolSnapshot {
   retrying: bigint;
   /** Human-readable reasons why the oldest ready task has not started. Empty: none. */
   waitingFor: string[];
+  /** Workers that have lost their connection and still hold leases. */
+  workersDisconnected: bigint;
 }
 
 /** Workers of one pool with equal labels. */
@@ -704,6 +706,7 @@ function createBasePoolSnapshot(): PoolSnapshot {
     ready: 0n,
     retrying: 0n,
     waitingFor: [],
+    workersDisconnected: 0n,
   };
 }
 
@@ -811,6 +814,12 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
     }
     for (const v of message.waitingFor) {
       writer.uint32(258).string(v!);
+    }
+    if (message.workersDisconnected !== 0n) {
+      if (BigInt.asUintN(64, message.workersDisconnected) !== message.workersDisconnected) {
+        throw new globalThis.Error("value provided for field message.workersDisconnected of type uint64 too large");
+      }
+      writer.uint32(264).uint64(message.workersDisconnected);
     }
     return writer;
   },
@@ -1038,6 +1047,14 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
             message.waitingFor.push(reader.string());
             continue;
           }
+          case 33: {
+            if (tag !== 264) {
+              break;
+            }
+
+            message.workersDisconnected = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1086,6 +1103,9 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
     message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : 0n;
     message.retrying = (object.retrying !== undefined && object.retrying !== null) ? BigInt(object.retrying) : 0n;
     message.waitingFor = object.waitingFor?.map((e) => e) || [];
+    message.workersDisconnected = (object.workersDisconnected !== undefined && object.workersDisconnected !== null)
+      ? BigInt(object.workersDisconnected)
+      : 0n;
     return message;
   },
 };

@@ -399,6 +399,7 @@ class Pool(Answer, kw_only=True):
     wait_p99_s: float
     cost: float
     workers_connected: Counted
+    workers_disconnected: Annotated[Counted, Meta(description="Gone, and still holding leases.")]
     groups: list[WorkerGroup]
     oldest_ready_s: float
     ready: Counted

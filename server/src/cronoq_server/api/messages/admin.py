@@ -227,6 +227,7 @@ def _fill_pool(target: admin_pb2.PoolSnapshot, pool: PoolView, now: Instant) -> 
     target.succeeded = pool.succeeded
     target.failed = pool.failed
     target.workers_connected = pool.workers_connected
+    target.workers_disconnected = pool.workers_disconnected
     target.paused = pool.paused
     target.ready = pool.by_status[Status.READY]
     target.retrying = pool.by_status[Status.RETRYING]

@@ -96,6 +96,11 @@ function workerItem(one) {
     It holds ${counted(one.busy, "slot")} of pool ${one.pool}, and its heartbeat is overdue. Its attempts fail when their leases expire.<//>`;
 }
 
+function disconnectedItem({ name, workers_disconnected: workers }) {
+  return workers > 0 && html`<${Item} level="bad" label="worker" href=${to.tasks({ pool: name, status: "running" })} title=${`Pool ${name} has lost ${counted(workers, "busy worker")}`}>
+    The attempts go on if their worker returns, and fail when their leases expire.<//>`;
+}
+
 // A resource with a counter per value shows their sums and is no limit itself.
 export const isSum = (one, all) => one.per_value && !all.some((other) => other.per_value && one.name.startsWith(`${other.name}:`));
 
@@ -148,13 +153,13 @@ export function Attention({ who, values, pools, resources = [], unserved = [], s
   const retryItems = useRetryItems(pools, pool, isAdmin);
   const scheduleItem = (one) => {
     const why = (!pool || one.pool === pool) && missed(one, Date.now() - hours * 3_600_000);
-    return why && html`<${Item} label="missed" href=${to.schedule(one.name, one.pool)} title=${`Schedule ${one.name} did not run`}>${why}<//>`;
+    return why && html`<${Item} label=${one.paused ? "paused" : "missed"} href=${to.schedule(one.name, one.pool)} title=${`Schedule ${one.name} did not run`}>${why}<//>`;
   };
   const sections = Object.entries({
     "failure group": failures?.groups.map((group) => html`<${Failure} key=${group.key} group=${group} since=${failures.since} pool=${pool} isPartial=${failures.more}/>`),
     "retry group": retryItems,
     "pool problem": [...(pools ?? []).map(poolItem), ...unserved.map((one) => unservedItem(one, pools))],
-    worker: workers?.workers.filter((one) => one.unresponsive && (!pool || one.pool === pool)).map(workerItem),
+    worker: [...(pools ?? []).map(disconnectedItem), ...(workers?.workers ?? []).filter((one) => one.unresponsive && (!pool || one.pool === pool)).map(workerItem)],
     limit: resources.map(limitItem),
     schedule: schedules?.schedules.map(scheduleItem),
     "server problem": [takeoverItem(server), ...(servers?.servers ?? []).flatMap(serverItems)],
