@@ -152,7 +152,7 @@ type Submitted struct {
 
 // SubmitMany submits many tasks, each on its own: some may be refused while others are admitted. It
 // returns the outcomes in the order of the tasks. If they fit one request, those for the same pool are
-// sent together, in order.
+// sent together, in order. The deadline covers the whole list, and a full pool can hold up the rest of it.
 func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 	ctx, cancel := c.caller.within(ctx)
 	defer cancel()

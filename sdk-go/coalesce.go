@@ -31,6 +31,8 @@ const (
 	fullSubmitsInFlight = 5
 	// Calls that park for a full pool occupy the server each; the rest wait here in order.
 	parkedMax = 64
+	// With less time left the answer may come too late, and a known refusal would become unknown.
+	parkMin = 100 * time.Millisecond
 	// fillAhead is how many requests SubmitMany fills ahead of those in flight.
 	fillAhead = 2
 	// batchersKept is how many pools there may be before those are forgotten that have nothing in
@@ -50,7 +52,8 @@ type member struct {
 	err       error
 
 	failuresBefore int    // The batcher's count of failures when this member joined.
-	queueFull      *Error // Set once the server has refused the task for a full pool.
+	queueFull      *Error // Set while that refusal is the last word on the task.
+	mayExist       bool   // A request with the task is unanswered, or was lost.
 	hasOwnCall     bool   // It is being sent alone, by a call that ends with its context.
 }
 
@@ -224,7 +227,9 @@ func (c *poolBatcher) expire(waiting *member) {
 	if c.failures > waiting.failuresBefore && waiting.queueFull == nil {
 		lastError = c.lastError
 	}
-	err, hasOwnCall := waiting.explain(outOfTime(waiting.ctx, "submit", lastError)), waiting.hasOwnCall
+	late := outOfTime(waiting.ctx, "submit", lastError)
+	late.NotExecuted = !waiting.mayExist
+	err, hasOwnCall := waiting.explain(late), waiting.hasOwnCall
 	c.mu.Unlock()
 	if !hasOwnCall {
 		c.settle(waiting, 0, false, err)
@@ -334,6 +339,9 @@ func (c *poolBatcher) send(sending *batch) {
 func (c *poolBatcher) try(sending *batch) error {
 	c.mu.Lock()
 	c.dropSettled(sending)
+	for _, waiting := range sending.members {
+		waiting.mayExist = true
+	}
 	c.mu.Unlock()
 	if len(sending.members) == 0 {
 		return nil
@@ -356,16 +364,28 @@ func (c *poolBatcher) try(sending *batch) error {
 		c.sendSingly(sending)
 		return nil
 	default:
-		sending.keep(func(index int) bool {
-			waiting := sending.members[index]
-			if mayRepeat(err, waiting.isKeyed) {
-				return true
-			}
-			c.settle(waiting, 0, false, err)
-			return false
-		})
+		c.fail(sending, err)
 		return err
 	}
+}
+
+// fail settles the members of a failed request, except those that are sent again.
+func (c *poolBatcher) fail(sending *batch, err *Error) {
+	final := *err
+	if errors.Is(err, ErrUnavailable) {
+		final.Message += "; the task may exist: only a submit with a key is safe to repeat"
+	}
+	sending.keep(func(index int) bool {
+		waiting := sending.members[index]
+		if !mayRepeat(err, waiting.isKeyed) {
+			c.settle(waiting, 0, false, &final)
+			return false
+		}
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		waiting.mayExist = waiting.isKeyed // Without a key, only the unexecuted is repeated.
+		return true
+	})
 }
 
 func (c *poolBatcher) sendSingly(sending *batch) {
@@ -439,16 +459,19 @@ func (c *poolBatcher) submitParked() {
 		// Not moved up: a full pool may have hundreds of thousands parked.
 		c.parked[0] = parkedTask{}
 		c.parked = c.parked[1:]
-		isSettled := next.member.isSettled
-		next.member.hasOwnCall = true
-		c.mu.Unlock()
-		if isSettled {
+		deadline, _ := next.member.ctx.Deadline()
+		// Such a task keeps its refusal, which its caller gets at the deadline.
+		isTooLate := next.member.queueFull != nil && time.Until(deadline) < parkMin
+		if next.member.isSettled || isTooLate {
+			c.mu.Unlock()
 			continue
 		}
+		next.member.queueFull, next.member.hasOwnCall = nil, true
+		c.mu.Unlock()
 		request := &pb.SubmitRequest{Task: next.task}
 		answer, err := call(next.member.ctx, c.caller, "submit", c.caller.tasks.Submit,
 			request, next.member.isKeyed)
-		c.settle(next.member, answer.GetId(), answer.GetDuplicate(), next.member.explain(err))
+		c.settle(next.member, answer.GetId(), answer.GetDuplicate(), err)
 	}
 }
 

@@ -90,7 +90,7 @@
       with: {task: {kind: work, pool: blocking}}
     - mark: submitted
     - ask: submit
-      with: {task: {kind: work, pool: blocking}, call_deadline: 2}
+      with: {task: {kind: work, pool: blocking}, call_deadline: 5}
       fails: {type: queue_full}
     - elapsed: submitted
       at_least: 1

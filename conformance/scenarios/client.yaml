@@ -125,7 +125,7 @@
       expect:
         outcomes:
           - {task_id: "1", duplicate: true}
-          - {family: unavailable}
+          - {family: unavailable, not_executed: false, message: {contains: the task may exist}}
           - {task_id: "2", duplicate: false}
 
 - name: refused-unexecuted
@@ -178,6 +178,63 @@
       answer: {id: 1}
     - await: submitted
       expect: {outcomes: [{task_id: "1"}, {task_id: "2"}]}
+
+- name: full-then-unanswered
+  title: A task that was sent again after a full queue may exist, so its deadline is no queue_full
+  steps:
+    - client: {}
+    - send: submit
+      with: {task: {kind: work}, call_deadline: 5}
+      as: submitted
+    - submit_many_outcomes: a
+      outcomes: [{reason: queue_full, code: RESOURCE_EXHAUSTED}]
+    - call: a
+      method: Submit
+    - await: submitted
+      fails: {family: deadline, not_executed: false}
+
+- name: refused-then-unanswered
+  title: A standby's refusal says nothing of a later try that is not answered
+  cases:
+    - {case: single, do: submit, method: SubmitMany, with: {task: {kind: work}, call_deadline: 5}}
+    - {case: batch, do: submit_batch, method: SubmitBatch, with: {tasks: [{kind: work}], call_deadline: 5}}
+  steps:
+    - client: {}
+    - send: "{do}"
+      with: "{with}"
+      as: submitted
+    - call: a
+      method: "{method}"
+      refuse: {code: UNAVAILABLE, reason: not_leader}
+    - call: a
+      method: "{method}"
+    - await: submitted
+      fails: {family: {one_of: [unavailable, deadline]}, not_executed: false}
+
+- name: unsent-at-the-deadline
+  title: At the deadline of a list, the tasks that were never sent say so
+  steps:
+    - client: {max_tasks_per_batch: 1}
+    - numbered_tasks: tasks
+      count: 12
+    - send: submit_many
+      with: {tasks: "{tasks}", call_deadline: 5}
+      as: submitted
+    - await: submitted
+      expect:
+        outcomes:
+          - &sent {family: deadline, not_executed: false}
+          - *sent
+          - *sent
+          - *sent
+          - *sent
+          - &unsent {family: deadline, not_executed: true}
+          - *unsent
+          - *unsent
+          - *unsent
+          - *unsent
+          - *unsent
+          - *unsent
 
 - name: outcome-per-task
   title: Each task of a list has its own outcome, refused ones with their reason

@@ -11,7 +11,10 @@ import pytest
 # The scripted peer is a module beside the tests, which are no package.
 sys.path.insert(0, str(Path(__file__).parent))
 
-from scripted_server import ScriptedServer
+from scripted_server import PATIENCE_S, ScriptedServer
+from scripted_tasks import QUICK, Admission, Results
+
+from cronoq import Client
 
 
 @pytest.fixture
@@ -28,3 +31,22 @@ async def other() -> AsyncIterator[ScriptedServer]:
     listening = await ScriptedServer().start()
     yield listening
     await listening.stop()
+
+
+@pytest.fixture
+async def client(server: ScriptedServer) -> AsyncIterator[Client]:
+    """A client of the scripted server."""
+    async with Client(server.endpoint, backoff=QUICK, deadline=PATIENCE_S) as made:
+        yield made
+
+
+@pytest.fixture
+def admission(server: ScriptedServer) -> Admission:
+    """Submits are admitted."""
+    return Admission(server)
+
+
+@pytest.fixture
+def results(server: ScriptedServer) -> Results:
+    """Waits are answered."""
+    return Results(server)

@@ -301,6 +301,7 @@ pub(crate) fn out_of_time(name: &str, last_error: Option<&Error>) -> Error {
             let reason = last_error.reason();
             Error::new(ErrorKind::Unavailable, text)
                 .with_reason(reason)
+                .maybe_executed() // The reason is that of an earlier try.
                 .caused_by(last_error.clone())
         }
     }

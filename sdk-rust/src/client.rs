@@ -222,7 +222,8 @@ impl Client {
     /// Submits many tasks, independently: some may be refused while others are admitted. Returns
     /// the outcomes in the order of the tasks.
     ///
-    /// If the tasks fit one request, those for the same pool are sent together, in order.
+    /// If the tasks fit one request, those for the same pool are sent together, in order. The
+    /// deadline covers the whole list, and a full pool can hold up the rest of it.
     pub async fn submit_many(
         &self,
         tasks: impl IntoIterator<Item = TaskSpec>,

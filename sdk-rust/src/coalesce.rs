@@ -13,6 +13,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -32,6 +33,8 @@ pub(crate) const SUBMITS_IN_FLIGHT: usize = 2;
 const FULL_SUBMITS_IN_FLIGHT: usize = 5;
 /// Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX: usize = 64;
+/// With less time left the answer may come too late, and a known refusal would become unknown.
+const PARK_MIN: Duration = Duration::from_millis(100);
 /// Pools beyond which those are forgotten for which nothing is in flight.
 const BATCHERS_KEPT: usize = 64;
 /// Bytes around one task in its request.
@@ -40,15 +43,32 @@ const TASK_ROOM: usize = 8;
 /// A task's id, and whether its key was known.
 pub(crate) type Admitted = (u64, bool);
 
-enum Reply {
-    Done(Result<Admitted>),
-    /// The pool is full and the task waits for room; the outcome follows on this channel.
-    Full(Error, oneshot::Receiver<Reply>),
+/// How far a task has come, which decides what its caller is told at the deadline.
+#[derive(Default)]
+enum Stage {
+    #[default]
+    Unsent,
+    /// A request with the task is unanswered, or was lost.
+    MayExist,
+    /// The pool was full, and the task has not been sent again.
+    Refused(Error),
+    /// The caller has been told, so the task must not be sent any more.
+    Expired,
+}
+
+#[derive(Clone, Default)]
+struct SharedStage(Arc<Mutex<Stage>>);
+
+impl SharedStage {
+    fn lock(&self) -> MutexGuard<'_, Stage> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// One caller's place in a request.
 struct Member {
-    reply: oneshot::Sender<Reply>,
+    reply: oneshot::Sender<Result<Admitted>>,
+    stage: SharedStage,
     ends_at: Instant,
     is_keyed: bool,
 }
@@ -60,14 +80,28 @@ impl Member {
 
     fn settle(self, outcome: Result<Admitted>) {
         // Who gave up meanwhile hears nothing.
-        let _ = self.reply.send(Reply::Done(outcome));
+        let _ = self.reply.send(outcome);
     }
 
-    /// Tells the caller what to report if its deadline passes.
-    fn waiting_for_room(self, full: Error) -> Self {
-        let (reply, answer) = oneshot::channel();
-        let _ = self.reply.send(Reply::Full(full, answer));
-        Self { reply, ..self }
+    /// Returns the member if its task may be sent now; otherwise it has expired.
+    fn about_to_send(self, now: Instant) -> Option<Self> {
+        let mut stage = self.stage.lock();
+        let needs = if matches!(*stage, Stage::Refused(_)) { PARK_MIN } else { Duration::ZERO };
+        if self.is_gone() || matches!(*stage, Stage::Expired) || self.ends_at <= now + needs {
+            drop(stage);
+            self.settle(Err(out_of_time("submit", None)));
+            return None;
+        }
+        *stage = Stage::MayExist;
+        drop(stage);
+        Some(self)
+    }
+
+    fn reached(&self, next: Stage) {
+        let mut stage = self.stage.lock();
+        if !matches!(*stage, Stage::Expired) {
+            *stage = next;
+        }
     }
 }
 
@@ -119,7 +153,8 @@ impl TaskGroup {
 /// One caller's wait for its task to be admitted.
 pub(crate) struct Waiting {
     batcher: Arc<PoolBatcher>,
-    answer: oneshot::Receiver<Reply>,
+    answer: oneshot::Receiver<Result<Admitted>>,
+    stage: SharedStage,
     /// The count of failures when this task joined: earlier ones did not hold it up.
     failures_before: u64,
     ends_at: Instant,
@@ -216,22 +251,26 @@ impl Coalescer {
 impl Waiting {
     /// Waits for a task's outcome, at most until its deadline.
     pub(crate) async fn admitted(&mut self) -> Result<Admitted> {
-        let mut queue_full = None;
-        while let Ok(reply) = tokio::time::timeout_at(self.ends_at, &mut self.answer).await {
-            match reply {
-                Ok(Reply::Full(error, answer)) => (queue_full, self.answer) = (Some(error), answer),
-                Ok(Reply::Done(Err(error))) if error.is_deadline() => {
-                    return Err(queue_full.unwrap_or(error));
-                }
-                Ok(Reply::Done(outcome)) => return outcome,
-                // Its request was dropped: only the end of the client or of its runtime does that.
-                Err(_) => return Err(Error::closed()),
-            }
+        match tokio::time::timeout_at(self.ends_at, &mut self.answer).await {
+            Ok(Ok(Err(error))) if error.is_deadline() => Err(self.expire()),
+            Ok(Ok(outcome)) => outcome,
+            // Its request was dropped: only the end of the client or of its runtime does that.
+            Ok(Err(_)) => Err(Error::closed()),
+            Err(_) => Err(self.expire()),
         }
+    }
+
+    /// The error of a task whose deadline has passed, with what held it up.
+    fn expire(&self) -> Error {
+        let stage = std::mem::replace(&mut *self.stage.lock(), Stage::Expired);
         let state = self.batcher.state();
         let last_error =
             state.last_error.as_ref().filter(|_| state.failures > self.failures_before);
-        Err(queue_full.unwrap_or_else(|| out_of_time("submit", last_error)))
+        match stage {
+            Stage::Refused(full) => full,
+            Stage::Unsent => out_of_time("submit", last_error).never_executed(),
+            Stage::MayExist | Stage::Expired => out_of_time("submit", last_error),
+        }
     }
 }
 
@@ -273,9 +312,12 @@ impl PoolBatcher {
             return Err(Error::of(ErrorReason::TooLarge, text));
         }
         let (reply, answer) = oneshot::channel();
-        let member = Member { reply, ends_at, is_keyed: !spec.key.is_empty() };
+        let stage = SharedStage::default();
+        let member =
+            Member { reply, stage: stage.clone(), ends_at, is_keyed: !spec.key.is_empty() };
         let failures_before = self.state().failures;
-        Ok((Waiting { batcher: self, answer, failures_before, ends_at }, (member, task), size))
+        let waiting = Waiting { batcher: self, answer, stage, failures_before, ends_at };
+        Ok((waiting, (member, task), size))
     }
 
     /// Puts tasks into one request: the open one if they all fit, or else a new one.
@@ -370,7 +412,11 @@ impl PoolBatcher {
 
     /// Sends once and leaves in the batch what has to be sent again. True if the server cannot.
     async fn try_send(self: &Arc<Self>, batch: &mut Batch) -> bool {
-        batch.entries.retain(|(member, _)| !member.is_gone());
+        let now = Instant::now();
+        batch.entries = std::mem::take(&mut batch.entries)
+            .into_iter()
+            .filter_map(|(member, task)| Some((member.about_to_send(now)?, task)))
+            .collect();
         let Some(last) = batch.entries.iter().map(|(member, _)| member.ends_at).max() else {
             return false;
         };
@@ -402,13 +448,7 @@ impl PoolBatcher {
             Err(error) => {
                 state.record(&error);
                 drop(state);
-                for (member, task) in entries {
-                    if may_repeat(&error, member.is_keyed) {
-                        batch.entries.push((member, task));
-                    } else {
-                        member.settle(Err(error.clone()));
-                    }
-                }
+                batch.entries = fail(entries, &error);
                 false
             }
         }
@@ -430,7 +470,8 @@ impl PoolBatcher {
                 Some(SubmitOutcome::Error(status)) => {
                     let error = status_error(&status, &format!("tasks[{index}]."));
                     if error.reason() == Some(ErrorReason::QueueFull) {
-                        self.park(member.waiting_for_room(error), task);
+                        member.reached(Stage::Refused(error));
+                        self.park(member, task);
                     } else if may_repeat(&error, member.is_keyed) {
                         again.push((member, task));
                         self.state().record(&error);
@@ -457,7 +498,8 @@ impl PoolBatcher {
 
     /// Sends parked tasks one after the other until none is left.
     async fn submit_parked(self: &Arc<Self>) {
-        while let Some((mut member, task)) = self.next_parked() {
+        while let Some((member, task)) = self.next_parked() {
+            let Some(mut member) = member.about_to_send(Instant::now()) else { continue };
             let request = proto::SubmitRequest { task: Some(task), ..Default::default() };
             let call = self.caller.call(
                 "submit",
@@ -488,6 +530,26 @@ impl PoolBatcher {
             }
         }
     }
+}
+
+/// Settles the members of a failed request, and returns those that are sent again.
+fn fail(entries: Vec<(Member, proto::TaskSpec)>, error: &Error) -> Vec<(Member, proto::TaskSpec)> {
+    let mut last = error.clone();
+    if error.is_unavailable() {
+        last = last.with_advice("the task may exist: only a submit with a key is safe to repeat");
+    }
+    let mut again = Vec::new();
+    for (member, task) in entries {
+        if !may_repeat(error, member.is_keyed) {
+            member.settle(Err(last.clone()));
+            continue;
+        }
+        if !member.is_keyed {
+            member.reached(Stage::Unsent); // Without a key, only the unexecuted is repeated.
+        }
+        again.push((member, task));
+    }
+    again
 }
 
 /// The next look at the queue. One that never comes, since its runtime has ended, bars no other.

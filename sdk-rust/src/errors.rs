@@ -303,6 +303,15 @@ impl Error {
         })
     }
 
+    pub(crate) fn with_advice(self, advice: &str) -> Self {
+        self.changed(|inner| inner.message = format!("{}; {advice}", inner.message))
+    }
+
+    /// Says that the server may have done it, whatever the reason suggests.
+    pub(crate) fn maybe_executed(self) -> Self {
+        self.changed(|inner| inner.executed = None)
+    }
+
     pub(crate) fn with_details(self, details: BTreeMap<String, String>) -> Self {
         self.changed(|inner| inner.details = details)
     }

@@ -41,6 +41,7 @@ const PARK_MIN_MS = 150;
 const BATCHERS_KEPT = 64;
 // What a field of a message takes beside its bytes.
 const FIELD_ROOM = 6;
+const NO_BYTES = new Uint8Array();
 
 /** Id of a task, and whether it was there already. */
 export interface Admitted {
@@ -54,6 +55,8 @@ export class Member {
   isDone = false;
   /** Why the server did not take the task, until it is sent again. */
   refusal: CronoqError | undefined;
+  /** A request with the task is unanswered, or was lost. */
+  mayExist = false;
   // Made for calls of their own only: most tasks share one.
   #ending: AbortController | undefined;
   #resolve!: (admitted: Admitted) => void;
@@ -61,7 +64,7 @@ export class Member {
 
   constructor(
     readonly batcher: PoolBatcher,
-    readonly task: SplitTask,
+    public task: SplitTask,
     readonly isKeyed: boolean,
     readonly endsAt: number,
   ) {
@@ -81,6 +84,7 @@ export class Member {
   settle(admitted: Admitted): void {
     if (!this.isDone) {
       this.isDone = true;
+      this.task = { ...this.task, payload: NO_BYTES }; // Members stay until their list is through.
       this.#resolve(admitted);
     }
   }
@@ -98,6 +102,16 @@ export class Member {
     this.#ending ??= new AbortController();
     return this.#ending.signal;
   }
+}
+
+/** The error of a task that is not sent again; a transport's text does not say what to do. */
+function withAdvice(error: CronoqError): CronoqError {
+  if (!(error instanceof UnavailableError)) {
+    return error;
+  }
+  const { message, reason, details, cause } = error;
+  const text = `${message}; the task may exist: only a submit with a key is safe to repeat`;
+  return new (error.constructor as typeof UnavailableError)(text, { reason, details, cause });
 }
 
 /** A request that is being filled. */
@@ -251,7 +265,7 @@ class PoolBatcher {
         this.#waiting.delete(member);
       } else if (member.endsAt <= now) {
         this.#waiting.delete(member);
-        member.fail(member.refusal ?? this.#expired());
+        member.fail(member.refusal ?? this.#expired(member));
       } else {
         next = Math.min(next, member.endsAt);
       }
@@ -262,13 +276,15 @@ class PoolBatcher {
     }
   }
 
-  #expired(): CronoqError {
+  #expired({ mayExist }: Member): CronoqError {
     const lastError = this.#lastError;
+    const executed = mayExist ? undefined : false;
     if (lastError === undefined) {
-      return new DeadlineError("submit: the deadline passed, outcome unknown");
+      const how = mayExist ? ", outcome unknown" : " before the task was sent";
+      return new DeadlineError(`submit: the deadline passed${how}`, { executed });
     }
     const text = `submit: no server answered before the deadline: ${lastError.message}`;
-    return new UnavailableError(text, { reason: lastError.reason, cause: lastError });
+    return new UnavailableError(text, { reason: lastError.reason, cause: lastError, executed });
   }
 
   /** Ends one caller's wait. */
@@ -343,7 +359,7 @@ class PoolBatcher {
     const now = monotonicMs();
     for (const member of batch.members) {
       if (member.endsAt <= now) {
-        this.forget(member, this.#expired());
+        this.forget(member, this.#expired(member));
       }
     }
     batch.members = batch.members.filter((member) => !member.isDone);
@@ -351,6 +367,9 @@ class PoolBatcher {
       return false;
     }
     const last = batch.members.reduce((end, { endsAt }) => Math.max(end, endsAt), now);
+    for (const member of batch.members) {
+      member.mayExist = true;
+    }
     let outcomes: SubmitOutcome[];
     try {
       outcomes = await this.#submitMany(batch, last);
@@ -363,7 +382,7 @@ class PoolBatcher {
       if (error instanceof DeadlineError) {
         // What stood in the way, if anything did, says more than that the time is up.
         for (const member of batch.members.splice(0)) {
-          this.forget(member, this.#expired());
+          this.forget(member, this.#expired(member));
         }
         return true;
       }
@@ -376,7 +395,8 @@ class PoolBatcher {
         return false;
       }
       this.#lastError = error instanceof UnavailableError ? error : undefined;
-      batch.members = batch.members.filter((member) => this.#keeps(member, error));
+      const final = withAdvice(error);
+      batch.members = batch.members.filter((member) => this.#keeps(member, error, final));
       return true;
     }
     this.#lastError = undefined;
@@ -399,10 +419,12 @@ class PoolBatcher {
   }
 
   /** Whether a member's task is sent again; it fails otherwise. */
-  #keeps(member: Member, error: CronoqError): boolean {
+  #keeps(member: Member, error: CronoqError, final = error): boolean {
     const isRepeated = mayRepeat(error, member.isKeyed);
-    if (!isRepeated) {
-      this.forget(member, error);
+    if (isRepeated) {
+      member.mayExist = member.isKeyed; // Without a key, only the unexecuted is repeated.
+    } else {
+      this.forget(member, final);
     }
     return isRepeated;
   }
@@ -455,6 +477,7 @@ class PoolBatcher {
       return;
     }
     member.refusal = undefined;
+    member.mayExist = true;
     try {
       const request = { task: rowOf(member.task), wait: false };
       const response = await this.#caller.call(TasksService.submit, request, {

@@ -476,6 +476,7 @@ func toldError(err error) object {
 	told := object{"type": kind, "family": family, "message": err.Error()}
 	if of := new(cronoq.Error); errors.As(err, &of) {
 		told["message"], told["details"] = of.Message, of.Details
+		told["not_executed"] = of.NotExecuted
 	}
 	if of := new(cronoq.TaskFailedError); errors.As(err, &of) {
 		told["message"], told["status"] = of.Message, of.Status.String()

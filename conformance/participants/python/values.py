@@ -164,6 +164,7 @@ def told_error(error: BaseException) -> JsonObject:
         "family": snake(family.__name__),
         "message": error.message,
         "details": dict(error.details),
+        "not_executed": error.executed is False,
     }
     if isinstance(error, cronoq.TaskFailedError):
         found |= {"status": error.status, "message": error.task_message}

@@ -131,6 +131,7 @@ export function toldError(error) {
         line.push(snake(kind.name.replace(/Error$/, "")));
     }
     const found = { type: line[0], family: line.at(-2) ?? line[0], message: error.message };
+    found.not_executed = error.executed === false;
     return error instanceof TaskFailedError
         ? { ...found, details: error.details, status: error.status, message: error.taskMessage }
         : { ...found, details: error.details };

@@ -78,10 +78,13 @@ class Member(EncodedTask, eq=False):
     outcome: int | Exception | None = None
     duplicate: bool = False
     queue_full: QueueFullError | None = None  # Set while that refusal is the last word on the task.
+    may_exist: bool = False  # A request with the task is unanswered, or was lost.
 
     def settle(self, outcome: int | Exception) -> None:
         if self.outcome is None:
             self.outcome = outcome
+            if type(outcome) is int:
+                self.payload = b""  # Members stay until the whole list is through.
             call = self.call
             call.open -= 1
             if not call.open and not call.done():
@@ -167,12 +170,19 @@ class _PoolBatcher:
 
     def expire(self, member: Member) -> None:
         """Ends the wait for a task whose deadline has passed."""
-        if member.queue_full is not None:
-            member.settle(member.queue_full)
-        elif self._last_error is not None:
-            member.settle(no_answer("submit", self._last_error))
+        member.settle(member.queue_full or self.out_of_time(may_exist=member.may_exist))
+
+    def out_of_time(self, *, may_exist: bool) -> CronoqError:
+        """The error of a task whose deadline has passed, with what held it up."""
+        error: CronoqError
+        if self._last_error is not None:
+            error = no_answer("submit", self._last_error)
+        elif may_exist:
+            error = DeadlineError("submit: the deadline passed, outcome unknown")
         else:
-            member.settle(DeadlineError("submit: the deadline passed, outcome unknown"))
+            error = DeadlineError("submit: the deadline passed before the task was sent")
+        error.executed = None if may_exist else False
+        return error
 
     def _schedule(self) -> None:
         if not self._is_scheduled and self._may_send():
@@ -232,6 +242,8 @@ class _PoolBatcher:
         if not ends:
             return
         left = max(ends) - now
+        for member in batch.members:
+            member.may_exist = True
         try:
             refused = await self._submit(batch.members, left)
         except UnsupportedError:
@@ -270,9 +282,12 @@ class _PoolBatcher:
             # The server's limits are below this client's; each task may fit alone.
             self._park_all(batch)
             return
+        final = _with_advice(error)
         for member in batch.members:
-            if not may_repeat(error, idempotent=bool(member.key)):
-                member.settle(error)
+            if may_repeat(error, idempotent=bool(member.key)):
+                member.may_exist = bool(member.key)  # Without one, only the unexecuted is repeated.
+            else:
+                member.settle(final)
         batch.keep_open()
         # Any other answer came from a server that is there.
         self._last_error = error if isinstance(error, UnavailableError) else None
@@ -311,7 +326,7 @@ class _PoolBatcher:
                 if member.queue_full and member.call.ends_at - self._loop.time() < PARK_MIN_S:
                     self.expire(member)
                     continue
-                member.queue_full = None
+                member.queue_full, member.may_exist = None, True
                 await self._submit_one(member)
         finally:
             self._parked_count -= 1
@@ -352,6 +367,16 @@ class _PoolBatcher:
         for task in tuple(self._running):
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
+
+
+def _with_advice(error: CronoqError) -> CronoqError:
+    """The error of a task that is not sent again; a transport's text does not say what to do."""
+    if not isinstance(error, UnavailableError):
+        return error
+    text = f"{error.message}; the task may exist: only a submit with a key is safe to repeat"
+    advised = type(error)(text, reason=error.reason, details=error.details)
+    advised.__cause__ = error.__cause__
+    return advised
 
 
 def _settle_rows(
@@ -400,9 +425,9 @@ class SubmitCoalescer:
         call.ends_at, call.open = ends_at, 1  # One more, until all are queued.
         places: list[Member | CronoqError] = []
         encode = self._encoder.encode
-        timer = None
+        timer, unread = None, iter(specs)
         try:
-            for spec in specs:
+            for spec in unread:
                 try:
                     template, payload, key = encode(spec)
                     member = Member(template, payload, key, call)
@@ -415,6 +440,9 @@ class SubmitCoalescer:
                 places.append(member)
                 if is_ahead:
                     await batcher.wait_for_room(ends_at)
+                    if self._loop.time() >= ends_at:
+                        late = batcher.out_of_time(may_exist=False)
+                        places += [late for _ in unread]
             call.open -= 1
             if call.open:
                 timer = self._loop.call_at(ends_at, self._expire, places)

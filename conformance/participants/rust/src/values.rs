@@ -256,6 +256,7 @@ pub fn told_error(error: &Error) -> Value {
     let (message, details) = (error.message(), error.details());
     let mut fields =
         json!({"type": kind, "family": family, "message": message, "details": details});
+    fields["not_executed"] = (error.executed() == Some(false)).into();
     if let Some(failure) = error.task_failure() {
         fields["status"] = failure.status.word().into();
         fields["message"] = failure.message.clone().into();
