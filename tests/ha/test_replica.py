@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from cronoq_server.engine.engine import Engine, Step
 from cronoq_server.engine.model import SECOND, ErrorReason, Now, Status
@@ -14,6 +16,7 @@ from cronoq_server.engine.mutations import RecoveredChunk
 from cronoq_server.ha import Outcome
 from cronoq_server.ha import replica as replicas
 from cronoq_server.runtime import Refused, after, driver
+from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.memory import MemoryDisk
 from cronoq_server.testing.faults import Fault, ManualClock, settle
 from tests.ha import rig
@@ -30,6 +33,11 @@ def disk() -> MemoryDisk:
 def clock() -> ManualClock:
     """The clock that the replicas of a test share."""
     return ManualClock()
+
+
+def actions(caplog) -> list[str]:
+    """What has been logged."""
+    return [record.action for record in caplog.records]
 
 
 def reason(node: Node) -> ErrorReason:
@@ -153,6 +161,43 @@ async def test_term_lost_during_recovery_serves_nothing(
     assert slow.roles == ["stands by", "leads 4"]
     assert await slow.status(task_id) == Status.READY
     await slow.stop()
+
+
+async def test_the_log_tells_a_slow_recovery_from_a_stall(
+    disk: MemoryDisk, clock: ManualClock, monkeypatch, caplog
+) -> None:
+    """It says when recovery begins, and a timer that became due meanwhile is not late."""
+
+    class Slow(Engine):
+        """Takes three seconds to rebuild, and has work due at once."""
+
+        def restore(self, recovered: Iterable[RecoveredChunk], now: Now) -> Step:
+            """As ever, otherwise."""
+            clock.stand_still(3 * SECOND)
+            return replace(super().restore(recovered, now), wake_at=now)
+
+    monkeypatch.setattr(rig, "Engine", Slow)
+    caplog.set_level("INFO")
+    node = Node(disk, clock)
+    node.start()
+    await node.leads.wait()
+    await clock.advance(SECOND)
+    assert actions(caplog) == ["recovery_started", "recovery_finished", "leadership_acquired"]
+    await node.stop()
+
+
+async def test_an_outage_during_recovery_is_not_logged_as_a_bug(
+    disk: MemoryDisk, clock: ManualClock, monkeypatch, caplog
+) -> None:
+    """Operators alert on `store_rejected`."""
+    node = Node(disk, clock)
+    monkeypatch.setattr(node.store, "recover", Mock(side_effect=Unavailable("shutting down")))
+    node.start()
+    await settle()
+    assert actions(caplog) == ["store_late"]
+    monkeypatch.undo()
+    await eventually(clock, node.leads.wait())
+    await node.stop()
 
 
 async def test_stop_during_recovery_gives_the_term_back(

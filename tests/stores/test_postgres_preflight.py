@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import pytest
 
@@ -37,6 +39,7 @@ async def test_a_refused_login_is_waited_for(postgres: PostgresPlace, url: str) 
     await postgres.execute("ALTER ROLE app NOLOGIN")
     with pytest.raises(Unavailable, match="log in"):
         await acquire(standby)
+    leader._writer.drop()
     with pytest.raises(Unavailable, match="log in"):
         await leader.commit(term, batch(1, inserted(1)))
     await postgres.lapse(leader, term)
@@ -118,3 +121,32 @@ async def test_recovery_needs_no_more_connections_than_leading(
     )
     await postgres.execute("ALTER ROLE app CONNECTION LIMIT 1")
     assert ids((await recovered(store, term)).live) == [n for n in range(1, 51) if n not in ended]
+
+
+async def test_a_new_leader_has_its_writer_before_it_reads(
+    postgres: PostgresPlace, url: str
+) -> None:
+    """Or reads could take the last connection that the database allows."""
+    store = postgres.open_with(url=url)
+    term = await lead(store)
+    await postgres.execute("ALTER ROLE app CONNECTION LIMIT 1")
+    await store.commit(term, batch(1, inserted(1)))
+
+
+async def test_idle_readers_make_room_for_a_writer_that_reconnects(
+    postgres: PostgresPlace, url: str
+) -> None:
+    """The writer's session ends while look-ups hold all other connections."""
+    store = postgres.open_with(url=url, connections_max=6)
+    term = await lead(store)
+    await store.commit(term, batch(1, inserted(1)))
+    await asyncio.gather(*(store.load_tasks([1]) for _ in range(4)))
+    await postgres.execute("ALTER ROLE app CONNECTION LIMIT 4")
+    store._writer.drop()
+    with pytest.raises(Unavailable, match="a leader needs three"):
+        await store.commit(term, batch(2, inserted(2)))
+    async with asyncio.timeout(60):  # the database takes a moment to end their sessions
+        while True:
+            with suppress(Unavailable):
+                await store.commit(term, batch(2, inserted(2)))
+                break

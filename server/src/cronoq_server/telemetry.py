@@ -48,6 +48,7 @@ ACTIONS = frozenset(
         "peer_unconnectable",
         "pooler_avoided",
         "recovery_finished",
+        "recovery_started",
         "reload_refused",
         "restart_required",
         "row_quarantined",

@@ -200,7 +200,12 @@ class Replica:
 
     async def _recover(self, driver: Driver, keeping: asyncio.Task[NoReturn]) -> Ending | None:
         """Recovers; how the term ended if that did not succeed."""
-        began = self._clock.now().mono
+        began, epoch = self._clock.now().mono, driver.leadership.epoch
+        log.info(
+            "loading the store to lead with epoch %d",
+            epoch,
+            extra={"action": "recovery_started", "epoch": epoch},
+        )
         recovering = asyncio.create_task(driver.recover(), name="recovery")
         asked_to_stop = asyncio.create_task(self._stopping.wait(), name="stop")
         try:
@@ -215,9 +220,12 @@ class Replica:
         except Fenced as error:
             log.warning("leadership lost: %s", error, extra={"action": "leadership_lost"})
             return Ending.FENCED
-        except (Rejected, Unavailable) as error:
+        except Unavailable as error:
+            log.error("recovery failed, trying again: %s", error, extra={"action": "store_late"})
+            return Ending.FENCED
+        except Rejected as error:
             log.error("recovery failed: %s", error, extra={"action": "store_rejected"})
-            return Ending.REJECTED if isinstance(error, Rejected) else Ending.FENCED
+            return Ending.REJECTED
         finally:
             await _end(recovering, asked_to_stop)
         self._say_leading(driver, self._clock.now().mono - began)

@@ -161,6 +161,7 @@ class Driver:
         self._wake_at = Now(NEVER, NEVER)
         self._alarm: Alarm | None = None
         self._alarm_at = Now(NEVER, NEVER)
+        self._armed_at: Instant = 0
         self._tick = max(1, min(SECOND, settings.commit_timeout // 10))
         self._late = False
         self._lag_checked_at: Instant = clock.now().mono
@@ -349,12 +350,15 @@ class Driver:
             self._alarm = None
         if at.mono != NEVER or at.wall != NEVER:
             self._alarm_at = at
+            self._armed_at = self.clock.now().mono
             self._alarm = self.clock.call_at(at, self._ring)
 
     def _ring(self) -> None:
         self._alarm = None
         self._wakeup.set()
-        if (late := self.clock.now().mono - self._alarm_at.mono) >= STALL_LOGGED:
+        # After a long recovery, a timer is overdue before it is armed.
+        due = max(self._alarm_at.mono, self._armed_at)
+        if (late := self.clock.now().mono - due) >= STALL_LOGGED:
             text = "the server stalled for at least %.1f s: it was paused, swapped or overloaded"
             log.warning(text, late / SECOND, extra={"action": "server_stalled"})
 

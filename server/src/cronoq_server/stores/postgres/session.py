@@ -282,7 +282,7 @@ def as_store_error(error: Exception) -> StoreError:
     ):
         return ConnectionLost(text)
     if isinstance(error, asyncpg.TooManyConnectionsError):
-        return TooManyConnections(text)
+        return TooManyConnections(f"{text}; a leader needs three, a standby two")
     if isinstance(error, (asyncpg.IntegrityConstraintViolationError, asyncpg.DataError)):
         column = getattr(error, "column_name", None) or getattr(error, "constraint_name", None)
         return Rejected(text, "Batch", column=column or "")
@@ -416,6 +416,12 @@ class ConnectionPool:
                 return connection
         self._turn = (self._turn + 1) % len(usable)
         return usable[self._turn]
+
+    def shrink(self) -> None:
+        """Closes the idle connections but the first, which leaves room for others."""
+        for connection in self._connections[1:]:
+            if not connection.is_busy:
+                connection.drop()
 
     def drop(self) -> None:
         """Closes all, whatever they are doing; the next work opens others."""

@@ -85,6 +85,7 @@ from cronoq_server.stores.postgres.session import (
     ManagedConnection,
     Pooled,
     PostgresSettings,
+    TooManyConnections,
     commit,
     connect,
     literal,
@@ -288,6 +289,7 @@ class PostgresStore:
         self._epoch = epochs[0]
         self._writer.drop()
         self._reader.drop()
+        await self._writer.run(check_writable)  # connects before reads can take the last place
         ledger = await self._reader.run(reads.ledger)
         return PostgresLeadership(self, self._epoch, holder, ledger)
 
@@ -344,6 +346,9 @@ class PostgresStore:
             gone = await self._writer.run(lambda db: self._commit(db, term, batch))
         except Fenced:
             self._lose(term)
+            raise
+        except TooManyConnections:
+            self._reader.shrink()
             raise
         self._cache.put(batch.outputs.values())
         for task_id in gone:
@@ -455,6 +460,7 @@ class PostgresStore:
             await self._quarantine(term, unreadable)
             parents.note(live)
             yield RecoveredChunk(live=tuple(live))
+        self._reader.shrink()
         for query in parents.queries():
             page = await self._read(
                 term, partial(reads.named, segments=segments, query=query, base=base)
