@@ -28,6 +28,7 @@ from cronoq import (
     RetryPolicy,
     TaskHandle,
     TaskSpec,
+    _coalesce,
     new_key,
 )
 from cronoq._coalesce import BATCHERS_KEPT, Member
@@ -596,3 +597,21 @@ async def test_tasks_after_the_deadline_are_not_even_encoded(server, admission) 
     assert len(outcomes) == len(specs)
     assert isinstance(outcomes[-1], DeadlineError)
     assert outcomes[-1].executed is False
+
+
+async def test_a_full_pool_slows_the_reading_of_a_list(server, admission, monkeypatch) -> None:
+    """Tasks are taken as room appears, and none is lost."""
+    monkeypatch.setattr(_coalesce, "PARKED_BYTES_MAX", 1000)
+    monkeypatch.setattr(_coalesce, "PARKED_MAX", 1)
+    admission.refused["full"] = make_status(EXHAUSTED, "full", "queue_full")
+    ahead = []
+
+    def specs():
+        for taken in range(300):
+            ahead.append(taken - admission.next_id)
+            yield TaskSpec("full", bytes(100))
+
+    async with Client(server.endpoint, max_tasks_per_batch=5) as client:
+        handles = await client.submit_many(specs())
+    assert sorted(handle.id for handle in handles) == list(range(1, 301))
+    assert max(ahead) <= 60

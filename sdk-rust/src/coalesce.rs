@@ -6,14 +6,14 @@
 //! its own deadline, cancellation and outcome.
 //!
 //! Rules a change must keep: tasks of different pools share no request and do not wait for each
-//! other, since they may be of different shards, one of which is slow or gone; a caller that gave up before its request went out is not submitted; a
-//! lost request is sent again only for tasks with a key, unless nothing was executed; a task for a
-//! full pool is sent again alone, as a call that parks.
+//! other, since they may be of different shards, one of which is slow or gone; a caller that gave
+//! up before its request went out is not submitted; a lost request is sent again only for tasks
+//! with a key, unless nothing was executed; a task for a full pool is sent again alone, as a call
+//! that parks.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -26,6 +26,7 @@ use crate::options::{ClientOptions, MESSAGE_ROOM};
 use crate::proto;
 use crate::proto::submit_outcome::Outcome as SubmitOutcome;
 use crate::spec::TaskSpec;
+use crate::submit_member::{Admitted, Member, SharedStage, Stage};
 use crate::transport::status_error;
 
 pub(crate) const SUBMITS_IN_FLIGHT: usize = 2;
@@ -33,77 +34,10 @@ pub(crate) const SUBMITS_IN_FLIGHT: usize = 2;
 const FULL_SUBMITS_IN_FLIGHT: usize = 5;
 /// Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX: usize = 64;
-/// With less time left the answer may come too late, and a known refusal would become unknown.
-const PARK_MIN: Duration = Duration::from_millis(100);
 /// Pools beyond which those are forgotten for which nothing is in flight.
 const BATCHERS_KEPT: usize = 64;
 /// Bytes around one task in its request.
 const TASK_ROOM: usize = 8;
-
-/// A task's id, and whether its key was known.
-pub(crate) type Admitted = (u64, bool);
-
-/// How far a task has come, which decides what its caller is told at the deadline.
-#[derive(Default)]
-enum Stage {
-    #[default]
-    Unsent,
-    /// A request with the task is unanswered, or was lost.
-    MayExist,
-    /// The pool was full, and the task has not been sent again.
-    Refused(Error),
-    /// The caller has been told, so the task must not be sent any more.
-    Expired,
-}
-
-#[derive(Clone, Default)]
-struct SharedStage(Arc<Mutex<Stage>>);
-
-impl SharedStage {
-    fn lock(&self) -> MutexGuard<'_, Stage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// One caller's place in a request.
-struct Member {
-    reply: oneshot::Sender<Result<Admitted>>,
-    stage: SharedStage,
-    ends_at: Instant,
-    is_keyed: bool,
-}
-
-impl Member {
-    fn is_gone(&self) -> bool {
-        self.reply.is_closed()
-    }
-
-    fn settle(self, outcome: Result<Admitted>) {
-        // Who gave up meanwhile hears nothing.
-        let _ = self.reply.send(outcome);
-    }
-
-    /// Returns the member if its task may be sent now; otherwise it has expired.
-    fn about_to_send(self, now: Instant) -> Option<Self> {
-        let mut stage = self.stage.lock();
-        let needs = if matches!(*stage, Stage::Refused(_)) { PARK_MIN } else { Duration::ZERO };
-        if self.is_gone() || matches!(*stage, Stage::Expired) || self.ends_at <= now + needs {
-            drop(stage);
-            self.settle(Err(out_of_time("submit", None)));
-            return None;
-        }
-        *stage = Stage::MayExist;
-        drop(stage);
-        Some(self)
-    }
-
-    fn reached(&self, next: Stage) {
-        let mut stage = self.stage.lock();
-        if !matches!(*stage, Stage::Expired) {
-            *stage = next;
-        }
-    }
-}
 
 /// A request that is being filled: tasks and whose they are, in order.
 #[derive(Default)]
@@ -262,11 +196,11 @@ impl Waiting {
 
     /// The error of a task whose deadline has passed, with what held it up.
     fn expire(&self) -> Error {
-        let stage = std::mem::replace(&mut *self.stage.lock(), Stage::Expired);
+        let reached = self.stage.expire();
         let state = self.batcher.state();
         let last_error =
             state.last_error.as_ref().filter(|_| state.failures > self.failures_before);
-        match stage {
+        match reached {
             Stage::Refused(full) => full,
             Stage::Unsent => out_of_time("submit", last_error).never_executed(),
             Stage::MayExist | Stage::Expired => out_of_time("submit", last_error),

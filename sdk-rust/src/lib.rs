@@ -73,6 +73,7 @@ mod session;
 mod shutdown;
 mod spec;
 mod step;
+mod submit_member;
 mod suspend;
 #[cfg(feature = "testing")]
 pub mod testing;

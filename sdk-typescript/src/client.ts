@@ -72,8 +72,6 @@ import { watchEvents } from "./watch.js";
 
 // For the part of a wait that is a call, since waits have no deadline of their own.
 const FOREVER_MS = 365 * 86_400_000;
-// How many requests submitMany fills ahead of the two that are in flight.
-const FILL_AHEAD = 2;
 const OUTBOX_POLL_MS = 100;
 const NOTHING = new Uint8Array(0);
 
@@ -230,6 +228,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
     const { signal } = options;
     const places: { readonly key: string; readonly place: Member | CronoqError }[] = [];
     const group = new TaskGroup();
+    let late: CronoqError | undefined;
     const onAbort = (): void => {
       for (const { place } of places) {
         if (!(place instanceof CronoqError)) {
@@ -244,11 +243,11 @@ export class Client extends AdminCalls implements AsyncDisposable {
         if (isWatched) {
           taken.push(task);
         }
-        const place = this.#prepared(task, submission, endsAt);
+        const place = late ?? this.#prepared(task, submission, endsAt);
         places.push({ key: place instanceof CronoqError ? "" : (task.key ?? ""), place });
         const hasFlushed = !(place instanceof CronoqError) && group.add(place);
-        while (hasFlushed && this.#submits.queued > FILL_AHEAD) {
-          await this.#submits.room();
+        if (hasFlushed && this.#submits.hasBacklog) {
+          late = await this.#submits.room(endsAt, signal);
         }
       }
       group.flush();

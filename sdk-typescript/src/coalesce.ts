@@ -12,6 +12,7 @@
  * full pool is sent again alone, as a call that parks.
  */
 
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
 import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
 import { clamped, monotonicMs } from "./clock.js";
 import { columnsOf, outcomesOf, rowOf, type SplitTask, TaskSplitter } from "./columns.js";
@@ -35,6 +36,10 @@ export const IN_FLIGHT_MAX = 2;
 const FULL_IN_FLIGHT_MAX = 5;
 // Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX = 64;
+// While more bytes than this wait for full pools, a list takes no further tasks.
+const PARKED_BYTES_MAX = 32 * 1024 * 1024;
+/** How many requests a list fills ahead of those in flight. */
+const FILL_AHEAD = 2;
 // With less time left the answer may come too late, and a known refusal would become unknown.
 const PARK_MIN_MS = 150;
 // Pools beyond which those are forgotten for which nothing is under way.
@@ -104,6 +109,11 @@ export class Member {
   }
 }
 
+function unsent(): DeadlineError {
+  const text = "submit: the deadline passed before the task was sent";
+  return new DeadlineError(text, { executed: false });
+}
+
 /** The error of a task that is not sent again; a transport's text does not say what to do. */
 function withAdvice(error: CronoqError): CronoqError {
   if (!(error instanceof UnavailableError)) {
@@ -170,6 +180,7 @@ class PoolBatcher {
   #inFlight = 0;
   readonly #parked: Member[] = [];
   #parkedCount = 0;
+  #parkedBytes = 0;
   #knowsMany = true;
   #lastError: CronoqError | undefined;
   readonly #waiting = new Set<Member>();
@@ -189,6 +200,11 @@ class PoolBatcher {
   /** Requests that wait to be sent. */
   get queued(): number {
     return this.#queue.length;
+  }
+
+  /** Bytes of the tasks that wait for a call of their own. */
+  get parkedBytes(): number {
+    return this.#parkedBytes;
   }
 
   /** Whether nothing is in flight. */
@@ -280,8 +296,9 @@ class PoolBatcher {
     const lastError = this.#lastError;
     const executed = mayExist ? undefined : false;
     if (lastError === undefined) {
-      const how = mayExist ? ", outcome unknown" : " before the task was sent";
-      return new DeadlineError(`submit: the deadline passed${how}`, { executed });
+      return mayExist
+        ? new DeadlineError("submit: the deadline passed, outcome unknown")
+        : unsent();
     }
     const text = `submit: no server answered before the deadline: ${lastError.message}`;
     return new UnavailableError(text, { reason: lastError.reason, cause: lastError, executed });
@@ -453,6 +470,7 @@ class PoolBatcher {
 
   #park(member: Member): void {
     this.#parked.push(member);
+    this.#parkedBytes += member.size;
     if (this.#parkedCount < PARKED_MAX) {
       this.#parkedCount += 1;
       void this.#submitParked();
@@ -463,6 +481,8 @@ class PoolBatcher {
   async #submitParked(): Promise<void> {
     let member = this.#parked.shift();
     while (member !== undefined) {
+      this.#parkedBytes -= member.size;
+      this.#onRoom();
       if (!member.isDone) {
         await this.#submitOne(member);
       }
@@ -512,18 +532,36 @@ export class SubmitCoalescer {
     this.#caller = caller;
   }
 
-  /** Requests that wait to be sent. */
-  get queued(): number {
-    let queued = 0;
+  /** Whether so much waits to be sent that a list should take no further tasks. */
+  get hasBacklog(): boolean {
+    let [queued, parkedBytes] = [0, 0];
     for (const batcher of this.#batchers.values()) {
       queued += batcher.queued;
+      parkedBytes += batcher.parkedBytes;
     }
-    return queued;
+    return queued > FILL_AHEAD || parkedBytes > PARKED_BYTES_MAX;
   }
 
-  /** Resolves when some request has left the queue. */
-  room(): Promise<void> {
-    return new Promise((resolve) => this.#roomWaiters.push(resolve));
+  /** Waits out the backlog. If the deadline comes first, returns the error for further tasks. */
+  async room(endsAt: number, signal: AbortSignal | undefined): Promise<CronoqError | undefined> {
+    let wake = (): void => undefined;
+    const onEnd = (): void => {
+      wake();
+    };
+    addAbortCallback(signal, onEnd);
+    try {
+      for (let left = endsAt - monotonicMs(); left > 0; left = endsAt - monotonicMs()) {
+        if (!this.hasBacklog || signal?.aborted === true) {
+          return undefined;
+        }
+        const timer = setTimeout(onEnd, clamped(Math.ceil(left)));
+        await new Promise<void>((resolve) => this.#roomWaiters.push((wake = resolve)));
+        clearTimeout(timer);
+      }
+      return unsent();
+    } finally {
+      removeAbortCallback(signal, onEnd);
+    }
   }
 
   /**

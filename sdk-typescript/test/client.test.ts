@@ -229,6 +229,19 @@ describe("submits", () => {
     await soon(assert.rejects(client.submit("a"), QueueFullError));
   });
 
+  it("of a list stop being encoded while a full pool holds many bytes", async () => {
+    const value = makeStatus(Code.RESOURCE_EXHAUSTED, "full", "QUEUE_FULL");
+    server.on<SubmitManyRequest>("submitMany", ({ tasks }) => ({
+      outcomes: tasks.map(() => ({ outcome: { $case: "error", value } })),
+    }));
+    server.on<SubmitRequest>("submit", () => new Promise<never>(() => undefined));
+    const task = { kind: "a", payload: Buffer.alloc(600_000) };
+    const tasks = [...Array.from({ length: 200 }, () => task), { kind: "a", payload: 1n }];
+    const last = (await soon(client.submitMany(tasks, { callDeadlineMs: 3000 }))).at(-1);
+    assert.ok(last instanceof DeadlineError);
+    assert.equal(last.executed, false);
+  });
+
   it("that were lost are sent again for members with a key", async () => {
     let lost = 1;
     server.on<SubmitManyRequest>("submitMany", (request) => {

@@ -52,6 +52,8 @@ IN_FLIGHT_MAX = 2
 FULL_IN_FLIGHT_MAX = 5
 # Calls that park for a full pool occupy the server each; the rest wait here in order.
 PARKED_MAX = 64
+# While more payload bytes than this wait for a full pool, `submit_all` takes no further tasks.
+PARKED_BYTES_MAX = 32 * 1024 * 1024
 # With less time left, another try would only turn "queue full" into "outcome unknown".
 PARK_MIN_S = 0.1
 # Pools beyond which those are forgotten for which nothing is under way.
@@ -123,7 +125,8 @@ class _PoolBatcher:
         self._is_scheduled = False
         self._in_flight: set[_Batch] = set()
         self._parked: collections.deque[Member] = collections.deque()
-        self._parked_count = 0
+        self._parked_count = self._parked_bytes = 0
+        self._was_unparked = asyncio.Event()
         self._knows_many = self._knows_columns = True
         self._has_left = asyncio.Event()
         self._last_error: CronoqError | None = None
@@ -135,7 +138,7 @@ class _PoolBatcher:
         return not (self._queue or self._running or self._is_scheduled)
 
     def enqueue(self, member: Member) -> bool:
-        """Puts a task into the next request; True if that began one more than `FILL_AHEAD`."""
+        """Puts a task into the next request; True if its caller should `wait_for_room`."""
         size = member.template.size + len(member.payload) + TASK_ROOM
         if member.key:
             size += len(member.key.encode())
@@ -154,7 +157,7 @@ class _PoolBatcher:
             batch = self._open = _Batch()
             self._queue.append(batch)
             self._schedule()
-            is_ahead = len(self._queue) > FILL_AHEAD
+            is_ahead = len(self._queue) > FILL_AHEAD or self._parked_bytes > PARKED_BYTES_MAX
         batch.members.append(member)
         batch.size += size
         if len(batch.members) == self._count_max:
@@ -162,11 +165,15 @@ class _PoolBatcher:
         return is_ahead
 
     async def wait_for_room(self, ends_at: float) -> None:
-        """Waits until a request has left the queue, at most until `ends_at`."""
-        self._has_left.clear()
+        """Waits for requests and parked tasks to leave, at most until `ends_at`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(ends_at):
-                await self._has_left.wait()
+                if len(self._queue) > FILL_AHEAD:
+                    self._has_left.clear()
+                    await self._has_left.wait()
+                while self._parked_bytes > PARKED_BYTES_MAX:
+                    self._was_unparked.clear()
+                    await self._was_unparked.wait()
 
     def expire(self, member: Member) -> None:
         """Ends the wait for a task whose deadline has passed."""
@@ -312,6 +319,7 @@ class _PoolBatcher:
 
     def _park(self, member: Member) -> None:
         self._parked.append(member)
+        self._parked_bytes += len(member.payload)
         if self._parked_count < PARKED_MAX:
             self._parked_count += 1
             self._spawn(self._submit_parked())
@@ -321,6 +329,8 @@ class _PoolBatcher:
         try:
             while self._parked:
                 member = self._parked.popleft()
+                self._parked_bytes -= len(member.payload)
+                self._was_unparked.set()
                 if member.outcome is not None or member.call.done():
                     continue
                 if member.queue_full and member.call.ends_at - self._loop.time() < PARK_MIN_S:
@@ -362,6 +372,8 @@ class _PoolBatcher:
         self._has_left.set()
         parked = list(self._parked)
         self._parked.clear()
+        self._parked_bytes = 0
+        self._was_unparked.set()
         for member in (*(m for batch in batches for m in batch.members), *parked):
             member.settle(client_closed())
         for task in tuple(self._running):
@@ -426,8 +438,16 @@ class SubmitCoalescer:
         places: list[Member | CronoqError] = []
         encode = self._encoder.encode
         timer, unread = None, iter(specs)
+        crowded: _PoolBatcher | None = None
         try:
             for spec in unread:
+                if crowded is not None:
+                    await crowded.wait_for_room(ends_at)
+                    if self._loop.time() >= ends_at:
+                        late = crowded.out_of_time(may_exist=False)
+                        places += [late, *(late for _ in unread)]
+                        break
+                    crowded = None
                 try:
                     template, payload, key = encode(spec)
                     member = Member(template, payload, key, call)
@@ -438,11 +458,7 @@ class SubmitCoalescer:
                     continue
                 call.open += 1
                 places.append(member)
-                if is_ahead:
-                    await batcher.wait_for_room(ends_at)
-                    if self._loop.time() >= ends_at:
-                        late = batcher.out_of_time(may_exist=False)
-                        places += [late for _ in unread]
+                crowded = batcher if is_ahead else None
             call.open -= 1
             if call.open:
                 timer = self._loop.call_at(ends_at, self._expire, places)

@@ -170,6 +170,9 @@ class Client:
     ) -> list[TaskHandle | CronoqError]:
         """Submits many tasks, independently: some may be refused while others are admitted.
 
+        The deadline covers the whole list. If `tasks` raises or the call is cancelled, what was
+        sent stays admitted, so give the tasks keys.
+
         Returns:
             Per task, in order, its handle or the error that refused it.
         """
