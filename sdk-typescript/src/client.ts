@@ -22,7 +22,7 @@ import {
   type WatchOptions,
 } from "./call-options.js";
 import { Caller } from "./calls.js";
-import { type Admitted, type Member, SubmitCoalescer, TaskGroup } from "./coalesce.js";
+import { SubmitCoalescer, TaskGroup } from "./coalesce.js";
 import { columnsOf, rowOf, TaskSplitter } from "./columns.js";
 import {
   checkedId,
@@ -64,6 +64,7 @@ import {
   type TaskSpec,
   TaskStatus,
 } from "./spec.js";
+import type { Admitted, Member } from "./submit-member.js";
 import { TaskHandle } from "./task-handle.js";
 import { Connection } from "./transport.js";
 import type { BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult } from "./views.js";

@@ -15,7 +15,7 @@
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
 import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
 import { clamped, monotonicMs } from "./clock.js";
-import { columnsOf, outcomesOf, rowOf, type SplitTask, TaskSplitter } from "./columns.js";
+import { columnsOf, outcomesOf, rowOf, TaskSplitter } from "./columns.js";
 import { writeSpec } from "./convert.js";
 import {
   BatchTooLargeError,
@@ -30,6 +30,7 @@ import { type SubmitOutcome, TasksService } from "./gen/cronoq/v1/tasks.js";
 import { MESSAGE_ROOM } from "./options.js";
 import type { TaskSpec } from "./spec.js";
 import { statusError } from "./status.js";
+import { Member } from "./submit-member.js";
 
 export const IN_FLIGHT_MAX = 2;
 /** Full requests gain nothing from waiting, and more of them keep a server busy during its commits. */
@@ -44,70 +45,6 @@ const FILL_AHEAD = 2;
 const PARK_MIN_MS = 150;
 // Pools beyond which those are forgotten for which nothing is under way.
 const BATCHERS_KEPT = 64;
-// What a field of a message takes beside its bytes.
-const FIELD_ROOM = 6;
-const NO_BYTES = new Uint8Array();
-
-/** Id of a task, and whether it was there already. */
-export interface Admitted {
-  readonly id: bigint;
-  readonly duplicate: boolean;
-}
-
-/** One caller's place in a request. */
-export class Member {
-  readonly promise: Promise<Admitted>;
-  isDone = false;
-  /** Why the server did not take the task, until it is sent again. */
-  refusal: CronoqError | undefined;
-  /** A request with the task is unanswered, or was lost. */
-  mayExist = false;
-  // Made for calls of their own only: most tasks share one.
-  #ending: AbortController | undefined;
-  #resolve!: (admitted: Admitted) => void;
-  #reject!: (error: unknown) => void;
-
-  constructor(
-    readonly batcher: PoolBatcher,
-    public task: SplitTask,
-    readonly isKeyed: boolean,
-    readonly endsAt: number,
-  ) {
-    this.promise = new Promise((resolve, reject) => {
-      this.#resolve = resolve;
-      this.#reject = reject;
-    });
-    // Whoever waits hears of it; who has gone does not want to.
-    this.promise.catch(() => undefined);
-  }
-
-  /** Bytes in a request. */
-  get size(): number {
-    return this.task.size + FIELD_ROOM;
-  }
-
-  settle(admitted: Admitted): void {
-    if (!this.isDone) {
-      this.isDone = true;
-      this.task = { ...this.task, payload: NO_BYTES }; // Members stay until their list is through.
-      this.#resolve(admitted);
-    }
-  }
-
-  fail(error: unknown): void {
-    if (!this.isDone) {
-      this.isDone = true;
-      this.#reject(error);
-      this.#ending?.abort(error);
-    }
-  }
-
-  /** Aborted when the caller has given up. */
-  get signal(): AbortSignal {
-    this.#ending ??= new AbortController();
-    return this.#ending.signal;
-  }
-}
 
 function unsent(): DeadlineError {
   const text = "submit: the deadline passed before the task was sent";
@@ -168,7 +105,7 @@ export class TaskGroup {
 }
 
 /** Joins the submits of one client to one pool into requests. */
-class PoolBatcher {
+export class PoolBatcher {
   readonly #caller: Caller;
   readonly #countMax: number;
   readonly #sizeMax: number;
