@@ -49,6 +49,7 @@ class Acceptor:
         while self._tasks:
             self.cut()
             await asyncio.gather(*self._tasks, return_exceptions=True)
+            await asyncio.sleep(0)  # `gather` does not yield to the callbacks of finished tasks
 
 
 @asynccontextmanager

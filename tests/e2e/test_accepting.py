@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from tests.e2e.accepting import accepting
+from tests.e2e.accepting import Acceptor, accepting
 
 
 @pytest.mark.parametrize("turns", range(6))
@@ -42,3 +43,11 @@ async def test_cut_connections_end_and_others_come_after_them() -> None:
             acceptor.cut()
             assert await reader.read() == b""
             writer.close()
+
+
+async def test_a_connection_that_ends_in_the_same_turn_is_closed() -> None:
+    """Its task has finished, and its callback is still to run."""
+    acceptor, writer = Acceptor(AsyncMock()), Mock()
+    acceptor.begin(Mock(), writer)
+    await acceptor.end()
+    writer.close.assert_called_once()
