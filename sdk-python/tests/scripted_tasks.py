@@ -33,6 +33,17 @@ class Admission:
         server.on("SubmitMany", self.many)
         server.on("Submit", self.one)
 
+    def hold(self) -> tuple[asyncio.Event, asyncio.Semaphore]:
+        """Holds requests until the event is set; the semaphore counts their arrivals."""
+        go, arrived = asyncio.Event(), asyncio.Semaphore(0)
+
+        async def before() -> None:
+            arrived.release()
+            await go.wait()
+
+        self.before = before
+        return go, arrived
+
     async def many(self, request: tasks_pb2.SubmitManyRequest) -> tasks_pb2.SubmitManyResponse:
         """Admits or refuses each task."""
         if self.before is not None:

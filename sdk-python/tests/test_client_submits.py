@@ -65,13 +65,7 @@ async def test_two_requests_are_in_flight_and_the_rest_gather(
     server: ScriptedServer, client: Client, admission: Admission
 ) -> None:
     """What arrives meanwhile forms the next request."""
-    go, arrived = asyncio.Event(), asyncio.Semaphore(0)
-
-    async def before() -> None:
-        arrived.release()
-        await go.wait()
-
-    admission.before = before
+    go, arrived = admission.hold()
     submits = []
     for turn in range(2):
         submits += [asyncio.create_task(client.submit("echo", turn)) for _ in range(3)]
@@ -89,13 +83,7 @@ async def test_five_full_requests_are_in_flight(
     server: ScriptedServer, admission: Admission
 ) -> None:
     """Waiting would not make them larger."""
-    go, arrived = asyncio.Event(), asyncio.Semaphore(0)
-
-    async def before() -> None:
-        arrived.release()
-        await go.wait()
-
-    admission.before = before
+    go, arrived = admission.hold()
     async with Client(server.endpoint, max_tasks_per_batch=2) as client:
         submits = [asyncio.create_task(client.submit("echo", n)) for n in range(13)]
         for _ in range(5):
