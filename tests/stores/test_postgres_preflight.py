@@ -143,7 +143,7 @@ async def test_idle_readers_make_room_for_a_writer_that_reconnects(
     await asyncio.gather(*(store.load_tasks([1]) for _ in range(4)))
     await postgres.execute("ALTER ROLE app CONNECTION LIMIT 4")
     store._writer.drop()
-    with pytest.raises(Unavailable, match="a leader needs three"):
+    with pytest.raises(Unavailable, match="each server needs three"):
         await store.commit(term, batch(2, inserted(2)))
     async with asyncio.timeout(60):  # the database takes a moment to end their sessions
         while True:

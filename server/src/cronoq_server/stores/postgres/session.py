@@ -282,7 +282,7 @@ def as_store_error(error: Exception) -> StoreError:
     ):
         return ConnectionLost(text)
     if isinstance(error, asyncpg.TooManyConnectionsError):
-        return TooManyConnections(f"{text}; a leader needs three, a standby two")
+        return TooManyConnections(f"{text}; each server needs three")
     if isinstance(error, (asyncpg.IntegrityConstraintViolationError, asyncpg.DataError)):
         column = getattr(error, "column_name", None) or getattr(error, "constraint_name", None)
         return Rejected(text, "Batch", column=column or "")
