@@ -16,4 +16,4 @@
 package cronoq
 
 // Version is the version of this SDK.
-const Version = "0.3.0"
+const Version = "0.4.0"
