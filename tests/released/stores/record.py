@@ -1,4 +1,4 @@
-"""Has the installed server write a SQLite and a PostgreSQL store; see README.md."""
+"""Has the installed server write a SQLite store, a PostgreSQL store and an outbox; see README.md."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ import grpc
 import httpx
 
 from cronoq_server._proto import workers_pb2
+from cronoq_server.outbox.schema import VERSION
 from cronoq_server.stores.migrations import steps
 from tests.api.conftest import Edge, WireWorker, serving
 from tests.api.web import browsing
+from tests.released.stores.record_outbox import write_outbox
+from tests.released.stores.record_workflows import write_workflows
 from tests.released.stores.snapshot import HERE, SCHEMA, configuration, read_http, read_rows
 from tests.stores.pg import find_programs, running_cluster
 
@@ -140,6 +143,7 @@ async def write_store(text: str) -> dict[str, Any]:
     async with serving(text) as edge, browsing(edge) as web:
         await write_settings(web)
         await write_groups(edge, web)
+        await write_workflows(str(edge.server.address))
         worker = await write_tasks(edge, web)
         shown = await read_http(web)
         edge.server.stop()
@@ -147,6 +151,21 @@ async def write_store(text: str) -> dict[str, Any]:
             while await worker.stream.read() is not grpc.aio.EOF:
                 pass
     return {"written_at": time.time_ns(), "http": shown}
+
+
+def dump(url: str, schema: str, directory: Path) -> None:
+    """Writes a schema without comments and psql's own commands, so that any client can load it."""
+    command = [str(find_programs() / "pg_dump"), "--inserts", "-O", "-n", schema, url]
+    sql = subprocess.check_output(command, encoding="utf-8")
+    (directory / "dump.sql").write_text(re.sub(r"(?m)^((--|\\).*)?\n", "", sql), "utf-8")
+
+
+def record_outbox(url: str, commit: str) -> None:
+    """Writes the outbox's directory."""
+    asyncio.run(write_outbox(url))
+    directory = HERE / f"outbox-{VERSION}-{commit}"
+    directory.mkdir()
+    dump(url, "cronoq_outbox", directory)
 
 
 def record(kind: str, location: str, commit: str) -> None:
@@ -157,16 +176,16 @@ def record(kind: str, location: str, commit: str) -> None:
     directory.mkdir()
     if kind == "sqlite":
         shutil.copyfile(location, directory / "queue.db")
+        shutil.copytree(f"{location}-logs", directory / "queue.db-logs")
     else:
-        command = [str(find_programs() / "pg_dump"), "--inserts", "-O", "-n", SCHEMA, location]
-        dump = subprocess.check_output(command, encoding="utf-8")
-        # Comments and psql's own commands go, so that any client can load it.
-        (directory / "dump.sql").write_text(re.sub(r"(?m)^((--|\\).*)?\n", "", dump), "utf-8")
+        dump(location, SCHEMA, directory)
     expected["rows"] = asyncio.run(read_rows(text))
     (directory / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 
 if __name__ == "__main__":
+    sys.tracebacklimit = 0  # keeps local paths out of the stored logs
     with tempfile.TemporaryDirectory() as scratch, running_cluster() as cluster:
         record("sqlite", str(Path(scratch, "queue.db")), sys.argv[1])
         record("postgres", cluster.url, sys.argv[1])
+        record_outbox(cluster.url, sys.argv[1])

@@ -37,6 +37,7 @@ async def read_rows(text: str) -> Any:
             "recovered": found,
             "ended": sorted(await store.load_tasks(ended), key=lambda task: task.task_id),
             "journals": [await store.load_journal(task.task_id) for task in found.live],
+            "ended_journals": [await store.load_journal(task_id) for task_id in ended],
             "outputs": sorted((await store.load_outputs(ended)).items()),
         }
         await store.release_leadership(term)
@@ -57,16 +58,19 @@ def _plain(value: Any) -> Any:
 
 
 async def read_http(web: httpx.AsyncClient) -> Any:
-    """What a server answers about its tasks, outputs and schedules."""
+    """What a server answers about its tasks, outputs, logs and schedules."""
 
     async def get(path: str) -> httpx.Response:
         return (await web.get(f"/v1/{path}")).raise_for_status()
 
-    tasks, outputs = {}, {}
+    tasks, outputs, logs = {}, {}, {}
     for task in (await get("tasks")).json()["tasks"]:
         name = task.get("key") or task["id"]
         tasks[name] = (await get(f"tasks/{task['id']}/detail")).json()
+        if task["pool"] == "flows":
+            logs[name] = (await get(f"tasks/{task['id']}/log?format=text")).text
         if task["status"] == "succeeded":
             output = await get(f"tasks/{task['id']}/output")
             outputs[name] = [output.headers.get("content-type"), output.content.hex()]
-    return {"tasks": tasks, "outputs": outputs, "schedules": (await get("schedules")).json()}
+    schedules = (await get("schedules")).json()
+    return {"tasks": tasks, "outputs": outputs, "logs": logs, "schedules": schedules}

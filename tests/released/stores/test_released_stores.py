@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import json
-import shutil
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-import asyncpg
 import pytest
 
 from cronoq_server.engine.model import Status
@@ -16,40 +11,8 @@ from cronoq_server.stores.migrations import steps
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import serving
 from tests.api.web import browsing
-from tests.released.stores.snapshot import HERE, SCHEMA, configuration, read_http, read_rows
-from tests.stores.pg import Cluster, running_cluster
-
-STORES = sorted(file.parent.name for file in HERE.glob("*/expected.json"))
-
-
-class Restored(NamedTuple):
-    """A copy of a released store."""
-
-    config: str
-    expected: Any
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    """One server for all dumps."""
-    with running_cluster() as made:
-        yield made
-
-
-@pytest.fixture(params=STORES)
-async def restored(request: pytest.FixtureRequest, cluster: Cluster, tmp_path: Path) -> Restored:
-    """Each store in turn."""
-    directory, kind = HERE / request.param, request.param.partition("-")[0]
-    if kind == "sqlite":
-        location = str(shutil.copy(directory / "queue.db", tmp_path))
-    else:
-        location = cluster.url
-        db = await asyncpg.connect(location)
-        await db.execute(f"DROP SCHEMA IF EXISTS {SCHEMA} CASCADE")
-        await db.execute((directory / "dump.sql").read_text("utf-8"))
-        await db.close()
-    expected = json.loads((directory / "expected.json").read_text())
-    return Restored(configuration(kind, location), expected)
+from tests.released.stores.conftest import STORES, Restored
+from tests.released.stores.snapshot import read_http, read_rows
 
 
 def differences(old: Any, new: Any, path: str = "") -> list[str]:
