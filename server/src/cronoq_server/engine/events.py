@@ -20,7 +20,6 @@ import msgspec
 from cronoq_server.engine.cron import Calendar
 from cronoq_server.engine.model import (
     BulkAction,
-    Duration,
     EngineSettings,
     Instant,
     Pairs,
@@ -522,7 +521,6 @@ class Prune(msgspec.Struct, frozen=True, gc=False):
     call: int
     before: Instant
     limit: int
-    grace: Duration = 0
 
 
 class ClockSet(msgspec.Struct, frozen=True, gc=False):
