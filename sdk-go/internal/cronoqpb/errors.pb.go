@@ -151,6 +151,9 @@ const (
 	ErrorReason_ERROR_REASON_TASK_ENDED ErrorReason = 46
 	// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
 	ErrorReason_ERROR_REASON_MAILBOX_FULL ErrorReason = 47
+	// FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
+	// `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+	ErrorReason_ERROR_REASON_NOT_REDRIVABLE ErrorReason = 48
 )
 
 // Enum value maps for ErrorReason.
@@ -204,6 +207,7 @@ var (
 		45: "ERROR_REASON_INTERNAL",
 		46: "ERROR_REASON_TASK_ENDED",
 		47: "ERROR_REASON_MAILBOX_FULL",
+		48: "ERROR_REASON_NOT_REDRIVABLE",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":               0,
@@ -254,6 +258,7 @@ var (
 		"ERROR_REASON_INTERNAL":                  45,
 		"ERROR_REASON_TASK_ENDED":                46,
 		"ERROR_REASON_MAILBOX_FULL":              47,
+		"ERROR_REASON_NOT_REDRIVABLE":            48,
 	}
 )
 
@@ -288,7 +293,7 @@ var File_cronoq_v1_errors_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\n" +
-	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1*\xc9\f\n" +
+	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1*\xea\f\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1f\n" +
@@ -338,7 +343,8 @@ const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\x1aERROR_REASON_IDS_EXHAUSTED\x10,\x12\x19\n" +
 	"\x15ERROR_REASON_INTERNAL\x10-\x12\x1b\n" +
 	"\x17ERROR_REASON_TASK_ENDED\x10.\x12\x1d\n" +
-	"\x19ERROR_REASON_MAILBOX_FULL\x10/B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\x19ERROR_REASON_MAILBOX_FULL\x10/\x12\x1f\n" +
+	"\x1bERROR_REASON_NOT_REDRIVABLE\x100B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_errors_proto_rawDescOnce sync.Once

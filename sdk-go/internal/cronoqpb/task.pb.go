@@ -316,6 +316,10 @@ const (
 	EntryKind_ENTRY_KIND_SUBTASK EntryKind = 4
 	// A signal that no wait has taken yet.
 	EntryKind_ENTRY_KIND_SIGNAL EntryKind = 5
+	// A subtask that is registered to run if the task does not succeed.
+	EntryKind_ENTRY_KIND_COMPENSATION EntryKind = 6
+	// The last restart; its content replaces the task's payload.
+	EntryKind_ENTRY_KIND_RESTART EntryKind = 7
 )
 
 // Enum value maps for EntryKind.
@@ -327,14 +331,18 @@ var (
 		3: "ENTRY_KIND_RECEIVE",
 		4: "ENTRY_KIND_SUBTASK",
 		5: "ENTRY_KIND_SIGNAL",
+		6: "ENTRY_KIND_COMPENSATION",
+		7: "ENTRY_KIND_RESTART",
 	}
 	EntryKind_value = map[string]int32{
-		"ENTRY_KIND_UNSPECIFIED": 0,
-		"ENTRY_KIND_STEP":        1,
-		"ENTRY_KIND_SLEEP":       2,
-		"ENTRY_KIND_RECEIVE":     3,
-		"ENTRY_KIND_SUBTASK":     4,
-		"ENTRY_KIND_SIGNAL":      5,
+		"ENTRY_KIND_UNSPECIFIED":  0,
+		"ENTRY_KIND_STEP":         1,
+		"ENTRY_KIND_SLEEP":        2,
+		"ENTRY_KIND_RECEIVE":      3,
+		"ENTRY_KIND_SUBTASK":      4,
+		"ENTRY_KIND_SIGNAL":       5,
+		"ENTRY_KIND_COMPENSATION": 6,
+		"ENTRY_KIND_RESTART":      7,
 	}
 )
 
@@ -371,7 +379,8 @@ type EntryState int32
 const (
 	// Never sent.
 	EntryState_ENTRY_STATE_UNSPECIFIED EntryState = 0
-	// A wait that is not over, or an unread signal.
+	// A wait that is not over, an unread signal, a step without an outcome, or a compensation that
+	// has not ended.
 	EntryState_ENTRY_STATE_OPEN EntryState = 1
 	// It has its result; a sleep is over.
 	EntryState_ENTRY_STATE_DONE EntryState = 2
@@ -379,6 +388,8 @@ const (
 	EntryState_ENTRY_STATE_TIMED_OUT EntryState = 3
 	// The step failed permanently, or the subtask did not succeed.
 	EntryState_ENTRY_STATE_FAILED EntryState = 4
+	// Another wait of its `first` won.
+	EntryState_ENTRY_STATE_LOST EntryState = 5
 )
 
 // Enum value maps for EntryState.
@@ -389,6 +400,7 @@ var (
 		2: "ENTRY_STATE_DONE",
 		3: "ENTRY_STATE_TIMED_OUT",
 		4: "ENTRY_STATE_FAILED",
+		5: "ENTRY_STATE_LOST",
 	}
 	EntryState_value = map[string]int32{
 		"ENTRY_STATE_UNSPECIFIED": 0,
@@ -396,6 +408,7 @@ var (
 		"ENTRY_STATE_DONE":        2,
 		"ENTRY_STATE_TIMED_OUT":   3,
 		"ENTRY_STATE_FAILED":      4,
+		"ENTRY_STATE_LOST":        5,
 	}
 )
 
@@ -1145,7 +1158,9 @@ type TaskInfo struct {
 	// Rows in its journal. 0: it has none.
 	Journal uint32 `protobuf:"varint,22,opt,name=journal,proto3" json:"journal,omitempty"`
 	// Name of the worker that runs it. Empty: it is not running, or the worker gave none.
-	Worker        string `protobuf:"bytes,23,opt,name=worker,proto3" json:"worker,omitempty"`
+	Worker string `protobuf:"bytes,23,opt,name=worker,proto3" json:"worker,omitempty"`
+	// Whether it will not succeed, and stays live until its compensations have ended.
+	Compensating  bool `protobuf:"varint,24,opt,name=compensating,proto3" json:"compensating,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1339,6 +1354,13 @@ func (x *TaskInfo) GetWorker() string {
 		return x.Worker
 	}
 	return ""
+}
+
+func (x *TaskInfo) GetCompensating() bool {
+	if x != nil {
+		return x.Compensating
+	}
+	return false
 }
 
 // A task's result, or its current status if it has not ended.
@@ -1893,8 +1915,19 @@ type JournalEntry struct {
 	Signal string `protobuf:"bytes,12,opt,name=signal,proto3" json:"signal,omitempty"`
 	// Whether the content was left out for its size; only in a TaskDetail.
 	ContentOmitted bool `protobuf:"varint,13,opt,name=content_omitted,json=contentOmitted,proto3" json:"content_omitted,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// When the step's function was called, the wait opened or the compensation was submitted, in Unix
+	// nanoseconds. Absent: unknown.
+	BeganUnixNs *int64 `protobuf:"varint,14,opt,name=began_unix_ns,json=beganUnixNs,proto3,oneof" json:"began_unix_ns,omitempty"`
+	// Name of the `first` that this wait is part of. Empty: none.
+	First string `protobuf:"bytes,15,opt,name=first,proto3" json:"first,omitempty"`
+	// Tries of a step with its own retry policy; while it is open, all have failed. 0: none counted.
+	Tries uint32 `protobuf:"varint,16,opt,name=tries,proto3" json:"tries,omitempty"`
+	// Name of the type of the error that failed a step or its last try. Empty: not stated.
+	ErrorType string `protobuf:"bytes,17,opt,name=error_type,json=errorType,proto3" json:"error_type,omitempty"`
+	// The generation in a step's idempotency key, see `Lease.generation`.
+	Generation    uint32 `protobuf:"varint,18,opt,name=generation,proto3" json:"generation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JournalEntry) Reset() {
@@ -2016,6 +2049,41 @@ func (x *JournalEntry) GetContentOmitted() bool {
 		return x.ContentOmitted
 	}
 	return false
+}
+
+func (x *JournalEntry) GetBeganUnixNs() int64 {
+	if x != nil && x.BeganUnixNs != nil {
+		return *x.BeganUnixNs
+	}
+	return 0
+}
+
+func (x *JournalEntry) GetFirst() string {
+	if x != nil {
+		return x.First
+	}
+	return ""
+}
+
+func (x *JournalEntry) GetTries() uint32 {
+	if x != nil {
+		return x.Tries
+	}
+	return 0
+}
+
+func (x *JournalEntry) GetErrorType() string {
+	if x != nil {
+		return x.ErrorType
+	}
+	return ""
+}
+
+func (x *JournalEntry) GetGeneration() uint32 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
 }
 
 // Some entries of a journal.
@@ -2389,7 +2457,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\bProgress\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
 	"\bfraction\x18\x02 \x01(\x01H\x00R\bfraction\x88\x01\x01B\v\n" +
-	"\t_fraction\"\xf1\a\n" +
+	"\t_fraction\"\x95\b\n" +
 	"\bTaskInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\x12\x12\n" +
@@ -2415,7 +2483,8 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\bschedule\x18\x14 \x01(\tR\bschedule\x12\x18\n" +
 	"\astarter\x18\x15 \x01(\x04R\astarter\x12\x18\n" +
 	"\ajournal\x18\x16 \x01(\rR\ajournal\x12\x16\n" +
-	"\x06worker\x18\x17 \x01(\tR\x06worker\x1a7\n" +
+	"\x06worker\x18\x17 \x01(\tR\x06worker\x12\"\n" +
+	"\fcompensating\x18\x18 \x01(\bR\fcompensating\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -2469,7 +2538,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x0fentries_omitted\x18\a \x01(\rR\x0eentriesOmitted\x12.\n" +
 	"\x05queue\x18\b \x01(\v2\x18.cronoq.v1.QueuePositionR\x05queue\x12\x1c\n" +
 	"\tsignature\x18\t \x01(\tR\tsignature\"\a\n" +
-	"\x05Empty\"\xcc\x03\n" +
+	"\x05Empty\"\xf2\x04\n" +
 	"\fJournalEntry\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x14.cronoq.v1.EntryKindR\x04kind\x12+\n" +
@@ -2485,8 +2554,17 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	" \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\x12\x18\n" +
 	"\amessage\x18\v \x01(\tR\amessage\x12\x16\n" +
 	"\x06signal\x18\f \x01(\tR\x06signal\x12'\n" +
-	"\x0fcontent_omitted\x18\r \x01(\bR\x0econtentOmittedB\x10\n" +
-	"\x0e_limit_unix_ns\"m\n" +
+	"\x0fcontent_omitted\x18\r \x01(\bR\x0econtentOmitted\x12'\n" +
+	"\rbegan_unix_ns\x18\x0e \x01(\x03H\x01R\vbeganUnixNs\x88\x01\x01\x12\x14\n" +
+	"\x05first\x18\x0f \x01(\tR\x05first\x12\x14\n" +
+	"\x05tries\x18\x10 \x01(\rR\x05tries\x12\x1d\n" +
+	"\n" +
+	"error_type\x18\x11 \x01(\tR\terrorType\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x12 \x01(\rR\n" +
+	"generationB\x10\n" +
+	"\x0e_limit_unix_nsB\x10\n" +
+	"\x0e_began_unix_ns\"m\n" +
 	"\aJournal\x121\n" +
 	"\aentries\x18\x01 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\x12/\n" +
 	"\x06others\x18\x02 \x03(\v2\x17.cronoq.v1.LeaseJournalR\x06others\"\x91\x01\n" +
@@ -2540,21 +2618,24 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x17MISS_POLICY_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14MISS_POLICY_RUN_LATE\x10\x01\x12\x14\n" +
 	"\x10MISS_POLICY_SKIP\x10\x02\x12\x14\n" +
-	"\x10MISS_POLICY_FAIL\x10\x03*\x99\x01\n" +
+	"\x10MISS_POLICY_FAIL\x10\x03*\xce\x01\n" +
 	"\tEntryKind\x12\x1a\n" +
 	"\x16ENTRY_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fENTRY_KIND_STEP\x10\x01\x12\x14\n" +
 	"\x10ENTRY_KIND_SLEEP\x10\x02\x12\x16\n" +
 	"\x12ENTRY_KIND_RECEIVE\x10\x03\x12\x16\n" +
 	"\x12ENTRY_KIND_SUBTASK\x10\x04\x12\x15\n" +
-	"\x11ENTRY_KIND_SIGNAL\x10\x05*\x88\x01\n" +
+	"\x11ENTRY_KIND_SIGNAL\x10\x05\x12\x1b\n" +
+	"\x17ENTRY_KIND_COMPENSATION\x10\x06\x12\x16\n" +
+	"\x12ENTRY_KIND_RESTART\x10\a*\x9e\x01\n" +
 	"\n" +
 	"EntryState\x12\x1b\n" +
 	"\x17ENTRY_STATE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10ENTRY_STATE_OPEN\x10\x01\x12\x14\n" +
 	"\x10ENTRY_STATE_DONE\x10\x02\x12\x19\n" +
 	"\x15ENTRY_STATE_TIMED_OUT\x10\x03\x12\x16\n" +
-	"\x12ENTRY_STATE_FAILED\x10\x04*9\n" +
+	"\x12ENTRY_STATE_FAILED\x10\x04\x12\x14\n" +
+	"\x10ENTRY_STATE_LOST\x10\x05*9\n" +
 	"\x04Feed\x12\x14\n" +
 	"\x10FEED_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bFEED_LOG\x10\x01\x12\r\n" +

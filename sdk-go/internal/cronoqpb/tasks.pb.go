@@ -547,7 +547,9 @@ func (*SubmitOutcome_Error) isSubmitOutcome_Outcome() {}
 type CancelRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Which one. Required.
-	Task          *TaskRef `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	Task *TaskRef `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// Whether to end it at once, skipping its compensations and those of its subtasks.
+	Force         bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -589,11 +591,21 @@ func (x *CancelRequest) GetTask() *TaskRef {
 	return nil
 }
 
+func (x *CancelRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 // Outcome of a cancellation.
 type CancelResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether the task is cancelled now, be it by this call or by an earlier one.
-	Cancelled     bool `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
+	// Whether the task is cancelled, or will be after its compensations, be it by this call or by an
+	// earlier one.
+	Cancelled bool `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
+	// Whether the task stays live until its compensations have ended.
+	Compensating  bool `protobuf:"varint,2,opt,name=compensating,proto3" json:"compensating,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -631,6 +643,13 @@ func (*CancelResponse) Descriptor() ([]byte, []int) {
 func (x *CancelResponse) GetCancelled() bool {
 	if x != nil {
 		return x.Cancelled
+	}
+	return false
+}
+
+func (x *CancelResponse) GetCompensating() bool {
+	if x != nil {
+		return x.Compensating
 	}
 	return false
 }
@@ -889,7 +908,9 @@ type BulkRequest struct {
 	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// Set this instead of `action` if the filter has a search field. A server that would ignore
 	// those fields, and change too many tasks, then refuses the call.
-	SearchAction  BulkAction `protobuf:"varint,6,opt,name=search_action,json=searchAction,proto3,enum=cronoq.v1.BulkAction" json:"search_action,omitempty"`
+	SearchAction BulkAction `protobuf:"varint,6,opt,name=search_action,json=searchAction,proto3,enum=cronoq.v1.BulkAction" json:"search_action,omitempty"`
+	// Whether a cancel skips compensations. Without it, running compensations are left alone.
+	Force         bool `protobuf:"varint,7,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -966,6 +987,13 @@ func (x *BulkRequest) GetSearchAction() BulkAction {
 	return BulkAction_BULK_ACTION_UNSPECIFIED
 }
 
+func (x *BulkRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 // The outcome of one page of a bulk action.
 type BulkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -977,8 +1005,12 @@ type BulkResponse struct {
 	NextAfter uint64 `protobuf:"varint,3,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
 	// Names of shards that could not be reached. Empty: all were.
 	UnavailableShards []string `protobuf:"bytes,4,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out.
+	SkippedSubtasks uint64 `protobuf:"varint,5,opt,name=skipped_subtasks,json=skippedSubtasks,proto3" json:"skipped_subtasks,omitempty"`
+	// Matched tasks whose redrive was refused, or would be.
+	Refused       uint64 `protobuf:"varint,6,opt,name=refused,proto3" json:"refused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BulkResponse) Reset() {
@@ -1037,6 +1069,20 @@ func (x *BulkResponse) GetUnavailableShards() []string {
 		return x.UnavailableShards
 	}
 	return nil
+}
+
+func (x *BulkResponse) GetSkippedSubtasks() uint64 {
+	if x != nil {
+		return x.SkippedSubtasks
+	}
+	return 0
+}
+
+func (x *BulkResponse) GetRefused() uint64 {
+	if x != nil {
+		return x.Refused
+	}
+	return 0
 }
 
 // One finished task to delete.
@@ -1211,7 +1257,10 @@ type ListTasksRequest struct {
 	// Search: its message has this signature, see FailureGroup. Empty: no condition.
 	Signature string `protobuf:"bytes,14,opt,name=signature,proto3" json:"signature,omitempty"`
 	// Search: needs this resource, or any value of it. Empty: no condition.
-	Resource      string `protobuf:"bytes,15,opt,name=resource,proto3" json:"resource,omitempty"`
+	Resource string `protobuf:"bytes,15,opt,name=resource,proto3" json:"resource,omitempty"`
+	// Search: subtasks and compensations of this task. Servers before 0.4 ignore it, which
+	// `TaskInfo.starter` shows. 0: no condition.
+	Starter       uint64 `protobuf:"varint,16,opt,name=starter,proto3" json:"starter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1349,6 +1398,13 @@ func (x *ListTasksRequest) GetResource() string {
 		return x.Resource
 	}
 	return ""
+}
+
+func (x *ListTasksRequest) GetStarter() uint64 {
+	if x != nil {
+		return x.Starter
+	}
+	return 0
 }
 
 // One page of a listing. It may be short, or empty, and still not be the last.
@@ -2757,6 +2813,290 @@ func (x *ListFailuresResponse) GetUnavailableShards() []string {
 	return nil
 }
 
+// One task to redrive.
+type RedriveRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The task. Required; it must have ended without success.
+	Task *TaskRef `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// Also forget the journal entry of this name, and all that began after the handler received it.
+	// Excludes from_start. Empty: forget only failures that the handler has not acted on.
+	FromEntry string `protobuf:"bytes,2,opt,name=from_entry,json=fromEntry,proto3" json:"from_entry,omitempty"`
+	// Whether to forget every entry since the last restart.
+	FromStart bool `protobuf:"varint,3,opt,name=from_start,json=fromStart,proto3" json:"from_start,omitempty"`
+	// Whether to answer only and change nothing.
+	DryRun        bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RedriveRequest) Reset() {
+	*x = RedriveRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RedriveRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RedriveRequest) ProtoMessage() {}
+
+func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
+func (*RedriveRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *RedriveRequest) GetTask() *TaskRef {
+	if x != nil {
+		return x.Task
+	}
+	return nil
+}
+
+func (x *RedriveRequest) GetFromEntry() string {
+	if x != nil {
+		return x.FromEntry
+	}
+	return ""
+}
+
+func (x *RedriveRequest) GetFromStart() bool {
+	if x != nil {
+		return x.FromStart
+	}
+	return false
+}
+
+func (x *RedriveRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+// What a redrive did, or would do. Each list holds at most its first 1000 members.
+type RedriveResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the task was requeued, or would be. False: it has succeeded.
+	Redriven bool `protobuf:"varint,1,opt,name=redriven,proto3" json:"redriven,omitempty"`
+	// The task's entries that are forgotten, oldest first, without contents and messages.
+	Forgotten []*JournalEntry `protobuf:"bytes,2,rep,name=forgotten,proto3" json:"forgotten,omitempty"`
+	// How many entries are forgotten.
+	ForgottenCount uint32 `protobuf:"varint,3,opt,name=forgotten_count,json=forgottenCount,proto3" json:"forgotten_count,omitempty"`
+	// Names of the successful steps and subtasks among them, which will run again.
+	RepeatedSteps []string `protobuf:"bytes,4,rep,name=repeated_steps,json=repeatedSteps,proto3" json:"repeated_steps,omitempty"`
+	// Names of the received signals that are dropped; they must be sent again.
+	DroppedSignals []string `protobuf:"bytes,5,rep,name=dropped_signals,json=droppedSignals,proto3" json:"dropped_signals,omitempty"`
+	// Names of the unread signals, which are kept.
+	UnreadSignals []string `protobuf:"bytes,6,rep,name=unread_signals,json=unreadSignals,proto3" json:"unread_signals,omitempty"`
+	// Subtasks at any depth that are redriven with it, under their own ids.
+	RedrivenSubtasks []uint64 `protobuf:"varint,7,rep,packed,name=redriven_subtasks,json=redrivenSubtasks,proto3" json:"redriven_subtasks,omitempty"`
+	// Live subtasks that are forgotten, and so cancelled.
+	CancelledSubtasks []uint64 `protobuf:"varint,8,rep,packed,name=cancelled_subtasks,json=cancelledSubtasks,proto3" json:"cancelled_subtasks,omitempty"`
+	// Whether the handler, or that of a redriven subtask, will replay to the same recorded failure
+	// unless its code has changed.
+	RepeatsFailure bool `protobuf:"varint,9,opt,name=repeats_failure,json=repeatsFailure,proto3" json:"repeats_failure,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *RedriveResponse) Reset() {
+	*x = RedriveResponse{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RedriveResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RedriveResponse) ProtoMessage() {}
+
+func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
+func (*RedriveResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *RedriveResponse) GetRedriven() bool {
+	if x != nil {
+		return x.Redriven
+	}
+	return false
+}
+
+func (x *RedriveResponse) GetForgotten() []*JournalEntry {
+	if x != nil {
+		return x.Forgotten
+	}
+	return nil
+}
+
+func (x *RedriveResponse) GetForgottenCount() uint32 {
+	if x != nil {
+		return x.ForgottenCount
+	}
+	return 0
+}
+
+func (x *RedriveResponse) GetRepeatedSteps() []string {
+	if x != nil {
+		return x.RepeatedSteps
+	}
+	return nil
+}
+
+func (x *RedriveResponse) GetDroppedSignals() []string {
+	if x != nil {
+		return x.DroppedSignals
+	}
+	return nil
+}
+
+func (x *RedriveResponse) GetUnreadSignals() []string {
+	if x != nil {
+		return x.UnreadSignals
+	}
+	return nil
+}
+
+func (x *RedriveResponse) GetRedrivenSubtasks() []uint64 {
+	if x != nil {
+		return x.RedrivenSubtasks
+	}
+	return nil
+}
+
+func (x *RedriveResponse) GetCancelledSubtasks() []uint64 {
+	if x != nil {
+		return x.CancelledSubtasks
+	}
+	return nil
+}
+
+func (x *RedriveResponse) GetRepeatsFailure() bool {
+	if x != nil {
+		return x.RepeatsFailure
+	}
+	return false
+}
+
+// One page of a redrive of the tasks that match a filter.
+type RedriveManyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Which tasks. Absent: all that the caller may use.
+	Filter *TaskFilter `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
+	// As in RedriveRequest. A task without such an entry is refused.
+	FromEntry string `protobuf:"bytes,2,opt,name=from_entry,json=fromEntry,proto3" json:"from_entry,omitempty"`
+	// As in RedriveRequest.
+	FromStart bool `protobuf:"varint,3,opt,name=from_start,json=fromStart,proto3" json:"from_start,omitempty"`
+	// Whether to count only and change nothing.
+	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// As in BulkRequest.
+	Limit uint32 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
+	// As in BulkRequest.
+	After         uint64 `protobuf:"varint,6,opt,name=after,proto3" json:"after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RedriveManyRequest) Reset() {
+	*x = RedriveManyRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RedriveManyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RedriveManyRequest) ProtoMessage() {}
+
+func (x *RedriveManyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RedriveManyRequest.ProtoReflect.Descriptor instead.
+func (*RedriveManyRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *RedriveManyRequest) GetFilter() *TaskFilter {
+	if x != nil {
+		return x.Filter
+	}
+	return nil
+}
+
+func (x *RedriveManyRequest) GetFromEntry() string {
+	if x != nil {
+		return x.FromEntry
+	}
+	return ""
+}
+
+func (x *RedriveManyRequest) GetFromStart() bool {
+	if x != nil {
+		return x.FromStart
+	}
+	return false
+}
+
+func (x *RedriveManyRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+func (x *RedriveManyRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *RedriveManyRequest) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
 var File_cronoq_v1_tasks_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_tasks_proto_rawDesc = "" +
@@ -2785,11 +3125,13 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\rSubmitOutcome\x127\n" +
 	"\bresponse\x18\x01 \x01(\v2\x19.cronoq.v1.SubmitResponseH\x00R\bresponse\x12*\n" +
 	"\x05error\x18\x02 \x01(\v2\x12.google.rpc.StatusH\x00R\x05errorB\t\n" +
-	"\aoutcome\"7\n" +
+	"\aoutcome\"M\n" +
 	"\rCancelRequest\x12&\n" +
-	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\".\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12\x14\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"R\n" +
 	"\x0eCancelResponse\x12\x1c\n" +
-	"\tcancelled\x18\x01 \x01(\bR\tcancelled\"6\n" +
+	"\tcancelled\x18\x01 \x01(\bR\tcancelled\x12\"\n" +
+	"\fcompensating\x18\x02 \x01(\bR\fcompensating\"6\n" +
 	"\fRetryRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\")\n" +
 	"\rRetryResponse\x12\x18\n" +
@@ -2812,27 +3154,30 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
 	"\x14_ended_since_unix_nsB\x17\n" +
-	"\x15_ended_before_unix_ns\"\xec\x01\n" +
+	"\x15_ended_before_unix_ns\"\x82\x02\n" +
 	"\vBulkRequest\x12-\n" +
 	"\x06filter\x18\x01 \x01(\v2\x15.cronoq.v1.TaskFilterR\x06filter\x12-\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x15.cronoq.v1.BulkActionR\x06action\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x12\x14\n" +
 	"\x05after\x18\x04 \x01(\x04R\x05after\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12:\n" +
-	"\rsearch_action\x18\x06 \x01(\x0e2\x15.cronoq.v1.BulkActionR\fsearchAction\"\x90\x01\n" +
+	"\rsearch_action\x18\x06 \x01(\x0e2\x15.cronoq.v1.BulkActionR\fsearchAction\x12\x14\n" +
+	"\x05force\x18\a \x01(\bR\x05force\"\xd5\x01\n" +
 	"\fBulkResponse\x12\x18\n" +
 	"\amatched\x18\x01 \x01(\x04R\amatched\x12\x18\n" +
 	"\achanged\x18\x02 \x01(\x04R\achanged\x12\x1d\n" +
 	"\n" +
 	"next_after\x18\x03 \x01(\x04R\tnextAfter\x12-\n" +
-	"\x12unavailable_shards\x18\x04 \x03(\tR\x11unavailableShards\"7\n" +
+	"\x12unavailable_shards\x18\x04 \x03(\tR\x11unavailableShards\x12)\n" +
+	"\x10skipped_subtasks\x18\x05 \x01(\x04R\x0fskippedSubtasks\x12\x18\n" +
+	"\arefused\x18\x06 \x01(\x04R\arefused\"7\n" +
 	"\rDeleteRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"*\n" +
 	"\x0eDeleteResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\bR\adeleted\"4\n" +
 	"\n" +
 	"GetRequest\x12&\n" +
-	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\xe7\x04\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\x81\x05\n" +
 	"\x10ListTasksRequest\x12\x14\n" +
 	"\x05pools\x18\x01 \x03(\tR\x05pools\x121\n" +
 	"\bstatuses\x18\x02 \x03(\x0e2\x15.cronoq.v1.TaskStatusR\bstatuses\x12\x14\n" +
@@ -2849,7 +3194,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x13ended_since_unix_ns\x18\f \x01(\x03H\x00R\x10endedSinceUnixNs\x88\x01\x01\x124\n" +
 	"\x14ended_before_unix_ns\x18\r \x01(\x03H\x01R\x11endedBeforeUnixNs\x88\x01\x01\x12\x1c\n" +
 	"\tsignature\x18\x0e \x01(\tR\tsignature\x12\x1a\n" +
-	"\bresource\x18\x0f \x01(\tR\bresource\x1a7\n" +
+	"\bresource\x18\x0f \x01(\tR\bresource\x12\x18\n" +
+	"\astarter\x18\x10 \x01(\x04R\astarter\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
@@ -2963,14 +3309,39 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06groups\x18\x01 \x03(\v2\x17.cronoq.v1.FailureGroupR\x06groups\x12\x1d\n" +
 	"\n" +
 	"next_after\x18\x02 \x01(\x04R\tnextAfter\x12-\n" +
-	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards*p\n" +
+	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards\"\x8f\x01\n" +
+	"\x0eRedriveRequest\x12&\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12\x1d\n" +
+	"\n" +
+	"from_entry\x18\x02 \x01(\tR\tfromEntry\x12\x1d\n" +
+	"\n" +
+	"from_start\x18\x03 \x01(\bR\tfromStart\x12\x17\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\x89\x03\n" +
+	"\x0fRedriveResponse\x12\x1a\n" +
+	"\bredriven\x18\x01 \x01(\bR\bredriven\x125\n" +
+	"\tforgotten\x18\x02 \x03(\v2\x17.cronoq.v1.JournalEntryR\tforgotten\x12'\n" +
+	"\x0fforgotten_count\x18\x03 \x01(\rR\x0eforgottenCount\x12%\n" +
+	"\x0erepeated_steps\x18\x04 \x03(\tR\rrepeatedSteps\x12'\n" +
+	"\x0fdropped_signals\x18\x05 \x03(\tR\x0edroppedSignals\x12%\n" +
+	"\x0eunread_signals\x18\x06 \x03(\tR\runreadSignals\x12+\n" +
+	"\x11redriven_subtasks\x18\a \x03(\x04R\x10redrivenSubtasks\x12-\n" +
+	"\x12cancelled_subtasks\x18\b \x03(\x04R\x11cancelledSubtasks\x12'\n" +
+	"\x0frepeats_failure\x18\t \x01(\bR\x0erepeatsFailure\"\xc6\x01\n" +
+	"\x12RedriveManyRequest\x12-\n" +
+	"\x06filter\x18\x01 \x01(\v2\x15.cronoq.v1.TaskFilterR\x06filter\x12\x1d\n" +
+	"\n" +
+	"from_entry\x18\x02 \x01(\tR\tfromEntry\x12\x1d\n" +
+	"\n" +
+	"from_start\x18\x03 \x01(\bR\tfromStart\x12\x17\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12\x14\n" +
+	"\x05limit\x18\x05 \x01(\rR\x05limit\x12\x14\n" +
+	"\x05after\x18\x06 \x01(\x04R\x05after*p\n" +
 	"\n" +
 	"BulkAction\x12\x1b\n" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12BULK_ACTION_CANCEL\x10\x01\x12\x15\n" +
 	"\x11BULK_ACTION_RETRY\x10\x02\x12\x16\n" +
-	"\x12BULK_ACTION_DELETE\x10\x032\xb6\n" +
-	"\n" +
+	"\x12BULK_ACTION_DELETE\x10\x032\xbf\v\n" +
 	"\x05Tasks\x12=\n" +
 	"\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n" +
 	"\vSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n" +
@@ -2992,7 +3363,9 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06Signal\x12\x18.cronoq.v1.SignalRequest\x1a\x19.cronoq.v1.SignalResponse\x12;\n" +
 	"\bReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPart\x12C\n" +
 	"\bPollLive\x12\x1a.cronoq.v1.PollLiveRequest\x1a\x1b.cronoq.v1.PollLiveResponse\x12L\n" +
-	"\fListFailures\x12\x1b.cronoq.v1.ListTasksRequest\x1a\x1f.cronoq.v1.ListFailuresResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\fListFailures\x12\x1b.cronoq.v1.ListTasksRequest\x1a\x1f.cronoq.v1.ListFailuresResponse\x12@\n" +
+	"\aRedrive\x12\x19.cronoq.v1.RedriveRequest\x1a\x1a.cronoq.v1.RedriveResponse\x12E\n" +
+	"\vRedriveMany\x12\x1d.cronoq.v1.RedriveManyRequest\x1a\x17.cronoq.v1.BulkResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_tasks_proto_rawDescOnce sync.Once
@@ -3007,7 +3380,7 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(BulkAction)(0),               // 0: cronoq.v1.BulkAction
 	(*SubmitRequest)(nil),         // 1: cronoq.v1.SubmitRequest
@@ -3048,103 +3421,114 @@ var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(*PollLiveResponse)(nil),      // 36: cronoq.v1.PollLiveResponse
 	(*FailureGroup)(nil),          // 37: cronoq.v1.FailureGroup
 	(*ListFailuresResponse)(nil),  // 38: cronoq.v1.ListFailuresResponse
-	nil,                           // 39: cronoq.v1.TaskFilter.TagsEntry
-	nil,                           // 40: cronoq.v1.ListTasksRequest.TagsEntry
-	nil,                           // 41: cronoq.v1.FailureGroup.TenantsEntry
-	(*TaskSpec)(nil),              // 42: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),            // 43: cronoq.v1.TaskResult
-	(*status.Status)(nil),         // 44: google.rpc.Status
-	(*TaskRef)(nil),               // 45: cronoq.v1.TaskRef
-	(TaskStatus)(0),               // 46: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),              // 47: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),           // 48: cronoq.v1.StatusEvent
-	(Feed)(0),                     // 49: cronoq.v1.Feed
-	(*TaskDetail)(nil),            // 50: cronoq.v1.TaskDetail
+	(*RedriveRequest)(nil),        // 39: cronoq.v1.RedriveRequest
+	(*RedriveResponse)(nil),       // 40: cronoq.v1.RedriveResponse
+	(*RedriveManyRequest)(nil),    // 41: cronoq.v1.RedriveManyRequest
+	nil,                           // 42: cronoq.v1.TaskFilter.TagsEntry
+	nil,                           // 43: cronoq.v1.ListTasksRequest.TagsEntry
+	nil,                           // 44: cronoq.v1.FailureGroup.TenantsEntry
+	(*TaskSpec)(nil),              // 45: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),            // 46: cronoq.v1.TaskResult
+	(*status.Status)(nil),         // 47: google.rpc.Status
+	(*TaskRef)(nil),               // 48: cronoq.v1.TaskRef
+	(TaskStatus)(0),               // 49: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),              // 50: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),           // 51: cronoq.v1.StatusEvent
+	(Feed)(0),                     // 52: cronoq.v1.Feed
+	(*JournalEntry)(nil),          // 53: cronoq.v1.JournalEntry
+	(*TaskDetail)(nil),            // 54: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	42, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	43, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	42, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	45, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	46, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	45, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	2,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	42, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
-	42, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	45, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	45, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	8,  // 6: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
 	2,  // 7: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	44, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	45, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	45, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	46, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	39, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	47, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	48, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	48, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	49, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	42, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
 	13, // 13: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
 	0,  // 14: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
 	0,  // 15: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
-	45, // 16: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	45, // 17: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	46, // 18: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	40, // 19: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	47, // 20: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	45, // 21: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	43, // 22: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	48, // 16: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	48, // 17: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	49, // 18: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	43, // 19: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	50, // 20: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	48, // 21: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	46, // 22: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
 	24, // 23: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
 	30, // 24: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
-	45, // 25: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	44, // 26: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	48, // 27: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	42, // 28: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	48, // 25: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	47, // 26: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	51, // 27: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	45, // 28: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
 	29, // 29: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
-	44, // 30: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
-	45, // 31: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
-	45, // 32: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
-	49, // 33: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
-	46, // 34: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	46, // 35: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
-	41, // 36: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	47, // 30: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	48, // 31: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	48, // 32: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	52, // 33: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	49, // 34: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	49, // 35: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
+	44, // 36: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
 	37, // 37: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
-	1,  // 38: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	3,  // 39: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	9,  // 40: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	18, // 41: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	19, // 42: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	21, // 43: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	25, // 44: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	5,  // 45: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	22, // 46: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	25, // 47: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	11, // 48: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	14, // 49: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	18, // 50: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	16, // 51: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	27, // 52: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
-	6,  // 53: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
-	31, // 54: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
-	33, // 55: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	35, // 56: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
-	19, // 57: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
-	2,  // 58: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	4,  // 59: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	10, // 60: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	47, // 61: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	20, // 62: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	43, // 63: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	48, // 64: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	7,  // 65: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	23, // 66: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	26, // 67: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	12, // 68: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	15, // 69: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	50, // 70: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	17, // 71: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	28, // 72: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	7,  // 73: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
-	32, // 74: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	34, // 75: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	36, // 76: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
-	38, // 77: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
-	58, // [58:78] is the sub-list for method output_type
-	38, // [38:58] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	48, // 38: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
+	53, // 39: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
+	13, // 40: cronoq.v1.RedriveManyRequest.filter:type_name -> cronoq.v1.TaskFilter
+	1,  // 41: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	3,  // 42: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	9,  // 43: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	18, // 44: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	19, // 45: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	21, // 46: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	25, // 47: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	5,  // 48: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	22, // 49: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	25, // 50: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	11, // 51: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	14, // 52: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	18, // 53: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	16, // 54: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	27, // 55: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	6,  // 56: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
+	31, // 57: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	33, // 58: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	35, // 59: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
+	19, // 60: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	39, // 61: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
+	41, // 62: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
+	2,  // 63: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	4,  // 64: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	10, // 65: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	50, // 66: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	20, // 67: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	46, // 68: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	51, // 69: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	7,  // 70: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	23, // 71: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	26, // 72: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	12, // 73: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	15, // 74: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	54, // 75: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	17, // 76: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	28, // 77: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	7,  // 78: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
+	32, // 79: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	34, // 80: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	36, // 81: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
+	38, // 82: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	40, // 83: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
+	15, // 84: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
+	63, // [63:85] is the sub-list for method output_type
+	41, // [41:63] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }
@@ -3169,7 +3553,7 @@ func file_cronoq_v1_tasks_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   41,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -46,6 +46,8 @@ const (
 	Tasks_ReadFeed_FullMethodName      = "/cronoq.v1.Tasks/ReadFeed"
 	Tasks_PollLive_FullMethodName      = "/cronoq.v1.Tasks/PollLive"
 	Tasks_ListFailures_FullMethodName  = "/cronoq.v1.Tasks/ListFailures"
+	Tasks_Redrive_FullMethodName       = "/cronoq.v1.Tasks/Redrive"
+	Tasks_RedriveMany_FullMethodName   = "/cronoq.v1.Tasks/RedriveMany"
 )
 
 // TasksClient is the client API for Tasks service.
@@ -103,6 +105,10 @@ type TasksClient interface {
 	// Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
 	// missed and shed tasks.
 	ListFailures(ctx context.Context, in *ListTasksRequest, opts ...grpc.CallOption) (*ListFailuresResponse, error)
+	// Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten.
+	Redrive(ctx context.Context, in *RedriveRequest, opts ...grpc.CallOption) (*RedriveResponse, error)
+	// Redrives one page of the tasks that match a filter. Subtasks are skipped.
+	RedriveMany(ctx context.Context, in *RedriveManyRequest, opts ...grpc.CallOption) (*BulkResponse, error)
 }
 
 type tasksClient struct {
@@ -343,6 +349,26 @@ func (c *tasksClient) ListFailures(ctx context.Context, in *ListTasksRequest, op
 	return out, nil
 }
 
+func (c *tasksClient) Redrive(ctx context.Context, in *RedriveRequest, opts ...grpc.CallOption) (*RedriveResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RedriveResponse)
+	err := c.cc.Invoke(ctx, Tasks_Redrive_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *tasksClient) RedriveMany(ctx context.Context, in *RedriveManyRequest, opts ...grpc.CallOption) (*BulkResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BulkResponse)
+	err := c.cc.Invoke(ctx, Tasks_RedriveMany_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TasksServer is the server API for Tasks service.
 // All implementations must embed UnimplementedTasksServer
 // for forward compatibility.
@@ -398,6 +424,10 @@ type TasksServer interface {
 	// Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
 	// missed and shed tasks.
 	ListFailures(context.Context, *ListTasksRequest) (*ListFailuresResponse, error)
+	// Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten.
+	Redrive(context.Context, *RedriveRequest) (*RedriveResponse, error)
+	// Redrives one page of the tasks that match a filter. Subtasks are skipped.
+	RedriveMany(context.Context, *RedriveManyRequest) (*BulkResponse, error)
 	mustEmbedUnimplementedTasksServer()
 }
 
@@ -467,6 +497,12 @@ func (UnimplementedTasksServer) PollLive(context.Context, *PollLiveRequest) (*Po
 }
 func (UnimplementedTasksServer) ListFailures(context.Context, *ListTasksRequest) (*ListFailuresResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListFailures not implemented")
+}
+func (UnimplementedTasksServer) Redrive(context.Context, *RedriveRequest) (*RedriveResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Redrive not implemented")
+}
+func (UnimplementedTasksServer) RedriveMany(context.Context, *RedriveManyRequest) (*BulkResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RedriveMany not implemented")
 }
 func (UnimplementedTasksServer) mustEmbedUnimplementedTasksServer() {}
 func (UnimplementedTasksServer) testEmbeddedByValue()               {}
@@ -817,6 +853,42 @@ func _Tasks_ListFailures_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_Redrive_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RedriveRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).Redrive(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_Redrive_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).Redrive(ctx, req.(*RedriveRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Tasks_RedriveMany_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RedriveManyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).RedriveMany(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_RedriveMany_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).RedriveMany(ctx, req.(*RedriveManyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Tasks_ServiceDesc is the grpc.ServiceDesc for Tasks service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -887,6 +959,14 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListFailures",
 			Handler:    _Tasks_ListFailures_Handler,
+		},
+		{
+			MethodName: "Redrive",
+			Handler:    _Tasks_Redrive_Handler,
+		},
+		{
+			MethodName: "RedriveMany",
+			Handler:    _Tasks_RedriveMany_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

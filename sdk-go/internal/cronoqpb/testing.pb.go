@@ -74,16 +74,113 @@ func (x *AdvanceRequest) GetSeconds() float64 {
 	return 0
 }
 
+// How long to wait for running attempts.
+type SettleAttemptsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Seconds of real time, at most 3600. 0: 10.
+	TimeoutS      float64 `protobuf:"fixed64,1,opt,name=timeout_s,json=timeoutS,proto3" json:"timeout_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SettleAttemptsRequest) Reset() {
+	*x = SettleAttemptsRequest{}
+	mi := &file_cronoq_v1_testing_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SettleAttemptsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SettleAttemptsRequest) ProtoMessage() {}
+
+func (x *SettleAttemptsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_testing_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SettleAttemptsRequest.ProtoReflect.Descriptor instead.
+func (*SettleAttemptsRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_testing_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *SettleAttemptsRequest) GetTimeoutS() float64 {
+	if x != nil {
+		return x.TimeoutS
+	}
+	return 0
+}
+
+// Outcome of waiting for running attempts.
+type SettleAttemptsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Attempts that still ran when the time was up. 0: none.
+	Running       uint32 `protobuf:"varint,1,opt,name=running,proto3" json:"running,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SettleAttemptsResponse) Reset() {
+	*x = SettleAttemptsResponse{}
+	mi := &file_cronoq_v1_testing_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SettleAttemptsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SettleAttemptsResponse) ProtoMessage() {}
+
+func (x *SettleAttemptsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_testing_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SettleAttemptsResponse.ProtoReflect.Descriptor instead.
+func (*SettleAttemptsResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_testing_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SettleAttemptsResponse) GetRunning() uint32 {
+	if x != nil {
+		return x.Running
+	}
+	return 0
+}
+
 var File_cronoq_v1_testing_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_testing_proto_rawDesc = "" +
 	"\n" +
 	"\x17cronoq/v1/testing.proto\x12\tcronoq.v1\x1a\x14cronoq/v1/task.proto\"*\n" +
 	"\x0eAdvanceRequest\x12\x18\n" +
-	"\aseconds\x18\x01 \x01(\x01R\aseconds2o\n" +
+	"\aseconds\x18\x01 \x01(\x01R\aseconds\"4\n" +
+	"\x15SettleAttemptsRequest\x12\x1b\n" +
+	"\ttimeout_s\x18\x01 \x01(\x01R\btimeoutS\"2\n" +
+	"\x16SettleAttemptsResponse\x12\x18\n" +
+	"\arunning\x18\x01 \x01(\rR\arunning2\xc6\x01\n" +
 	"\aTesting\x126\n" +
 	"\aAdvance\x12\x19.cronoq.v1.AdvanceRequest\x1a\x10.cronoq.v1.Empty\x12,\n" +
-	"\x06Settle\x12\x10.cronoq.v1.Empty\x1a\x10.cronoq.v1.EmptyB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\x06Settle\x12\x10.cronoq.v1.Empty\x1a\x10.cronoq.v1.Empty\x12U\n" +
+	"\x0eSettleAttempts\x12 .cronoq.v1.SettleAttemptsRequest\x1a!.cronoq.v1.SettleAttemptsResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_testing_proto_rawDescOnce sync.Once
@@ -97,18 +194,22 @@ func file_cronoq_v1_testing_proto_rawDescGZIP() []byte {
 	return file_cronoq_v1_testing_proto_rawDescData
 }
 
-var file_cronoq_v1_testing_proto_msgTypes = make([]protoimpl.MessageInfo, 1)
+var file_cronoq_v1_testing_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_cronoq_v1_testing_proto_goTypes = []any{
-	(*AdvanceRequest)(nil), // 0: cronoq.v1.AdvanceRequest
-	(*Empty)(nil),          // 1: cronoq.v1.Empty
+	(*AdvanceRequest)(nil),         // 0: cronoq.v1.AdvanceRequest
+	(*SettleAttemptsRequest)(nil),  // 1: cronoq.v1.SettleAttemptsRequest
+	(*SettleAttemptsResponse)(nil), // 2: cronoq.v1.SettleAttemptsResponse
+	(*Empty)(nil),                  // 3: cronoq.v1.Empty
 }
 var file_cronoq_v1_testing_proto_depIdxs = []int32{
 	0, // 0: cronoq.v1.Testing.Advance:input_type -> cronoq.v1.AdvanceRequest
-	1, // 1: cronoq.v1.Testing.Settle:input_type -> cronoq.v1.Empty
-	1, // 2: cronoq.v1.Testing.Advance:output_type -> cronoq.v1.Empty
-	1, // 3: cronoq.v1.Testing.Settle:output_type -> cronoq.v1.Empty
-	2, // [2:4] is the sub-list for method output_type
-	0, // [0:2] is the sub-list for method input_type
+	3, // 1: cronoq.v1.Testing.Settle:input_type -> cronoq.v1.Empty
+	1, // 2: cronoq.v1.Testing.SettleAttempts:input_type -> cronoq.v1.SettleAttemptsRequest
+	3, // 3: cronoq.v1.Testing.Advance:output_type -> cronoq.v1.Empty
+	3, // 4: cronoq.v1.Testing.Settle:output_type -> cronoq.v1.Empty
+	2, // 5: cronoq.v1.Testing.SettleAttempts:output_type -> cronoq.v1.SettleAttemptsResponse
+	3, // [3:6] is the sub-list for method output_type
+	0, // [0:3] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
@@ -126,7 +227,7 @@ func file_cronoq_v1_testing_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_testing_proto_rawDesc), len(file_cronoq_v1_testing_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   1,
+			NumMessages:   3,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -26,8 +26,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Testing_Advance_FullMethodName = "/cronoq.v1.Testing/Advance"
-	Testing_Settle_FullMethodName  = "/cronoq.v1.Testing/Settle"
+	Testing_Advance_FullMethodName        = "/cronoq.v1.Testing/Advance"
+	Testing_Settle_FullMethodName         = "/cronoq.v1.Testing/Settle"
+	Testing_SettleAttempts_FullMethodName = "/cronoq.v1.Testing/SettleAttempts"
 )
 
 // TestingClient is the client API for Testing service.
@@ -36,10 +37,13 @@ const (
 //
 // Controls the test clock.
 type TestingClient interface {
-	// Moves the server's clock forward.
+	// Moves the server's clock forward. It pauses for the attempts that start on the way, each time for
+	// at most 2 seconds of real time.
 	Advance(ctx context.Context, in *AdvanceRequest, opts ...grpc.CallOption) (*Empty, error)
 	// Returns when everything that is due has been done.
 	Settle(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*Empty, error)
+	// Settle, which also waits until no attempt runs.
+	SettleAttempts(ctx context.Context, in *SettleAttemptsRequest, opts ...grpc.CallOption) (*SettleAttemptsResponse, error)
 }
 
 type testingClient struct {
@@ -70,16 +74,29 @@ func (c *testingClient) Settle(ctx context.Context, in *Empty, opts ...grpc.Call
 	return out, nil
 }
 
+func (c *testingClient) SettleAttempts(ctx context.Context, in *SettleAttemptsRequest, opts ...grpc.CallOption) (*SettleAttemptsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SettleAttemptsResponse)
+	err := c.cc.Invoke(ctx, Testing_SettleAttempts_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TestingServer is the server API for Testing service.
 // All implementations must embed UnimplementedTestingServer
 // for forward compatibility.
 //
 // Controls the test clock.
 type TestingServer interface {
-	// Moves the server's clock forward.
+	// Moves the server's clock forward. It pauses for the attempts that start on the way, each time for
+	// at most 2 seconds of real time.
 	Advance(context.Context, *AdvanceRequest) (*Empty, error)
 	// Returns when everything that is due has been done.
 	Settle(context.Context, *Empty) (*Empty, error)
+	// Settle, which also waits until no attempt runs.
+	SettleAttempts(context.Context, *SettleAttemptsRequest) (*SettleAttemptsResponse, error)
 	mustEmbedUnimplementedTestingServer()
 }
 
@@ -95,6 +112,9 @@ func (UnimplementedTestingServer) Advance(context.Context, *AdvanceRequest) (*Em
 }
 func (UnimplementedTestingServer) Settle(context.Context, *Empty) (*Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method Settle not implemented")
+}
+func (UnimplementedTestingServer) SettleAttempts(context.Context, *SettleAttemptsRequest) (*SettleAttemptsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SettleAttempts not implemented")
 }
 func (UnimplementedTestingServer) mustEmbedUnimplementedTestingServer() {}
 func (UnimplementedTestingServer) testEmbeddedByValue()                 {}
@@ -153,6 +173,24 @@ func _Testing_Settle_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Testing_SettleAttempts_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SettleAttemptsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TestingServer).SettleAttempts(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Testing_SettleAttempts_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TestingServer).SettleAttempts(ctx, req.(*SettleAttemptsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Testing_ServiceDesc is the grpc.ServiceDesc for Testing service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -167,6 +205,10 @@ var Testing_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Settle",
 			Handler:    _Testing_Settle_Handler,
+		},
+		{
+			MethodName: "SettleAttempts",
+			Handler:    _Testing_SettleAttempts_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

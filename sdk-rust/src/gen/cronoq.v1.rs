@@ -228,6 +228,9 @@ pub struct TaskInfo {
     /// Name of the worker that runs it. Empty: it is not running, or the worker gave none.
     #[prost(string, tag="23")]
     pub worker: ::prost::alloc::string::String,
+    /// Whether it will not succeed, and stays live until its compensations have ended.
+    #[prost(bool, tag="24")]
+    pub compensating: bool,
 }
 /// A task's result, or its current status if it has not ended.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -398,6 +401,22 @@ pub struct JournalEntry {
     /// Whether the content was left out for its size; only in a TaskDetail.
     #[prost(bool, tag="13")]
     pub content_omitted: bool,
+    /// When the step's function was called, the wait opened or the compensation was submitted, in Unix
+    /// nanoseconds. Absent: unknown.
+    #[prost(int64, optional, tag="14")]
+    pub began_unix_ns: ::core::option::Option<i64>,
+    /// Name of the `first` that this wait is part of. Empty: none.
+    #[prost(string, tag="15")]
+    pub first: ::prost::alloc::string::String,
+    /// Tries of a step with its own retry policy; while it is open, all have failed. 0: none counted.
+    #[prost(uint32, tag="16")]
+    pub tries: u32,
+    /// Name of the type of the error that failed a step or its last try. Empty: not stated.
+    #[prost(string, tag="17")]
+    pub error_type: ::prost::alloc::string::String,
+    /// The generation in a step's idempotency key, see `Lease.generation`.
+    #[prost(uint32, tag="18")]
+    pub generation: u32,
 }
 /// Some entries of a journal.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -660,6 +679,10 @@ pub enum EntryKind {
     Subtask = 4,
     /// A signal that no wait has taken yet.
     Signal = 5,
+    /// A subtask that is registered to run if the task does not succeed.
+    Compensation = 6,
+    /// The last restart; its content replaces the task's payload.
+    Restart = 7,
 }
 impl EntryKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -674,6 +697,8 @@ impl EntryKind {
             Self::Receive => "ENTRY_KIND_RECEIVE",
             Self::Subtask => "ENTRY_KIND_SUBTASK",
             Self::Signal => "ENTRY_KIND_SIGNAL",
+            Self::Compensation => "ENTRY_KIND_COMPENSATION",
+            Self::Restart => "ENTRY_KIND_RESTART",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -685,6 +710,8 @@ impl EntryKind {
             "ENTRY_KIND_RECEIVE" => Some(Self::Receive),
             "ENTRY_KIND_SUBTASK" => Some(Self::Subtask),
             "ENTRY_KIND_SIGNAL" => Some(Self::Signal),
+            "ENTRY_KIND_COMPENSATION" => Some(Self::Compensation),
+            "ENTRY_KIND_RESTART" => Some(Self::Restart),
             _ => None,
         }
     }
@@ -695,7 +722,8 @@ impl EntryKind {
 pub enum EntryState {
     /// Never sent.
     Unspecified = 0,
-    /// A wait that is not over, or an unread signal.
+    /// A wait that is not over, an unread signal, a step without an outcome, or a compensation that
+    /// has not ended.
     Open = 1,
     /// It has its result; a sleep is over.
     Done = 2,
@@ -703,6 +731,8 @@ pub enum EntryState {
     TimedOut = 3,
     /// The step failed permanently, or the subtask did not succeed.
     Failed = 4,
+    /// Another wait of its `first` won.
+    Lost = 5,
 }
 impl EntryState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -716,6 +746,7 @@ impl EntryState {
             Self::Done => "ENTRY_STATE_DONE",
             Self::TimedOut => "ENTRY_STATE_TIMED_OUT",
             Self::Failed => "ENTRY_STATE_FAILED",
+            Self::Lost => "ENTRY_STATE_LOST",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -726,6 +757,7 @@ impl EntryState {
             "ENTRY_STATE_DONE" => Some(Self::Done),
             "ENTRY_STATE_TIMED_OUT" => Some(Self::TimedOut),
             "ENTRY_STATE_FAILED" => Some(Self::Failed),
+            "ENTRY_STATE_LOST" => Some(Self::Lost),
             _ => None,
         }
     }
@@ -1806,6 +1838,9 @@ pub enum ErrorReason {
     TaskEnded = 46,
     /// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
     MailboxFull = 47,
+    /// FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
+    /// `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+    NotRedrivable = 48,
 }
 impl ErrorReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1862,6 +1897,7 @@ impl ErrorReason {
             Self::Internal => "ERROR_REASON_INTERNAL",
             Self::TaskEnded => "ERROR_REASON_TASK_ENDED",
             Self::MailboxFull => "ERROR_REASON_MAILBOX_FULL",
+            Self::NotRedrivable => "ERROR_REASON_NOT_REDRIVABLE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1915,6 +1951,7 @@ impl ErrorReason {
             "ERROR_REASON_INTERNAL" => Some(Self::Internal),
             "ERROR_REASON_TASK_ENDED" => Some(Self::TaskEnded),
             "ERROR_REASON_MAILBOX_FULL" => Some(Self::MailboxFull),
+            "ERROR_REASON_NOT_REDRIVABLE" => Some(Self::NotRedrivable),
             _ => None,
         }
     }
@@ -2012,13 +2049,20 @@ pub struct CancelRequest {
     /// Which one. Required.
     #[prost(message, optional, tag="1")]
     pub task: ::core::option::Option<TaskRef>,
+    /// Whether to end it at once, skipping its compensations and those of its subtasks.
+    #[prost(bool, tag="2")]
+    pub force: bool,
 }
 /// Outcome of a cancellation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelResponse {
-    /// Whether the task is cancelled now, be it by this call or by an earlier one.
+    /// Whether the task is cancelled, or will be after its compensations, be it by this call or by an
+    /// earlier one.
     #[prost(bool, tag="1")]
     pub cancelled: bool,
+    /// Whether the task stays live until its compensations have ended.
+    #[prost(bool, tag="2")]
+    pub compensating: bool,
 }
 /// One task to redrive.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2098,6 +2142,9 @@ pub struct BulkRequest {
     /// those fields, and change too many tasks, then refuses the call.
     #[prost(enumeration="BulkAction", tag="6")]
     pub search_action: i32,
+    /// Whether a cancel skips compensations. Without it, running compensations are left alone.
+    #[prost(bool, tag="7")]
+    pub force: bool,
 }
 /// The outcome of one page of a bulk action.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2114,6 +2161,12 @@ pub struct BulkResponse {
     /// Names of shards that could not be reached. Empty: all were.
     #[prost(string, repeated, tag="4")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out.
+    #[prost(uint64, tag="5")]
+    pub skipped_subtasks: u64,
+    /// Matched tasks whose redrive was refused, or would be.
+    #[prost(uint64, tag="6")]
+    pub refused: u64,
 }
 /// One finished task to delete.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2186,6 +2239,10 @@ pub struct ListTasksRequest {
     /// Search: needs this resource, or any value of it. Empty: no condition.
     #[prost(string, tag="15")]
     pub resource: ::prost::alloc::string::String,
+    /// Search: subtasks and compensations of this task. Servers before 0.4 ignore it, which
+    /// `TaskInfo.starter` shows. 0: no condition.
+    #[prost(uint64, tag="16")]
+    pub starter: u64,
 }
 /// One page of a listing. It may be short, or empty, and still not be the last.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2504,6 +2561,77 @@ pub struct ListFailuresResponse {
     #[prost(string, repeated, tag="3")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// One task to redrive.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RedriveRequest {
+    /// The task. Required; it must have ended without success.
+    #[prost(message, optional, tag="1")]
+    pub task: ::core::option::Option<TaskRef>,
+    /// Also forget the journal entry of this name, and all that began after the handler received it.
+    /// Excludes from_start. Empty: forget only failures that the handler has not acted on.
+    #[prost(string, tag="2")]
+    pub from_entry: ::prost::alloc::string::String,
+    /// Whether to forget every entry since the last restart.
+    #[prost(bool, tag="3")]
+    pub from_start: bool,
+    /// Whether to answer only and change nothing.
+    #[prost(bool, tag="4")]
+    pub dry_run: bool,
+}
+/// What a redrive did, or would do. Each list holds at most its first 1000 members.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RedriveResponse {
+    /// Whether the task was requeued, or would be. False: it has succeeded.
+    #[prost(bool, tag="1")]
+    pub redriven: bool,
+    /// The task's entries that are forgotten, oldest first, without contents and messages.
+    #[prost(message, repeated, tag="2")]
+    pub forgotten: ::prost::alloc::vec::Vec<JournalEntry>,
+    /// How many entries are forgotten.
+    #[prost(uint32, tag="3")]
+    pub forgotten_count: u32,
+    /// Names of the successful steps and subtasks among them, which will run again.
+    #[prost(string, repeated, tag="4")]
+    pub repeated_steps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of the received signals that are dropped; they must be sent again.
+    #[prost(string, repeated, tag="5")]
+    pub dropped_signals: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of the unread signals, which are kept.
+    #[prost(string, repeated, tag="6")]
+    pub unread_signals: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Subtasks at any depth that are redriven with it, under their own ids.
+    #[prost(uint64, repeated, tag="7")]
+    pub redriven_subtasks: ::prost::alloc::vec::Vec<u64>,
+    /// Live subtasks that are forgotten, and so cancelled.
+    #[prost(uint64, repeated, tag="8")]
+    pub cancelled_subtasks: ::prost::alloc::vec::Vec<u64>,
+    /// Whether the handler, or that of a redriven subtask, will replay to the same recorded failure
+    /// unless its code has changed.
+    #[prost(bool, tag="9")]
+    pub repeats_failure: bool,
+}
+/// One page of a redrive of the tasks that match a filter.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RedriveManyRequest {
+    /// Which tasks. Absent: all that the caller may use.
+    #[prost(message, optional, tag="1")]
+    pub filter: ::core::option::Option<TaskFilter>,
+    /// As in RedriveRequest. A task without such an entry is refused.
+    #[prost(string, tag="2")]
+    pub from_entry: ::prost::alloc::string::String,
+    /// As in RedriveRequest.
+    #[prost(bool, tag="3")]
+    pub from_start: bool,
+    /// Whether to count only and change nothing.
+    #[prost(bool, tag="4")]
+    pub dry_run: bool,
+    /// As in BulkRequest.
+    #[prost(uint32, tag="5")]
+    pub limit: u32,
+    /// As in BulkRequest.
+    #[prost(uint64, tag="6")]
+    pub after: u64,
+}
 /// What a bulk call does to each task that it finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2547,6 +2675,20 @@ pub struct AdvanceRequest {
     /// Seconds, above 0, at most a year.
     #[prost(double, tag="1")]
     pub seconds: f64,
+}
+/// How long to wait for running attempts.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct SettleAttemptsRequest {
+    /// Seconds of real time, at most 3600. 0: 10.
+    #[prost(double, tag="1")]
+    pub timeout_s: f64,
+}
+/// Outcome of waiting for running attempts.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettleAttemptsResponse {
+    /// Attempts that still ran when the time was up. 0: none.
+    #[prost(uint32, tag="1")]
+    pub running: u32,
 }
 /// A message from a worker to the server.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2672,6 +2814,35 @@ pub struct Fail {
     /// the task is ready again at once.
     #[prost(bool, tag="5")]
     pub interrupted: bool,
+    /// Of a permanent failure (version 6): the failed steps after whose delivery to the handler no step
+    /// or wait began. A redrive forgets them. Empty: none.
+    #[prost(string, repeated, tag="6")]
+    pub unhandled_steps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The same for waits that failed or timed out; a `first` goes by its own name. Empty: none.
+    #[prost(string, repeated, tag="7")]
+    pub unhandled_waits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Of a permanent failure (version 6): the wait whose signal could not be decoded. A redrive drops
+    /// that signal. Empty: none.
+    #[prost(string, tag="8")]
+    pub undecodable_signal: ::prost::alloc::string::String,
+    /// Of a retryable failure (version 6): where the handler failed, at most 300 characters. Recorded
+    /// steps renew the budget only if it differs from that of the last failure. Empty: unknown.
+    #[prost(string, tag="9")]
+    pub place: ::prost::alloc::string::String,
+    /// Set if only steps with their own retry policy failed (version 6). The attempt then does not
+    /// count against max_attempts. Absent: it counts.
+    #[prost(message, optional, tag="10")]
+    pub step_retry: ::core::option::Option<StepRetry>,
+}
+/// Determines the backoff before a step's next try.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct StepRetry {
+    /// The step's policy. Numbers left at 0 are the task's.
+    #[prost(message, optional, tag="1")]
+    pub policy: ::core::option::Option<RetryPolicy>,
+    /// How many of the step's tries have failed, this one included.
+    #[prost(uint32, tag="2")]
+    pub tries: u32,
 }
 /// Changes the number of slots.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2711,7 +2882,7 @@ pub struct Reports {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Report {
     /// Exactly one is set.
-    #[prost(oneof="report::Report", tags="1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof="report::Report", tags="1, 2, 3, 4, 5, 6, 7, 8")]
     pub report: ::core::option::Option<report::Report>,
 }
 /// Nested message and enum types in `Report`.
@@ -2740,6 +2911,9 @@ pub mod report {
         /// Several attempts succeeded; only if Registered set `columns`.
         #[prost(message, tag="7")]
         Completes(super::CompleteColumns),
+        /// It restarted the task (version 6).
+        #[prost(message, tag="8")]
+        Restart(super::Restart),
     }
 }
 /// Heartbeats for everything that a worker runs.
@@ -2844,6 +3018,12 @@ pub struct Registered {
     /// Whether the server reads CompleteColumns.
     #[prost(bool, tag="10")]
     pub columns: bool,
+    /// Most rows in one journal (version 6).
+    #[prost(uint32, tag="11")]
+    pub max_journal_rows: u32,
+    /// Most bytes of contents and messages in one journal (version 6).
+    #[prost(uint64, tag="12")]
+    pub max_journal_bytes: u64,
 }
 /// One attempt to run.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2903,6 +3083,26 @@ pub struct Lease {
     /// The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal.
     #[prost(message, repeated, tag="18")]
     pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
+    /// Bytes in the task's journal, as counted against max_journal_bytes (version 6).
+    #[prost(uint64, tag="19")]
+    pub journal_bytes: u64,
+    /// How often the task was restarted or redriven from an entry (version 6). It is part of the
+    /// idempotency key of each step without an entry.
+    #[prost(uint32, tag="20")]
+    pub generation: u32,
+    /// Set if the budget has no attempt after this one (version 6). Absent: it has.
+    #[prost(message, optional, tag="21")]
+    pub last_attempt: ::core::option::Option<LastAttempt>,
+}
+/// What can still renew the budget of a task in its last attempt.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LastAttempt {
+    /// Whether a recorded step gives the task another attempt.
+    #[prost(bool, tag="1")]
+    pub renewable: bool,
+    /// `Fail.place` of its last failure; failing there again renews nothing. Empty: none.
+    #[prost(string, tag="2")]
+    pub place: ::prost::alloc::string::String,
 }
 /// Attempts to run.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3014,8 +3214,9 @@ pub struct CompleteColumns {
     #[prost(string, tag="3")]
     pub content_type: ::prost::alloc::string::String,
 }
-/// The outcome of a step. It is durable with the receipt of its Reports.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+/// The outcome of a step, a failed try, or a compensation's registration. It is durable with the
+/// receipt of its Reports.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StepRecord {
     /// The lease, which stays active.
     #[prost(uint64, tag="1")]
@@ -3032,6 +3233,43 @@ pub struct StepRecord {
     /// Why it failed permanently. Absent: it succeeded.
     #[prost(string, optional, tag="5")]
     pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// Name of the error's type, with `failure` (version 6). Empty: not stated.
+    #[prost(string, tag="6")]
+    pub error_type: ::prost::alloc::string::String,
+    /// Number of this try, from 1, if the step has its own retry policy (version 6). 0: it has none.
+    #[prost(uint32, tag="7")]
+    pub tries: u32,
+    /// Whether `failure` ends only this try, so that the step has no outcome yet (version 6).
+    #[prost(bool, tag="8")]
+    pub will_retry: bool,
+    /// How long the function ran, in seconds (version 6). Absent: not stated.
+    #[prost(double, optional, tag="9")]
+    pub duration_s: ::core::option::Option<f64>,
+    /// How many of this attempt's earlier records had no receipt yet, or were still to be made, when
+    /// this step began (version 6). 0: it began after all of them.
+    #[prost(uint32, tag="10")]
+    pub overlaps: u32,
+    /// How many failures of steps are withheld from the handler while this step runs (version 6).
+    /// 0: none.
+    #[prost(uint32, tag="11")]
+    pub withheld: u32,
+    /// Registers this subtask under `name`, to run if the task does not succeed (version 6). Absent:
+    /// this is a step.
+    #[prost(message, optional, tag="12")]
+    pub compensation: ::core::option::Option<TaskSpec>,
+}
+/// Ends an attempt and continues the task with an empty journal and a fresh budget.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Restart {
+    /// The lease that ends.
+    #[prost(uint64, tag="1")]
+    pub lease: u64,
+    /// The handler's next input; at most 64 KiB less than the message limit.
+    #[prost(bytes="bytes", tag="2")]
+    pub payload: ::prost::bytes::Bytes,
+    /// Media type of the payload. Empty: not stated.
+    #[prost(string, tag="3")]
+    pub content_type: ::prost::alloc::string::String,
 }
 /// Ends an attempt so that the task can wait; it does not count against max_attempts. An invalid one
 /// fails the task.
@@ -3043,6 +3281,10 @@ pub struct Suspend {
     /// The task continues when all of these are over. Empty: at once.
     #[prost(message, repeated, tag="2")]
     pub waits: ::prost::alloc::vec::Vec<JournalWait>,
+    /// Name of a `first` (version 6): the task continues when one of the waits is over, and their names
+    /// need to be unique only among themselves. Empty: it waits for all.
+    #[prost(string, tag="3")]
+    pub first: ::prost::alloc::string::String,
 }
 /// One thing that a suspended task waits for.
 #[derive(Clone, PartialEq, ::prost::Message)]

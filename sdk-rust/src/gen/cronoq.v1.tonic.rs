@@ -2249,6 +2249,48 @@ pub mod tasks_client {
                 .insert(GrpcMethod::new("cronoq.v1.Tasks", "ListFailures"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn redrive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RedriveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RedriveResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/cronoq.v1.Tasks/Redrive");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("cronoq.v1.Tasks", "Redrive"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn redrive_many(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RedriveManyRequest>,
+        ) -> std::result::Result<tonic::Response<super::BulkResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Tasks/RedriveMany",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Tasks", "RedriveMany"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2392,6 +2434,14 @@ pub mod tasks_server {
             tonic::Response<super::ListFailuresResponse>,
             tonic::Status,
         >;
+        async fn redrive(
+            &self,
+            request: tonic::Request<super::RedriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::RedriveResponse>, tonic::Status>;
+        async fn redrive_many(
+            &self,
+            request: tonic::Request<super::RedriveManyRequest>,
+        ) -> std::result::Result<tonic::Response<super::BulkResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct TasksServer<T> {
@@ -3345,6 +3395,92 @@ pub mod tasks_server {
                     };
                     Box::pin(fut)
                 }
+                "/cronoq.v1.Tasks/Redrive" => {
+                    #[allow(non_camel_case_types)]
+                    struct RedriveSvc<T: Tasks>(pub Arc<T>);
+                    impl<T: Tasks> tonic::server::UnaryService<super::RedriveRequest>
+                    for RedriveSvc<T> {
+                        type Response = super::RedriveResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RedriveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Tasks>::redrive(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RedriveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Tasks/RedriveMany" => {
+                    #[allow(non_camel_case_types)]
+                    struct RedriveManySvc<T: Tasks>(pub Arc<T>);
+                    impl<T: Tasks> tonic::server::UnaryService<super::RedriveManyRequest>
+                    for RedriveManySvc<T> {
+                        type Response = super::BulkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RedriveManyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Tasks>::redrive_many(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RedriveManySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -3496,6 +3632,8 @@ pub mod testing_client {
             req.extensions_mut().insert(GrpcMethod::new("cronoq.v1.Testing", "Advance"));
             self.inner.unary(req, path, codec).await
         }
+        /** Returns when everything that is due has been done.
+*/
         pub async fn settle(
             &mut self,
             request: impl tonic::IntoRequest<super::Empty>,
@@ -3512,6 +3650,32 @@ pub mod testing_client {
             let path = http::uri::PathAndQuery::from_static("/cronoq.v1.Testing/Settle");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("cronoq.v1.Testing", "Settle"));
+            self.inner.unary(req, path, codec).await
+        }
+        /** Settle, which also waits until no attempt runs.
+*/
+        pub async fn settle_attempts(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SettleAttemptsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SettleAttemptsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Testing/SettleAttempts",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Testing", "SettleAttempts"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -3533,10 +3697,21 @@ pub mod testing_server {
             &self,
             request: tonic::Request<super::AdvanceRequest>,
         ) -> std::result::Result<tonic::Response<super::Empty>, tonic::Status>;
+        /** Returns when everything that is due has been done.
+*/
         async fn settle(
             &self,
             request: tonic::Request<super::Empty>,
         ) -> std::result::Result<tonic::Response<super::Empty>, tonic::Status>;
+        /** Settle, which also waits until no attempt runs.
+*/
+        async fn settle_attempts(
+            &self,
+            request: tonic::Request<super::SettleAttemptsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SettleAttemptsResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct TestingServer<T> {
@@ -3685,6 +3860,51 @@ pub mod testing_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SettleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Testing/SettleAttempts" => {
+                    #[allow(non_camel_case_types)]
+                    struct SettleAttemptsSvc<T: Testing>(pub Arc<T>);
+                    impl<
+                        T: Testing,
+                    > tonic::server::UnaryService<super::SettleAttemptsRequest>
+                    for SettleAttemptsSvc<T> {
+                        type Response = super::SettleAttemptsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SettleAttemptsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Testing>::settle_attempts(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SettleAttemptsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -147,6 +147,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """FAILED_PRECONDITION, 409: a signal for a task that has ended."""
     ERROR_REASON_MAILBOX_FULL: _ErrorReason.ValueType  # 47
     """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
+    ERROR_REASON_NOT_REDRIVABLE: _ErrorReason.ValueType  # 48
+    """FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
+    `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+    """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """The machine-readable reason of a refusal. The comment of each value names the gRPC status and
@@ -253,4 +257,8 @@ ERROR_REASON_TASK_ENDED: ErrorReason.ValueType  # 46
 """FAILED_PRECONDITION, 409: a signal for a task that has ended."""
 ERROR_REASON_MAILBOX_FULL: ErrorReason.ValueType  # 47
 """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
+ERROR_REASON_NOT_REDRIVABLE: ErrorReason.ValueType  # 48
+"""FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
+`compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+"""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

@@ -199,6 +199,10 @@ class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.V
     """A wait for another task."""
     ENTRY_KIND_SIGNAL: _EntryKind.ValueType  # 5
     """A signal that no wait has taken yet."""
+    ENTRY_KIND_COMPENSATION: _EntryKind.ValueType  # 6
+    """A subtask that is registered to run if the task does not succeed."""
+    ENTRY_KIND_RESTART: _EntryKind.ValueType  # 7
+    """The last restart; its content replaces the task's payload."""
 
 class EntryKind(_EntryKind, metaclass=_EntryKindEnumTypeWrapper):
     """What a journal entry records."""
@@ -215,6 +219,10 @@ ENTRY_KIND_SUBTASK: EntryKind.ValueType  # 4
 """A wait for another task."""
 ENTRY_KIND_SIGNAL: EntryKind.ValueType  # 5
 """A signal that no wait has taken yet."""
+ENTRY_KIND_COMPENSATION: EntryKind.ValueType  # 6
+"""A subtask that is registered to run if the task does not succeed."""
+ENTRY_KIND_RESTART: EntryKind.ValueType  # 7
+"""The last restart; its content replaces the task's payload."""
 Global___EntryKind: _TypeAlias = EntryKind  # noqa: Y015
 
 class _EntryState:
@@ -226,13 +234,17 @@ class _EntryStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryState
     ENTRY_STATE_UNSPECIFIED: _EntryState.ValueType  # 0
     """Never sent."""
     ENTRY_STATE_OPEN: _EntryState.ValueType  # 1
-    """A wait that is not over, or an unread signal."""
+    """A wait that is not over, an unread signal, a step without an outcome, or a compensation that
+    has not ended.
+    """
     ENTRY_STATE_DONE: _EntryState.ValueType  # 2
     """It has its result; a sleep is over."""
     ENTRY_STATE_TIMED_OUT: _EntryState.ValueType  # 3
     """The wait reached its limit first."""
     ENTRY_STATE_FAILED: _EntryState.ValueType  # 4
     """The step failed permanently, or the subtask did not succeed."""
+    ENTRY_STATE_LOST: _EntryState.ValueType  # 5
+    """Another wait of its `first` won."""
 
 class EntryState(_EntryState, metaclass=_EntryStateEnumTypeWrapper):
     """The state of a journal entry."""
@@ -240,13 +252,17 @@ class EntryState(_EntryState, metaclass=_EntryStateEnumTypeWrapper):
 ENTRY_STATE_UNSPECIFIED: EntryState.ValueType  # 0
 """Never sent."""
 ENTRY_STATE_OPEN: EntryState.ValueType  # 1
-"""A wait that is not over, or an unread signal."""
+"""A wait that is not over, an unread signal, a step without an outcome, or a compensation that
+has not ended.
+"""
 ENTRY_STATE_DONE: EntryState.ValueType  # 2
 """It has its result; a sleep is over."""
 ENTRY_STATE_TIMED_OUT: EntryState.ValueType  # 3
 """The wait reached its limit first."""
 ENTRY_STATE_FAILED: EntryState.ValueType  # 4
 """The step failed permanently, or the subtask did not succeed."""
+ENTRY_STATE_LOST: EntryState.ValueType  # 5
+"""Another wait of its `first` won."""
 Global___EntryState: _TypeAlias = EntryState  # noqa: Y015
 
 class _Feed:
@@ -773,6 +789,7 @@ class TaskInfo(_message.Message):
     STARTER_FIELD_NUMBER: _builtins.int
     JOURNAL_FIELD_NUMBER: _builtins.int
     WORKER_FIELD_NUMBER: _builtins.int
+    COMPENSATING_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Id. 0: asked for by key, and its row still waits in an outbox."""
     status: Global___TaskStatus.ValueType
@@ -813,6 +830,8 @@ class TaskInfo(_message.Message):
     """Rows in its journal. 0: it has none."""
     worker: _builtins.str
     """Name of the worker that runs it. Empty: it is not running, or the worker gave none."""
+    compensating: _builtins.bool
+    """Whether it will not succeed, and stays live until its compensations have ended."""
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its tags. Empty: none."""
@@ -857,10 +876,11 @@ class TaskInfo(_message.Message):
         starter: _builtins.int = ...,
         journal: _builtins.int = ...,
         worker: _builtins.str = ...,
+        compensating: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "next_run_unix_ns", b"next_run_unix_ns", "progress", b"progress", "started_unix_ns", b"started_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "compensating", b"compensating", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__created_unix_ns: _TypeAlias = _typing.Literal["created_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__created_unix_ns: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns"]  # noqa: Y015
@@ -1169,6 +1189,11 @@ class JournalEntry(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     CONTENT_OMITTED_FIELD_NUMBER: _builtins.int
+    BEGAN_UNIX_NS_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    TRIES_FIELD_NUMBER: _builtins.int
+    ERROR_TYPE_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the step, wait or signal."""
     kind: Global___EntryKind.ValueType
@@ -1195,6 +1220,18 @@ class JournalEntry(_message.Message):
     """The signal that a receive waits for. Empty: it is no receive."""
     content_omitted: _builtins.bool
     """Whether the content was left out for its size; only in a TaskDetail."""
+    began_unix_ns: _builtins.int
+    """When the step's function was called, the wait opened or the compensation was submitted, in Unix
+    nanoseconds. Absent: unknown.
+    """
+    first: _builtins.str
+    """Name of the `first` that this wait is part of. Empty: none."""
+    tries: _builtins.int
+    """Tries of a step with its own retry policy; while it is open, all have failed. 0: none counted."""
+    error_type: _builtins.str
+    """Name of the type of the error that failed a step or its last try. Empty: not stated."""
+    generation: _builtins.int
+    """The generation in a step's idempotency key, see `Lease.generation`."""
     def __init__(
         self,
         *,
@@ -1211,13 +1248,23 @@ class JournalEntry(_message.Message):
         message: _builtins.str = ...,
         signal: _builtins.str = ...,
         content_omitted: _builtins.bool = ...,
+        began_unix_ns: _builtins.int | None = ...,
+        first: _builtins.str = ...,
+        tries: _builtins.int = ...,
+        error_type: _builtins.str = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_limit_unix_ns", b"_limit_unix_ns", "limit_unix_ns", b"limit_unix_ns"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_began_unix_ns", b"_began_unix_ns", "_limit_unix_ns", b"_limit_unix_ns", "began_unix_ns", b"began_unix_ns", "limit_unix_ns", b"limit_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit_unix_ns", b"_limit_unix_ns", "at_unix_ns", b"at_unix_ns", "attempt", b"attempt", "content", b"content", "content_omitted", b"content_omitted", "content_type", b"content_type", "kind", b"kind", "limit_unix_ns", b"limit_unix_ns", "message", b"message", "name", b"name", "signal", b"signal", "state", b"state", "status", b"status", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_began_unix_ns", b"_began_unix_ns", "_limit_unix_ns", b"_limit_unix_ns", "at_unix_ns", b"at_unix_ns", "attempt", b"attempt", "began_unix_ns", b"began_unix_ns", "content", b"content", "content_omitted", b"content_omitted", "content_type", b"content_type", "error_type", b"error_type", "first", b"first", "generation", b"generation", "kind", b"kind", "limit_unix_ns", b"limit_unix_ns", "message", b"message", "name", b"name", "signal", b"signal", "state", b"state", "status", b"status", "task_id", b"task_id", "tries", b"tries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__began_unix_ns: _TypeAlias = _typing.Literal["began_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__began_unix_ns: _TypeAlias = _typing.Literal["_began_unix_ns", b"_began_unix_ns"]  # noqa: Y015
     _WhichOneofReturnType__limit_unix_ns: _TypeAlias = _typing.Literal["limit_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__limit_unix_ns: _TypeAlias = _typing.Literal["_limit_unix_ns", b"_limit_unix_ns"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__began_unix_ns) -> _WhichOneofReturnType__began_unix_ns | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__limit_unix_ns) -> _WhichOneofReturnType__limit_unix_ns | None: ...
 
 Global___JournalEntry: _TypeAlias = JournalEntry  # noqa: Y015

@@ -137,6 +137,16 @@ class TasksStub(object):
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.ListTasksRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_tasks__pb2.ListFailuresResponse.FromString,
                 _registered_method=True)
+        self.Redrive = channel.unary_unary(
+                '/cronoq.v1.Tasks/Redrive',
+                request_serializer=cronoq_dot_v1_dot_tasks__pb2.RedriveRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_tasks__pb2.RedriveResponse.FromString,
+                _registered_method=True)
+        self.RedriveMany = channel.unary_unary(
+                '/cronoq.v1.Tasks/RedriveMany',
+                request_serializer=cronoq_dot_v1_dot_tasks__pb2.RedriveManyRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_tasks__pb2.BulkResponse.FromString,
+                _registered_method=True)
 
 
 class TasksServicer(object):
@@ -292,6 +302,20 @@ class TasksServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Redrive(self, request, context):
+        """Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RedriveMany(self, request, context):
+        """Redrives one page of the tasks that match a filter. Subtasks are skipped.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TasksServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -394,6 +418,16 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.ListFailures,
                     request_deserializer=cronoq_dot_v1_dot_tasks__pb2.ListTasksRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_tasks__pb2.ListFailuresResponse.SerializeToString,
+            ),
+            'Redrive': grpc.unary_unary_rpc_method_handler(
+                    servicer.Redrive,
+                    request_deserializer=cronoq_dot_v1_dot_tasks__pb2.RedriveRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_tasks__pb2.RedriveResponse.SerializeToString,
+            ),
+            'RedriveMany': grpc.unary_unary_rpc_method_handler(
+                    servicer.RedriveMany,
+                    request_deserializer=cronoq_dot_v1_dot_tasks__pb2.RedriveManyRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_tasks__pb2.BulkResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -937,6 +971,60 @@ class Tasks(object):
             '/cronoq.v1.Tasks/ListFailures',
             cronoq_dot_v1_dot_tasks__pb2.ListTasksRequest.SerializeToString,
             cronoq_dot_v1_dot_tasks__pb2.ListFailuresResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Redrive(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Tasks/Redrive',
+            cronoq_dot_v1_dot_tasks__pb2.RedriveRequest.SerializeToString,
+            cronoq_dot_v1_dot_tasks__pb2.RedriveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RedriveMany(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Tasks/RedriveMany',
+            cronoq_dot_v1_dot_tasks__pb2.RedriveManyRequest.SerializeToString,
+            cronoq_dot_v1_dot_tasks__pb2.BulkResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -77,6 +77,10 @@ class TasksStub:
     """Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
     missed and shed tasks.
     """
+    Redrive: _aio.UnaryUnaryMultiCallable[_tasks_pb2.RedriveRequest, _tasks_pb2.RedriveResponse]
+    """Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten."""
+    RedriveMany: _aio.UnaryUnaryMultiCallable[_tasks_pb2.RedriveManyRequest, _tasks_pb2.BulkResponse]
+    """Redrives one page of the tasks that match a filter. Subtasks are skipped."""
 
 class TasksServicer:
     """Submits, queries, awaits and cancels tasks. Responses show only durable state."""
@@ -236,5 +240,19 @@ class TasksServicer:
         """Groups one page of a listing by kind and message. Without statuses: failed, dead-lettered,
         missed and shed tasks.
         """
+
+    def Redrive(
+        self,
+        request: _tasks_pb2.RedriveRequest,
+        context: _aio.ServicerContext[_tasks_pb2.RedriveRequest, _tasks_pb2.RedriveResponse],
+    ) -> _abc.Awaitable[_tasks_pb2.RedriveResponse]:
+        """Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten."""
+
+    def RedriveMany(
+        self,
+        request: _tasks_pb2.RedriveManyRequest,
+        context: _aio.ServicerContext[_tasks_pb2.RedriveManyRequest, _tasks_pb2.BulkResponse],
+    ) -> _abc.Awaitable[_tasks_pb2.BulkResponse]:
+        """Redrives one page of the tasks that match a filter. Subtasks are skipped."""
 
 def add_TasksServicer_to_server(servicer: TasksServicer, server: _aio.Server) -> None: ...

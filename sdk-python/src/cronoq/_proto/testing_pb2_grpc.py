@@ -47,6 +47,11 @@ class TestingStub(object):
                 request_serializer=cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_task__pb2.Empty.FromString,
                 _registered_method=True)
+        self.SettleAttempts = channel.unary_unary(
+                '/cronoq.v1.Testing/SettleAttempts',
+                request_serializer=cronoq_dot_v1_dot_testing__pb2.SettleAttemptsRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_testing__pb2.SettleAttemptsResponse.FromString,
+                _registered_method=True)
 
 
 class TestingServicer(object):
@@ -54,7 +59,8 @@ class TestingServicer(object):
     """
 
     def Advance(self, request, context):
-        """Moves the server's clock forward.
+        """Moves the server's clock forward. It pauses for the attempts that start on the way, each time for
+        at most 2 seconds of real time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -62,6 +68,13 @@ class TestingServicer(object):
 
     def Settle(self, request, context):
         """Returns when everything that is due has been done.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SettleAttempts(self, request, context):
+        """Settle, which also waits until no attempt runs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -79,6 +92,11 @@ def add_TestingServicer_to_server(servicer, server):
                     servicer.Settle,
                     request_deserializer=cronoq_dot_v1_dot_task__pb2.Empty.FromString,
                     response_serializer=cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
+            ),
+            'SettleAttempts': grpc.unary_unary_rpc_method_handler(
+                    servicer.SettleAttempts,
+                    request_deserializer=cronoq_dot_v1_dot_testing__pb2.SettleAttemptsRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_testing__pb2.SettleAttemptsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -136,6 +154,33 @@ class Testing(object):
             '/cronoq.v1.Testing/Settle',
             cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
             cronoq_dot_v1_dot_task__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SettleAttempts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Testing/SettleAttempts',
+            cronoq_dot_v1_dot_testing__pb2.SettleAttemptsRequest.SerializeToString,
+            cronoq_dot_v1_dot_testing__pb2.SettleAttemptsResponse.FromString,
             options,
             channel_credentials,
             insecure,

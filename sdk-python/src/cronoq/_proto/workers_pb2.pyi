@@ -6,8 +6,8 @@ Service Workers: delivers leases to workers and receives their reports.
 
 The worker opens the stream, sends Register and waits for Registered. From then on leases come
 as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
-version 3 or older sees single messages only. Version 5 adds journals. Columns and feeds are
-negotiated by flags, from version 4 on.
+version 3 or older sees single messages only. Version 5 adds journals, and version 6 step retries,
+`first`, compensation and restarts. Columns and feeds are negotiated by flags, from version 4 on.
 """
 
 from collections import abc as _abc
@@ -277,6 +277,11 @@ class Fail(_message.Message):
     PERMANENT_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
     INTERRUPTED_FIELD_NUMBER: _builtins.int
+    UNHANDLED_STEPS_FIELD_NUMBER: _builtins.int
+    UNHANDLED_WAITS_FIELD_NUMBER: _builtins.int
+    UNDECODABLE_SIGNAL_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    STEP_RETRY_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """The lease that ends."""
     message: _builtins.str
@@ -289,6 +294,30 @@ class Fail(_message.Message):
     """Whether the worker's shutdown ended the attempt: it does not count against max_attempts, and
     the task is ready again at once.
     """
+    undecodable_signal: _builtins.str
+    """Of a permanent failure (version 6): the wait whose signal could not be decoded. A redrive drops
+    that signal. Empty: none.
+    """
+    place: _builtins.str
+    """Of a retryable failure (version 6): where the handler failed, at most 300 characters. Recorded
+    steps renew the budget only if it differs from that of the last failure. Empty: unknown.
+    """
+    @_builtins.property
+    def unhandled_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of a permanent failure (version 6): the failed steps after whose delivery to the handler no step
+        or wait began. A redrive forgets them. Empty: none.
+        """
+
+    @_builtins.property
+    def unhandled_waits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The same for waits that failed or timed out; a `first` goes by its own name. Empty: none."""
+
+    @_builtins.property
+    def step_retry(self) -> Global___StepRetry:
+        """Set if only steps with their own retry policy failed (version 6). The attempt then does not
+        count against max_attempts. Absent: it counts.
+        """
+
     def __init__(
         self,
         *,
@@ -297,16 +326,49 @@ class Fail(_message.Message):
         permanent: _builtins.bool = ...,
         retry_after_s: _builtins.float | None = ...,
         interrupted: _builtins.bool = ...,
+        unhandled_steps: _abc.Iterable[_builtins.str] | None = ...,
+        unhandled_waits: _abc.Iterable[_builtins.str] | None = ...,
+        undecodable_signal: _builtins.str = ...,
+        place: _builtins.str = ...,
+        step_retry: Global___StepRetry | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "retry_after_s", b"retry_after_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "retry_after_s", b"retry_after_s", "step_retry", b"step_retry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "interrupted", b"interrupted", "lease", b"lease", "message", b"message", "permanent", b"permanent", "retry_after_s", b"retry_after_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "interrupted", b"interrupted", "lease", b"lease", "message", b"message", "permanent", b"permanent", "place", b"place", "retry_after_s", b"retry_after_s", "step_retry", b"step_retry", "undecodable_signal", b"undecodable_signal", "unhandled_steps", b"unhandled_steps", "unhandled_waits", b"unhandled_waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retry_after_s: _TypeAlias = _typing.Literal["retry_after_s"]  # noqa: Y015
     _WhichOneofArgType__retry_after_s: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retry_after_s) -> _WhichOneofReturnType__retry_after_s | None: ...
 
 Global___Fail: _TypeAlias = Fail  # noqa: Y015
+
+@_typing.final
+class StepRetry(_message.Message):
+    """Determines the backoff before a step's next try."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POLICY_FIELD_NUMBER: _builtins.int
+    TRIES_FIELD_NUMBER: _builtins.int
+    tries: _builtins.int
+    """How many of the step's tries have failed, this one included."""
+    @_builtins.property
+    def policy(self) -> _task_pb2.RetryPolicy:
+        """The step's policy. Numbers left at 0 are the task's."""
+
+    def __init__(
+        self,
+        *,
+        policy: _task_pb2.RetryPolicy | None = ...,
+        tries: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy", "tries", b"tries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StepRetry: _TypeAlias = StepRetry  # noqa: Y015
 
 @_typing.final
 class SetSlots(_message.Message):
@@ -419,6 +481,7 @@ class Report(_message.Message):
     RECORD_FIELD_NUMBER: _builtins.int
     SUSPEND_FIELD_NUMBER: _builtins.int
     COMPLETES_FIELD_NUMBER: _builtins.int
+    RESTART_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def complete(self) -> Global___Complete:
         """It succeeded."""
@@ -447,6 +510,10 @@ class Report(_message.Message):
     def completes(self) -> Global___CompleteColumns:
         """Several attempts succeeded; only if Registered set `columns`."""
 
+    @_builtins.property
+    def restart(self) -> Global___Restart:
+        """It restarted the task (version 6)."""
+
     def __init__(
         self,
         *,
@@ -457,12 +524,13 @@ class Report(_message.Message):
         record: Global___StepRecord | None = ...,
         suspend: Global___Suspend | None = ...,
         completes: Global___CompleteColumns | None = ...,
+        restart: Global___Restart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "completes", b"completes", "fail", b"fail", "nack", b"nack", "record", b"record", "report", b"report", "suspend", b"suspend"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "completes", b"completes", "fail", b"fail", "nack", b"nack", "record", b"record", "report", b"report", "restart", b"restart", "suspend", b"suspend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "completes", b"completes", "fail", b"fail", "nack", b"nack", "record", b"record", "report", b"report", "suspend", b"suspend"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "completes", b"completes", "fail", b"fail", "nack", b"nack", "record", b"record", "report", b"report", "restart", b"restart", "suspend", b"suspend"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_report: _TypeAlias = _typing.Literal["complete", "fail", "nack", "cancelled", "record", "suspend", "completes"]  # noqa: Y015
+    _WhichOneofReturnType_report: _TypeAlias = _typing.Literal["complete", "fail", "nack", "cancelled", "record", "suspend", "completes", "restart"]  # noqa: Y015
     _WhichOneofArgType_report: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_report) -> _WhichOneofReturnType_report | None: ...
 
@@ -622,6 +690,8 @@ class Registered(_message.Message):
     REPORTS_SEEN_FIELD_NUMBER: _builtins.int
     FEEDS_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
+    MAX_JOURNAL_ROWS_FIELD_NUMBER: _builtins.int
+    MAX_JOURNAL_BYTES_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.int
     """Session id, as shown by ListWorkers."""
     lease_ttl_s: _builtins.float
@@ -646,6 +716,10 @@ class Registered(_message.Message):
     """Whether the server takes Feeds."""
     columns: _builtins.bool
     """Whether the server reads CompleteColumns."""
+    max_journal_rows: _builtins.int
+    """Most rows in one journal (version 6)."""
+    max_journal_bytes: _builtins.int
+    """Most bytes of contents and messages in one journal (version 6)."""
     @_builtins.property
     def adopted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Leases of a resumed session that this one takes over; the worker stops all others. Empty: none."""
@@ -663,10 +737,12 @@ class Registered(_message.Message):
         reports_seen: _builtins.int = ...,
         feeds: _builtins.bool = ...,
         columns: _builtins.bool = ...,
+        max_journal_rows: _builtins.int = ...,
+        max_journal_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "lease_ttl_s", b"lease_ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "adopted", b"adopted", "columns", b"columns", "feeds", b"feeds", "lease_ttl_s", b"lease_ttl_s", "max_message_bytes", b"max_message_bytes", "protocol_version", b"protocol_version", "reports_seen", b"reports_seen", "session_token", b"session_token", "slots", b"slots", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "adopted", b"adopted", "columns", b"columns", "feeds", b"feeds", "lease_ttl_s", b"lease_ttl_s", "max_journal_bytes", b"max_journal_bytes", "max_journal_rows", b"max_journal_rows", "max_message_bytes", b"max_message_bytes", "protocol_version", b"protocol_version", "reports_seen", b"reports_seen", "session_token", b"session_token", "slots", b"slots", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease_ttl_s: _TypeAlias = _typing.Literal["lease_ttl_s"]  # noqa: Y015
     _WhichOneofArgType__lease_ttl_s: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s"]  # noqa: Y015
@@ -738,6 +814,9 @@ class Lease(_message.Message):
     PARENTS_FIELD_NUMBER: _builtins.int
     JOURNAL_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    JOURNAL_BYTES_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    LAST_ATTEMPT_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """Id of this lease; increases in the order of sending."""
     task_id: _builtins.int
@@ -766,6 +845,12 @@ class Lease(_message.Message):
     """
     journal: _builtins.int
     """Rows in the task's journal (version 5). Above 0: fetch it before the handler starts."""
+    journal_bytes: _builtins.int
+    """Bytes in the task's journal, as counted against max_journal_bytes (version 6)."""
+    generation: _builtins.int
+    """How often the task was restarted or redriven from an entry (version 6). It is part of the
+    idempotency key of each step without an entry.
+    """
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The task's tags. Empty: none."""
@@ -785,6 +870,10 @@ class Lease(_message.Message):
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.JournalEntry]:
         """The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal."""
+
+    @_builtins.property
+    def last_attempt(self) -> Global___LastAttempt:
+        """Set if the budget has no attempt after this one (version 6). Absent: it has."""
 
     def __init__(
         self,
@@ -807,10 +896,13 @@ class Lease(_message.Message):
         parents: _abc.Iterable[_builtins.int] | None = ...,
         journal: _builtins.int = ...,
         entries: _abc.Iterable[_task_pb2.JournalEntry] | None = ...,
+        journal_bytes: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        last_attempt: Global___LastAttempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "deadline_unix_ns", b"deadline_unix_ns", "last_progress", b"last_progress", "lease_ttl_s", b"lease_ttl_s", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "deadline_unix_ns", b"deadline_unix_ns", "last_attempt", b"last_attempt", "last_progress", b"last_progress", "lease_ttl_s", b"lease_ttl_s", "timeout_s", b"timeout_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "attempt", b"attempt", "content_type", b"content_type", "deadline_unix_ns", b"deadline_unix_ns", "entries", b"entries", "journal", b"journal", "key", b"key", "kind", b"kind", "last_progress", b"last_progress", "lease", b"lease", "lease_ttl_s", b"lease_ttl_s", "parents", b"parents", "payload", b"payload", "pool", b"pool", "priority", b"priority", "tags", b"tags", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns", "_lease_ttl_s", b"_lease_ttl_s", "_timeout_s", b"_timeout_s", "attempt", b"attempt", "content_type", b"content_type", "deadline_unix_ns", b"deadline_unix_ns", "entries", b"entries", "generation", b"generation", "journal", b"journal", "journal_bytes", b"journal_bytes", "key", b"key", "kind", b"kind", "last_attempt", b"last_attempt", "last_progress", b"last_progress", "lease", b"lease", "lease_ttl_s", b"lease_ttl_s", "parents", b"parents", "payload", b"payload", "pool", b"pool", "priority", b"priority", "tags", b"tags", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__deadline_unix_ns: _TypeAlias = _typing.Literal["deadline_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__deadline_unix_ns: _TypeAlias = _typing.Literal["_deadline_unix_ns", b"_deadline_unix_ns"]  # noqa: Y015
@@ -826,6 +918,32 @@ class Lease(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__timeout_s) -> _WhichOneofReturnType__timeout_s | None: ...
 
 Global___Lease: _TypeAlias = Lease  # noqa: Y015
+
+@_typing.final
+class LastAttempt(_message.Message):
+    """What can still renew the budget of a task in its last attempt."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RENEWABLE_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    renewable: _builtins.bool
+    """Whether a recorded step gives the task another attempt."""
+    place: _builtins.str
+    """`Fail.place` of its last failure; failing there again renews nothing. Empty: none."""
+    def __init__(
+        self,
+        *,
+        renewable: _builtins.bool = ...,
+        place: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "renewable", b"renewable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LastAttempt: _TypeAlias = LastAttempt  # noqa: Y015
 
 @_typing.final
 class LeaseBatch(_message.Message):
@@ -1113,7 +1231,9 @@ Global___CompleteColumns: _TypeAlias = CompleteColumns  # noqa: Y015
 
 @_typing.final
 class StepRecord(_message.Message):
-    """The outcome of a step. It is durable with the receipt of its Reports."""
+    """The outcome of a step, a failed try, or a compensation's registration. It is durable with the
+    receipt of its Reports.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1122,6 +1242,13 @@ class StepRecord(_message.Message):
     OUTPUT_FIELD_NUMBER: _builtins.int
     CONTENT_TYPE_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    ERROR_TYPE_FIELD_NUMBER: _builtins.int
+    TRIES_FIELD_NUMBER: _builtins.int
+    WILL_RETRY_FIELD_NUMBER: _builtins.int
+    DURATION_S_FIELD_NUMBER: _builtins.int
+    OVERLAPS_FIELD_NUMBER: _builtins.int
+    WITHHELD_FIELD_NUMBER: _builtins.int
+    COMPENSATION_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """The lease, which stays active."""
     name: _builtins.str
@@ -1132,6 +1259,28 @@ class StepRecord(_message.Message):
     """Media type of the output. Empty: not stated."""
     failure: _builtins.str
     """Why it failed permanently. Absent: it succeeded."""
+    error_type: _builtins.str
+    """Name of the error's type, with `failure` (version 6). Empty: not stated."""
+    tries: _builtins.int
+    """Number of this try, from 1, if the step has its own retry policy (version 6). 0: it has none."""
+    will_retry: _builtins.bool
+    """Whether `failure` ends only this try, so that the step has no outcome yet (version 6)."""
+    duration_s: _builtins.float
+    """How long the function ran, in seconds (version 6). Absent: not stated."""
+    overlaps: _builtins.int
+    """How many of this attempt's earlier records had no receipt yet, or were still to be made, when
+    this step began (version 6). 0: it began after all of them.
+    """
+    withheld: _builtins.int
+    """How many failures of steps are withheld from the handler while this step runs (version 6).
+    0: none.
+    """
+    @_builtins.property
+    def compensation(self) -> _task_pb2.TaskSpec:
+        """Registers this subtask under `name`, to run if the task does not succeed (version 6). Absent:
+        this is a step.
+        """
+
     def __init__(
         self,
         *,
@@ -1140,16 +1289,58 @@ class StepRecord(_message.Message):
         output: _builtins.bytes = ...,
         content_type: _builtins.str = ...,
         failure: _builtins.str | None = ...,
+        error_type: _builtins.str = ...,
+        tries: _builtins.int = ...,
+        will_retry: _builtins.bool = ...,
+        duration_s: _builtins.float | None = ...,
+        overlaps: _builtins.int = ...,
+        withheld: _builtins.int = ...,
+        compensation: _task_pb2.TaskSpec | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure", b"_failure", "failure", b"failure"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s", "_failure", b"_failure", "compensation", b"compensation", "duration_s", b"duration_s", "failure", b"failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure", b"_failure", "content_type", b"content_type", "failure", b"failure", "lease", b"lease", "name", b"name", "output", b"output"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s", "_failure", b"_failure", "compensation", b"compensation", "content_type", b"content_type", "duration_s", b"duration_s", "error_type", b"error_type", "failure", b"failure", "lease", b"lease", "name", b"name", "output", b"output", "overlaps", b"overlaps", "tries", b"tries", "will_retry", b"will_retry", "withheld", b"withheld"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__duration_s: _TypeAlias = _typing.Literal["duration_s"]  # noqa: Y015
+    _WhichOneofArgType__duration_s: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s"]  # noqa: Y015
     _WhichOneofReturnType__failure: _TypeAlias = _typing.Literal["failure"]  # noqa: Y015
     _WhichOneofArgType__failure: _TypeAlias = _typing.Literal["_failure", b"_failure"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__duration_s) -> _WhichOneofReturnType__duration_s | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__failure) -> _WhichOneofReturnType__failure | None: ...
 
 Global___StepRecord: _TypeAlias = StepRecord  # noqa: Y015
+
+@_typing.final
+class Restart(_message.Message):
+    """Ends an attempt and continues the task with an empty journal and a fresh budget."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    lease: _builtins.int
+    """The lease that ends."""
+    payload: _builtins.bytes
+    """The handler's next input; at most 64 KiB less than the message limit."""
+    content_type: _builtins.str
+    """Media type of the payload. Empty: not stated."""
+    def __init__(
+        self,
+        *,
+        lease: _builtins.int = ...,
+        payload: _builtins.bytes = ...,
+        content_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_type", b"content_type", "lease", b"lease", "payload", b"payload"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Restart: _TypeAlias = Restart  # noqa: Y015
 
 @_typing.final
 class Suspend(_message.Message):
@@ -1161,8 +1352,13 @@ class Suspend(_message.Message):
 
     LEASE_FIELD_NUMBER: _builtins.int
     WAITS_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """The lease that ends."""
+    first: _builtins.str
+    """Name of a `first` (version 6): the task continues when one of the waits is over, and their names
+    need to be unique only among themselves. Empty: it waits for all.
+    """
     @_builtins.property
     def waits(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalWait]:
         """The task continues when all of these are over. Empty: at once."""
@@ -1172,10 +1368,11 @@ class Suspend(_message.Message):
         *,
         lease: _builtins.int = ...,
         waits: _abc.Iterable[Global___JournalWait] | None = ...,
+        first: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "lease", b"lease", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -289,6 +289,9 @@ class CancelRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TASK_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    force: _builtins.bool
+    """Whether to end it at once, skipping its compensations and those of its subtasks."""
     @_builtins.property
     def task(self) -> _task_pb2.TaskRef:
         """Which one. Required."""
@@ -297,10 +300,11 @@ class CancelRequest(_message.Message):
         self,
         *,
         task: _task_pb2.TaskRef | None = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -313,16 +317,22 @@ class CancelResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CANCELLED_FIELD_NUMBER: _builtins.int
+    COMPENSATING_FIELD_NUMBER: _builtins.int
     cancelled: _builtins.bool
-    """Whether the task is cancelled now, be it by this call or by an earlier one."""
+    """Whether the task is cancelled, or will be after its compensations, be it by this call or by an
+    earlier one.
+    """
+    compensating: _builtins.bool
+    """Whether the task stays live until its compensations have ended."""
     def __init__(
         self,
         *,
         cancelled: _builtins.bool = ...,
+        compensating: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "compensating", b"compensating"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -493,6 +503,7 @@ class BulkRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     SEARCH_ACTION_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     action: Global___BulkAction.ValueType
     """What to do to each. Required."""
     limit: _builtins.int
@@ -507,6 +518,8 @@ class BulkRequest(_message.Message):
     """Set this instead of `action` if the filter has a search field. A server that would ignore
     those fields, and change too many tasks, then refuses the call.
     """
+    force: _builtins.bool
+    """Whether a cancel skips compensations. Without it, running compensations are left alone."""
     @_builtins.property
     def filter(self) -> Global___TaskFilter:
         """Which tasks. Absent: all that the caller may use."""
@@ -520,10 +533,11 @@ class BulkRequest(_message.Message):
         after: _builtins.int = ...,
         dry_run: _builtins.bool = ...,
         search_action: Global___BulkAction.ValueType = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "dry_run", b"dry_run", "filter", b"filter", "limit", b"limit", "search_action", b"search_action"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "dry_run", b"dry_run", "filter", b"filter", "force", b"force", "limit", b"limit", "search_action", b"search_action"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -539,12 +553,18 @@ class BulkResponse(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     NEXT_AFTER_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    SKIPPED_SUBTASKS_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
     matched: _builtins.int
     """Tasks found that matched."""
     changed: _builtins.int
     """Tasks changed; 0 in a dry run."""
     next_after: _builtins.int
     """Pass as `after` to continue. 0: there is nothing left."""
+    skipped_subtasks: _builtins.int
+    """Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out."""
+    refused: _builtins.int
+    """Matched tasks whose redrive was refused, or would be."""
     @_builtins.property
     def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of shards that could not be reached. Empty: all were."""
@@ -556,10 +576,12 @@ class BulkResponse(_message.Message):
         changed: _builtins.int = ...,
         next_after: _builtins.int = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        skipped_subtasks: _builtins.int = ...,
+        refused: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "matched", b"matched", "next_after", b"next_after", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "matched", b"matched", "next_after", b"next_after", "refused", b"refused", "skipped_subtasks", b"skipped_subtasks", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -676,6 +698,7 @@ class ListTasksRequest(_message.Message):
     ENDED_BEFORE_UNIX_NS_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     RESOURCE_FIELD_NUMBER: _builtins.int
+    STARTER_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Continue after this id, from `next_after` of the page before. 0: from the start."""
     limit: _builtins.int
@@ -698,6 +721,10 @@ class ListTasksRequest(_message.Message):
     """Search: its message has this signature, see FailureGroup. Empty: no condition."""
     resource: _builtins.str
     """Search: needs this resource, or any value of it. Empty: no condition."""
+    starter: _builtins.int
+    """Search: subtasks and compensations of this task. Servers before 0.4 ignore it, which
+    `TaskInfo.starter` shows. 0: no condition.
+    """
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any of these pools. Empty: all that the caller may use."""
@@ -740,10 +767,11 @@ class ListTasksRequest(_message.Message):
         ended_before_unix_ns: _builtins.int | None = ...,
         signature: _builtins.str = ...,
         resource: _builtins.str = ...,
+        starter: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "after", b"after", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "keys", b"keys", "kinds", b"kinds", "limit", b"limit", "newest_first", b"newest_first", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "signature", b"signature", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "after", b"after", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "keys", b"keys", "kinds", b"kinds", "limit", b"limit", "newest_first", b"newest_first", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "signature", b"signature", "starter", b"starter", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_before_unix_ns: _TypeAlias = _typing.Literal["ended_before_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__ended_before_unix_ns: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns"]  # noqa: Y015
@@ -1527,3 +1555,153 @@ class ListFailuresResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListFailuresResponse: _TypeAlias = ListFailuresResponse  # noqa: Y015
+
+@_typing.final
+class RedriveRequest(_message.Message):
+    """One task to redrive."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_FIELD_NUMBER: _builtins.int
+    FROM_ENTRY_FIELD_NUMBER: _builtins.int
+    FROM_START_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    from_entry: _builtins.str
+    """Also forget the journal entry of this name, and all that began after the handler received it.
+    Excludes from_start. Empty: forget only failures that the handler has not acted on.
+    """
+    from_start: _builtins.bool
+    """Whether to forget every entry since the last restart."""
+    dry_run: _builtins.bool
+    """Whether to answer only and change nothing."""
+    @_builtins.property
+    def task(self) -> _task_pb2.TaskRef:
+        """The task. Required; it must have ended without success."""
+
+    def __init__(
+        self,
+        *,
+        task: _task_pb2.TaskRef | None = ...,
+        from_entry: _builtins.str = ...,
+        from_start: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "from_entry", b"from_entry", "from_start", b"from_start", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedriveRequest: _TypeAlias = RedriveRequest  # noqa: Y015
+
+@_typing.final
+class RedriveResponse(_message.Message):
+    """What a redrive did, or would do. Each list holds at most its first 1000 members."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REDRIVEN_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_COUNT_FIELD_NUMBER: _builtins.int
+    REPEATED_STEPS_FIELD_NUMBER: _builtins.int
+    DROPPED_SIGNALS_FIELD_NUMBER: _builtins.int
+    UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
+    REDRIVEN_SUBTASKS_FIELD_NUMBER: _builtins.int
+    CANCELLED_SUBTASKS_FIELD_NUMBER: _builtins.int
+    REPEATS_FAILURE_FIELD_NUMBER: _builtins.int
+    redriven: _builtins.bool
+    """Whether the task was requeued, or would be. False: it has succeeded."""
+    forgotten_count: _builtins.int
+    """How many entries are forgotten."""
+    repeats_failure: _builtins.bool
+    """Whether the handler, or that of a redriven subtask, will replay to the same recorded failure
+    unless its code has changed.
+    """
+    @_builtins.property
+    def forgotten(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.JournalEntry]:
+        """The task's entries that are forgotten, oldest first, without contents and messages."""
+
+    @_builtins.property
+    def repeated_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the successful steps and subtasks among them, which will run again."""
+
+    @_builtins.property
+    def dropped_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the received signals that are dropped; they must be sent again."""
+
+    @_builtins.property
+    def unread_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the unread signals, which are kept."""
+
+    @_builtins.property
+    def redriven_subtasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Subtasks at any depth that are redriven with it, under their own ids."""
+
+    @_builtins.property
+    def cancelled_subtasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Live subtasks that are forgotten, and so cancelled."""
+
+    def __init__(
+        self,
+        *,
+        redriven: _builtins.bool = ...,
+        forgotten: _abc.Iterable[_task_pb2.JournalEntry] | None = ...,
+        forgotten_count: _builtins.int = ...,
+        repeated_steps: _abc.Iterable[_builtins.str] | None = ...,
+        dropped_signals: _abc.Iterable[_builtins.str] | None = ...,
+        unread_signals: _abc.Iterable[_builtins.str] | None = ...,
+        redriven_subtasks: _abc.Iterable[_builtins.int] | None = ...,
+        cancelled_subtasks: _abc.Iterable[_builtins.int] | None = ...,
+        repeats_failure: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_subtasks", b"cancelled_subtasks", "dropped_signals", b"dropped_signals", "forgotten", b"forgotten", "forgotten_count", b"forgotten_count", "redriven", b"redriven", "redriven_subtasks", b"redriven_subtasks", "repeated_steps", b"repeated_steps", "repeats_failure", b"repeats_failure", "unread_signals", b"unread_signals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedriveResponse: _TypeAlias = RedriveResponse  # noqa: Y015
+
+@_typing.final
+class RedriveManyRequest(_message.Message):
+    """One page of a redrive of the tasks that match a filter."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILTER_FIELD_NUMBER: _builtins.int
+    FROM_ENTRY_FIELD_NUMBER: _builtins.int
+    FROM_START_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    from_entry: _builtins.str
+    """As in RedriveRequest. A task without such an entry is refused."""
+    from_start: _builtins.bool
+    """As in RedriveRequest."""
+    dry_run: _builtins.bool
+    """Whether to count only and change nothing."""
+    limit: _builtins.int
+    """As in BulkRequest."""
+    after: _builtins.int
+    """As in BulkRequest."""
+    @_builtins.property
+    def filter(self) -> Global___TaskFilter:
+        """Which tasks. Absent: all that the caller may use."""
+
+    def __init__(
+        self,
+        *,
+        filter: Global___TaskFilter | None = ...,
+        from_entry: _builtins.str = ...,
+        from_start: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+        limit: _builtins.int = ...,
+        after: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "dry_run", b"dry_run", "filter", b"filter", "from_entry", b"from_entry", "from_start", b"from_start", "limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedriveManyRequest: _TypeAlias = RedriveManyRequest  # noqa: Y015

@@ -22,9 +22,13 @@ class TestingStub:
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Advance: _aio.UnaryUnaryMultiCallable[_testing_pb2.AdvanceRequest, _task_pb2.Empty]
-    """Moves the server's clock forward."""
+    """Moves the server's clock forward. It pauses for the attempts that start on the way, each time for
+    at most 2 seconds of real time.
+    """
     Settle: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _task_pb2.Empty]
     """Returns when everything that is due has been done."""
+    SettleAttempts: _aio.UnaryUnaryMultiCallable[_testing_pb2.SettleAttemptsRequest, _testing_pb2.SettleAttemptsResponse]
+    """Settle, which also waits until no attempt runs."""
 
 class TestingServicer:
     """Controls the test clock."""
@@ -34,7 +38,9 @@ class TestingServicer:
         request: _testing_pb2.AdvanceRequest,
         context: _aio.ServicerContext[_testing_pb2.AdvanceRequest, _task_pb2.Empty],
     ) -> _abc.Awaitable[_task_pb2.Empty]:
-        """Moves the server's clock forward."""
+        """Moves the server's clock forward. It pauses for the attempts that start on the way, each time for
+        at most 2 seconds of real time.
+        """
 
     def Settle(
         self,
@@ -42,5 +48,12 @@ class TestingServicer:
         context: _aio.ServicerContext[_task_pb2.Empty, _task_pb2.Empty],
     ) -> _abc.Awaitable[_task_pb2.Empty]:
         """Returns when everything that is due has been done."""
+
+    def SettleAttempts(
+        self,
+        request: _testing_pb2.SettleAttemptsRequest,
+        context: _aio.ServicerContext[_testing_pb2.SettleAttemptsRequest, _testing_pb2.SettleAttemptsResponse],
+    ) -> _abc.Awaitable[_testing_pb2.SettleAttemptsResponse]:
+        """Settle, which also waits until no attempt runs."""
 
 def add_TestingServicer_to_server(servicer: TestingServicer, server: _aio.Server) -> None: ...

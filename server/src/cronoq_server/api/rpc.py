@@ -61,6 +61,8 @@ OPERATIONS: dict[str, Operation] = {
     "PollLive": Operation.WAIT,
     "Cancel": Operation.CANCEL,
     "Retry": Operation.RETRY,
+    "Redrive": Operation.RETRY,
+    "RedriveMany": Operation.BULK,
     "Delete": Operation.DELETE,
     "Bulk": Operation.BULK,
     "Get": Operation.GET,
@@ -97,6 +99,7 @@ OPERATIONS: dict[str, Operation] = {
     "DropOutbox": Operation.OUTBOXES,
     "Advance": Operation.MOVE_CLOCK,
     "Settle": Operation.MOVE_CLOCK,
+    "SettleAttempts": Operation.MOVE_CLOCK,
 }
 """The permission that each method needs; every method must be listed."""
 

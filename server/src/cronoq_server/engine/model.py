@@ -196,6 +196,8 @@ class ErrorReason(StrEnum):
     INTERNAL = "internal"
     TASK_ENDED = "task_ended"
     MAILBOX_FULL = "mailbox_full"
+    NOT_REDRIVABLE = "not_redrivable"
+    DATA_DAMAGED = "data_damaged"
 
 
 class Refusal(msgspec.Struct, frozen=True):

@@ -144,4 +144,9 @@ export enum ErrorReason {
   TASK_ENDED = 46,
   /** MAILBOX_FULL - RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full. */
   MAILBOX_FULL = 47,
+  /**
+   * NOT_REDRIVABLE - FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
+   * `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+   */
+  NOT_REDRIVABLE = 48,
 }

@@ -106,13 +106,20 @@ export enum EntryKind {
   SUBTASK = 4,
   /** SIGNAL - A signal that no wait has taken yet. */
   SIGNAL = 5,
+  /** COMPENSATION - A subtask that is registered to run if the task does not succeed. */
+  COMPENSATION = 6,
+  /** RESTART - The last restart; its content replaces the task's payload. */
+  RESTART = 7,
 }
 
 /** The state of a journal entry. */
 export enum EntryState {
   /** UNSPECIFIED - Never sent. */
   UNSPECIFIED = 0,
-  /** OPEN - A wait that is not over, or an unread signal. */
+  /**
+   * OPEN - A wait that is not over, an unread signal, a step without an outcome, or a compensation that
+   * has not ended.
+   */
   OPEN = 1,
   /** DONE - It has its result; a sleep is over. */
   DONE = 2,
@@ -120,6 +127,8 @@ export enum EntryState {
   TIMED_OUT = 3,
   /** FAILED - The step failed permanently, or the subtask did not succeed. */
   FAILED = 4,
+  /** LOST - Another wait of its `first` won. */
+  LOST = 5,
 }
 
 /** The two feeds that an attempt writes. */
@@ -391,6 +400,8 @@ export interface TaskInfo {
   journal: number;
   /** Name of the worker that runs it. Empty: it is not running, or the worker gave none. */
   worker: string;
+  /** Whether it will not succeed, and stays live until its compensations have ended. */
+  compensating: boolean;
 }
 
 export interface TaskInfo_TagsEntry {
@@ -547,6 +558,21 @@ export interface JournalEntry {
   signal: string;
   /** Whether the content was left out for its size; only in a TaskDetail. */
   contentOmitted: boolean;
+  /**
+   * When the step's function was called, the wait opened or the compensation was submitted, in Unix
+   * nanoseconds. Absent: unknown.
+   */
+  beganUnixNs?:
+    | bigint
+    | undefined;
+  /** Name of the `first` that this wait is part of. Empty: none. */
+  first: string;
+  /** Tries of a step with its own retry policy; while it is open, all have failed. 0: none counted. */
+  tries: number;
+  /** Name of the type of the error that failed a step or its last try. Empty: not stated. */
+  errorType: string;
+  /** The generation in a step's idempotency key, see `Lease.generation`. */
+  generation: number;
 }
 
 /** Some entries of a journal. */
@@ -1640,6 +1666,7 @@ function createBaseTaskInfo(): TaskInfo {
     starter: 0n,
     journal: 0,
     worker: "",
+    compensating: false,
   };
 }
 
@@ -1731,6 +1758,9 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     }
     if (message.worker !== "") {
       writer.uint32(186).string(message.worker);
+    }
+    if (message.compensating !== false) {
+      writer.uint32(192).bool(message.compensating);
     }
     return writer;
   },
@@ -1938,6 +1968,14 @@ export const TaskInfo: MessageFns<TaskInfo> = {
             message.worker = reader.string();
             continue;
           }
+          case 24: {
+            if (tag !== 192) {
+              break;
+            }
+
+            message.compensating = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2004,6 +2042,7 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     message.starter = (object.starter !== undefined && object.starter !== null) ? BigInt(object.starter) : 0n;
     message.journal = object.journal ?? 0;
     message.worker = object.worker ?? "";
+    message.compensating = object.compensating ?? false;
     return message;
   },
 };
@@ -2871,6 +2910,11 @@ function createBaseJournalEntry(): JournalEntry {
     message: "",
     signal: "",
     contentOmitted: false,
+    beganUnixNs: undefined,
+    first: "",
+    tries: 0,
+    errorType: "",
+    generation: 0,
   };
 }
 
@@ -2923,6 +2967,24 @@ export const JournalEntry: MessageFns<JournalEntry> = {
     }
     if (message.contentOmitted !== false) {
       writer.uint32(104).bool(message.contentOmitted);
+    }
+    if (message.beganUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.beganUnixNs) !== message.beganUnixNs) {
+        throw new globalThis.Error("value provided for field message.beganUnixNs of type int64 too large");
+      }
+      writer.uint32(112).int64(message.beganUnixNs);
+    }
+    if (message.first !== "") {
+      writer.uint32(122).string(message.first);
+    }
+    if (message.tries !== 0) {
+      writer.uint32(128).uint32(message.tries);
+    }
+    if (message.errorType !== "") {
+      writer.uint32(138).string(message.errorType);
+    }
+    if (message.generation !== 0) {
+      writer.uint32(144).uint32(message.generation);
     }
     return writer;
   },
@@ -3044,6 +3106,46 @@ export const JournalEntry: MessageFns<JournalEntry> = {
             message.contentOmitted = reader.bool();
             continue;
           }
+          case 14: {
+            if (tag !== 112) {
+              break;
+            }
+
+            message.beganUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.first = reader.string();
+            continue;
+          }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.tries = reader.uint32();
+            continue;
+          }
+          case 17: {
+            if (tag !== 138) {
+              break;
+            }
+
+            message.errorType = reader.string();
+            continue;
+          }
+          case 18: {
+            if (tag !== 144) {
+              break;
+            }
+
+            message.generation = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3076,6 +3178,13 @@ export const JournalEntry: MessageFns<JournalEntry> = {
     message.message = object.message ?? "";
     message.signal = object.signal ?? "";
     message.contentOmitted = object.contentOmitted ?? false;
+    message.beganUnixNs = (object.beganUnixNs !== undefined && object.beganUnixNs !== null)
+      ? BigInt(object.beganUnixNs)
+      : undefined;
+    message.first = object.first ?? "";
+    message.tries = object.tries ?? 0;
+    message.errorType = object.errorType ?? "";
+    message.generation = object.generation ?? 0;
     return message;
   },
 };

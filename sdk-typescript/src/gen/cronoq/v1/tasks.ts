@@ -23,7 +23,17 @@ import {
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
 import { Status } from "../../google/rpc/status.js";
-import { Feed, StatusEvent, TaskDetail, TaskInfo, TaskRef, TaskResult, TaskSpec, TaskStatus } from "./task.js";
+import {
+  Feed,
+  JournalEntry,
+  StatusEvent,
+  TaskDetail,
+  TaskInfo,
+  TaskRef,
+  TaskResult,
+  TaskSpec,
+  TaskStatus,
+} from "./task.js";
 
 export const protobufPackage = "cronoq.v1";
 
@@ -127,13 +137,22 @@ export interface SubmitOutcome {
 /** One task to cancel. */
 export interface CancelRequest {
   /** Which one. Required. */
-  task: TaskRef | undefined;
+  task:
+    | TaskRef
+    | undefined;
+  /** Whether to end it at once, skipping its compensations and those of its subtasks. */
+  force: boolean;
 }
 
 /** Outcome of a cancellation. */
 export interface CancelResponse {
-  /** Whether the task is cancelled now, be it by this call or by an earlier one. */
+  /**
+   * Whether the task is cancelled, or will be after its compensations, be it by this call or by an
+   * earlier one.
+   */
   cancelled: boolean;
+  /** Whether the task stays live until its compensations have ended. */
+  compensating: boolean;
 }
 
 /** One task to redrive. */
@@ -210,6 +229,8 @@ export interface BulkRequest {
    * those fields, and change too many tasks, then refuses the call.
    */
   searchAction: BulkAction;
+  /** Whether a cancel skips compensations. Without it, running compensations are left alone. */
+  force: boolean;
 }
 
 /** The outcome of one page of a bulk action. */
@@ -222,6 +243,10 @@ export interface BulkResponse {
   nextAfter: bigint;
   /** Names of shards that could not be reached. Empty: all were. */
   unavailableShards: string[];
+  /** Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out. */
+  skippedSubtasks: bigint;
+  /** Matched tasks whose redrive was refused, or would be. */
+  refused: bigint;
 }
 
 /** One finished task to delete. */
@@ -284,6 +309,11 @@ export interface ListTasksRequest {
   signature: string;
   /** Search: needs this resource, or any value of it. Empty: no condition. */
   resource: string;
+  /**
+   * Search: subtasks and compensations of this task. Servers before 0.4 ignore it, which
+   * `TaskInfo.starter` shows. 0: no condition.
+   */
+  starter: bigint;
 }
 
 export interface ListTasksRequest_TagsEntry {
@@ -566,6 +596,66 @@ export interface ListFailuresResponse {
   nextAfter: bigint;
   /** Names of shards whose tasks are missing. Empty: none are. */
   unavailableShards: string[];
+}
+
+/** One task to redrive. */
+export interface RedriveRequest {
+  /** The task. Required; it must have ended without success. */
+  task:
+    | TaskRef
+    | undefined;
+  /**
+   * Also forget the journal entry of this name, and all that began after the handler received it.
+   * Excludes from_start. Empty: forget only failures that the handler has not acted on.
+   */
+  fromEntry: string;
+  /** Whether to forget every entry since the last restart. */
+  fromStart: boolean;
+  /** Whether to answer only and change nothing. */
+  dryRun: boolean;
+}
+
+/** What a redrive did, or would do. Each list holds at most its first 1000 members. */
+export interface RedriveResponse {
+  /** Whether the task was requeued, or would be. False: it has succeeded. */
+  redriven: boolean;
+  /** The task's entries that are forgotten, oldest first, without contents and messages. */
+  forgotten: JournalEntry[];
+  /** How many entries are forgotten. */
+  forgottenCount: number;
+  /** Names of the successful steps and subtasks among them, which will run again. */
+  repeatedSteps: string[];
+  /** Names of the received signals that are dropped; they must be sent again. */
+  droppedSignals: string[];
+  /** Names of the unread signals, which are kept. */
+  unreadSignals: string[];
+  /** Subtasks at any depth that are redriven with it, under their own ids. */
+  redrivenSubtasks: bigint[];
+  /** Live subtasks that are forgotten, and so cancelled. */
+  cancelledSubtasks: bigint[];
+  /**
+   * Whether the handler, or that of a redriven subtask, will replay to the same recorded failure
+   * unless its code has changed.
+   */
+  repeatsFailure: boolean;
+}
+
+/** One page of a redrive of the tasks that match a filter. */
+export interface RedriveManyRequest {
+  /** Which tasks. Absent: all that the caller may use. */
+  filter:
+    | TaskFilter
+    | undefined;
+  /** As in RedriveRequest. A task without such an entry is refused. */
+  fromEntry: string;
+  /** As in RedriveRequest. */
+  fromStart: boolean;
+  /** Whether to count only and change nothing. */
+  dryRun: boolean;
+  /** As in BulkRequest. */
+  limit: number;
+  /** As in BulkRequest. */
+  after: bigint;
 }
 
 function createBaseSubmitRequest(): SubmitRequest {
@@ -1100,13 +1190,16 @@ export const SubmitOutcome: MessageFns<SubmitOutcome> = {
 };
 
 function createBaseCancelRequest(): CancelRequest {
-  return { task: undefined };
+  return { task: undefined, force: false };
 }
 
 export const CancelRequest: MessageFns<CancelRequest> = {
   encode(message: CancelRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.task !== undefined) {
       TaskRef.encode(message.task, writer.uint32(10).fork()).join();
+    }
+    if (message.force !== false) {
+      writer.uint32(16).bool(message.force);
     }
     return writer;
   },
@@ -1132,6 +1225,14 @@ export const CancelRequest: MessageFns<CancelRequest> = {
             message.task = TaskRef.decode(reader, reader.uint32());
             continue;
           }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.force = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1150,18 +1251,22 @@ export const CancelRequest: MessageFns<CancelRequest> = {
   fromPartial(object: DeepPartial<CancelRequest>): CancelRequest {
     const message = createBaseCancelRequest();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
+    message.force = object.force ?? false;
     return message;
   },
 };
 
 function createBaseCancelResponse(): CancelResponse {
-  return { cancelled: false };
+  return { cancelled: false, compensating: false };
 }
 
 export const CancelResponse: MessageFns<CancelResponse> = {
   encode(message: CancelResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.cancelled !== false) {
       writer.uint32(8).bool(message.cancelled);
+    }
+    if (message.compensating !== false) {
+      writer.uint32(16).bool(message.compensating);
     }
     return writer;
   },
@@ -1187,6 +1292,14 @@ export const CancelResponse: MessageFns<CancelResponse> = {
             message.cancelled = reader.bool();
             continue;
           }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.compensating = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1205,6 +1318,7 @@ export const CancelResponse: MessageFns<CancelResponse> = {
   fromPartial(object: DeepPartial<CancelResponse>): CancelResponse {
     const message = createBaseCancelResponse();
     message.cancelled = object.cancelled ?? false;
+    message.compensating = object.compensating ?? false;
     return message;
   },
 };
@@ -1622,7 +1736,7 @@ export const TaskFilter_TagsEntry: MessageFns<TaskFilter_TagsEntry> = {
 };
 
 function createBaseBulkRequest(): BulkRequest {
-  return { filter: undefined, action: 0, limit: 0, after: 0n, dryRun: false, searchAction: 0 };
+  return { filter: undefined, action: 0, limit: 0, after: 0n, dryRun: false, searchAction: 0, force: false };
 }
 
 export const BulkRequest: MessageFns<BulkRequest> = {
@@ -1647,6 +1761,9 @@ export const BulkRequest: MessageFns<BulkRequest> = {
     }
     if (message.searchAction !== 0) {
       writer.uint32(48).int32(message.searchAction);
+    }
+    if (message.force !== false) {
+      writer.uint32(56).bool(message.force);
     }
     return writer;
   },
@@ -1712,6 +1829,14 @@ export const BulkRequest: MessageFns<BulkRequest> = {
             message.searchAction = reader.int32() as any;
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.force = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1737,12 +1862,13 @@ export const BulkRequest: MessageFns<BulkRequest> = {
     message.after = (object.after !== undefined && object.after !== null) ? BigInt(object.after) : 0n;
     message.dryRun = object.dryRun ?? false;
     message.searchAction = object.searchAction ?? 0;
+    message.force = object.force ?? false;
     return message;
   },
 };
 
 function createBaseBulkResponse(): BulkResponse {
-  return { matched: 0n, changed: 0n, nextAfter: 0n, unavailableShards: [] };
+  return { matched: 0n, changed: 0n, nextAfter: 0n, unavailableShards: [], skippedSubtasks: 0n, refused: 0n };
 }
 
 export const BulkResponse: MessageFns<BulkResponse> = {
@@ -1767,6 +1893,18 @@ export const BulkResponse: MessageFns<BulkResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(34).string(v!);
+    }
+    if (message.skippedSubtasks !== 0n) {
+      if (BigInt.asUintN(64, message.skippedSubtasks) !== message.skippedSubtasks) {
+        throw new globalThis.Error("value provided for field message.skippedSubtasks of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.skippedSubtasks);
+    }
+    if (message.refused !== 0n) {
+      if (BigInt.asUintN(64, message.refused) !== message.refused) {
+        throw new globalThis.Error("value provided for field message.refused of type uint64 too large");
+      }
+      writer.uint32(48).uint64(message.refused);
     }
     return writer;
   },
@@ -1816,6 +1954,22 @@ export const BulkResponse: MessageFns<BulkResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.skippedSubtasks = reader.uint64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.refused = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1837,6 +1991,10 @@ export const BulkResponse: MessageFns<BulkResponse> = {
     message.changed = (object.changed !== undefined && object.changed !== null) ? BigInt(object.changed) : 0n;
     message.nextAfter = (object.nextAfter !== undefined && object.nextAfter !== null) ? BigInt(object.nextAfter) : 0n;
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.skippedSubtasks = (object.skippedSubtasks !== undefined && object.skippedSubtasks !== null)
+      ? BigInt(object.skippedSubtasks)
+      : 0n;
+    message.refused = (object.refused !== undefined && object.refused !== null) ? BigInt(object.refused) : 0n;
     return message;
   },
 };
@@ -2023,6 +2181,7 @@ function createBaseListTasksRequest(): ListTasksRequest {
     endedBeforeUnixNs: undefined,
     signature: "",
     resource: "",
+    starter: 0n,
   };
 }
 
@@ -2085,6 +2244,12 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
     }
     if (message.resource !== "") {
       writer.uint32(122).string(message.resource);
+    }
+    if (message.starter !== 0n) {
+      if (BigInt.asUintN(64, message.starter) !== message.starter) {
+        throw new globalThis.Error("value provided for field message.starter of type uint64 too large");
+      }
+      writer.uint32(128).uint64(message.starter);
     }
     return writer;
   },
@@ -2235,6 +2400,14 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
             message.resource = reader.string();
             continue;
           }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.starter = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2279,6 +2452,7 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
       : undefined;
     message.signature = object.signature ?? "";
     message.resource = object.resource ?? "";
+    message.starter = (object.starter !== undefined && object.starter !== null) ? BigInt(object.starter) : 0n;
     return message;
   },
 };
@@ -4424,6 +4598,412 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
   },
 };
 
+function createBaseRedriveRequest(): RedriveRequest {
+  return { task: undefined, fromEntry: "", fromStart: false, dryRun: false };
+}
+
+export const RedriveRequest: MessageFns<RedriveRequest> = {
+  encode(message: RedriveRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.task !== undefined) {
+      TaskRef.encode(message.task, writer.uint32(10).fork()).join();
+    }
+    if (message.fromEntry !== "") {
+      writer.uint32(18).string(message.fromEntry);
+    }
+    if (message.fromStart !== false) {
+      writer.uint32(24).bool(message.fromStart);
+    }
+    if (message.dryRun !== false) {
+      writer.uint32(32).bool(message.dryRun);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): RedriveRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRedriveRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.task = TaskRef.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.fromEntry = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.fromStart = reader.bool();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.dryRun = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<RedriveRequest>): RedriveRequest {
+    return RedriveRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<RedriveRequest>): RedriveRequest {
+    const message = createBaseRedriveRequest();
+    message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
+    message.fromEntry = object.fromEntry ?? "";
+    message.fromStart = object.fromStart ?? false;
+    message.dryRun = object.dryRun ?? false;
+    return message;
+  },
+};
+
+function createBaseRedriveResponse(): RedriveResponse {
+  return {
+    redriven: false,
+    forgotten: [],
+    forgottenCount: 0,
+    repeatedSteps: [],
+    droppedSignals: [],
+    unreadSignals: [],
+    redrivenSubtasks: [],
+    cancelledSubtasks: [],
+    repeatsFailure: false,
+  };
+}
+
+export const RedriveResponse: MessageFns<RedriveResponse> = {
+  encode(message: RedriveResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.redriven !== false) {
+      writer.uint32(8).bool(message.redriven);
+    }
+    for (const v of message.forgotten) {
+      JournalEntry.encode(v!, writer.uint32(18).fork()).join();
+    }
+    if (message.forgottenCount !== 0) {
+      writer.uint32(24).uint32(message.forgottenCount);
+    }
+    for (const v of message.repeatedSteps) {
+      writer.uint32(34).string(v!);
+    }
+    for (const v of message.droppedSignals) {
+      writer.uint32(42).string(v!);
+    }
+    for (const v of message.unreadSignals) {
+      writer.uint32(50).string(v!);
+    }
+    if (message.redrivenSubtasks.length !== 0) {
+      writer.uint32(58).fork();
+      for (const v of message.redrivenSubtasks) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field redrivenSubtasks of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    if (message.cancelledSubtasks.length !== 0) {
+      writer.uint32(66).fork();
+      for (const v of message.cancelledSubtasks) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field cancelledSubtasks of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    if (message.repeatsFailure !== false) {
+      writer.uint32(72).bool(message.repeatsFailure);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): RedriveResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRedriveResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.redriven = reader.bool();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.forgotten.push(JournalEntry.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.forgottenCount = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.repeatedSteps.push(reader.string());
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.droppedSignals.push(reader.string());
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.unreadSignals.push(reader.string());
+            continue;
+          }
+          case 7: {
+            if (tag === 56) {
+              message.redrivenSubtasks.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 58) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.redrivenSubtasks.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 8: {
+            if (tag === 64) {
+              message.cancelledSubtasks.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 66) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.cancelledSubtasks.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.repeatsFailure = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<RedriveResponse>): RedriveResponse {
+    return RedriveResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<RedriveResponse>): RedriveResponse {
+    const message = createBaseRedriveResponse();
+    message.redriven = object.redriven ?? false;
+    message.forgotten = object.forgotten?.map((e) => JournalEntry.fromPartial(e)) || [];
+    message.forgottenCount = object.forgottenCount ?? 0;
+    message.repeatedSteps = object.repeatedSteps?.map((e) => e) || [];
+    message.droppedSignals = object.droppedSignals?.map((e) => e) || [];
+    message.unreadSignals = object.unreadSignals?.map((e) => e) || [];
+    message.redrivenSubtasks = object.redrivenSubtasks?.map((e) => BigInt(e)) || [];
+    message.cancelledSubtasks = object.cancelledSubtasks?.map((e) => BigInt(e)) || [];
+    message.repeatsFailure = object.repeatsFailure ?? false;
+    return message;
+  },
+};
+
+function createBaseRedriveManyRequest(): RedriveManyRequest {
+  return { filter: undefined, fromEntry: "", fromStart: false, dryRun: false, limit: 0, after: 0n };
+}
+
+export const RedriveManyRequest: MessageFns<RedriveManyRequest> = {
+  encode(message: RedriveManyRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.filter !== undefined) {
+      TaskFilter.encode(message.filter, writer.uint32(10).fork()).join();
+    }
+    if (message.fromEntry !== "") {
+      writer.uint32(18).string(message.fromEntry);
+    }
+    if (message.fromStart !== false) {
+      writer.uint32(24).bool(message.fromStart);
+    }
+    if (message.dryRun !== false) {
+      writer.uint32(32).bool(message.dryRun);
+    }
+    if (message.limit !== 0) {
+      writer.uint32(40).uint32(message.limit);
+    }
+    if (message.after !== 0n) {
+      if (BigInt.asUintN(64, message.after) !== message.after) {
+        throw new globalThis.Error("value provided for field message.after of type uint64 too large");
+      }
+      writer.uint32(48).uint64(message.after);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): RedriveManyRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRedriveManyRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.filter = TaskFilter.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.fromEntry = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.fromStart = reader.bool();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.dryRun = reader.bool();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.limit = reader.uint32();
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.after = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<RedriveManyRequest>): RedriveManyRequest {
+    return RedriveManyRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<RedriveManyRequest>): RedriveManyRequest {
+    const message = createBaseRedriveManyRequest();
+    message.filter = (object.filter !== undefined && object.filter !== null)
+      ? TaskFilter.fromPartial(object.filter)
+      : undefined;
+    message.fromEntry = object.fromEntry ?? "";
+    message.fromStart = object.fromStart ?? false;
+    message.dryRun = object.dryRun ?? false;
+    message.limit = object.limit ?? 0;
+    message.after = (object.after !== undefined && object.after !== null) ? BigInt(object.after) : 0n;
+    return message;
+  },
+};
+
 /** Submits, queries, awaits and cancels tasks. Responses show only durable state. */
 export type TasksService = typeof TasksService;
 export const TasksService = {
@@ -4652,6 +5232,26 @@ export const TasksService = {
       Buffer.from(ListFailuresResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ListFailuresResponse => ListFailuresResponse.decode(value),
   },
+  /** Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten. */
+  redrive: {
+    path: "/cronoq.v1.Tasks/Redrive" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: RedriveRequest): Buffer => Buffer.from(RedriveRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): RedriveRequest => RedriveRequest.decode(value),
+    responseSerialize: (value: RedriveResponse): Buffer => Buffer.from(RedriveResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): RedriveResponse => RedriveResponse.decode(value),
+  },
+  /** Redrives one page of the tasks that match a filter. Subtasks are skipped. */
+  redriveMany: {
+    path: "/cronoq.v1.Tasks/RedriveMany" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: RedriveManyRequest): Buffer => Buffer.from(RedriveManyRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): RedriveManyRequest => RedriveManyRequest.decode(value),
+    responseSerialize: (value: BulkResponse): Buffer => Buffer.from(BulkResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): BulkResponse => BulkResponse.decode(value),
+  },
 } as const;
 
 export interface TasksServer extends UntypedServiceImplementation {
@@ -4718,6 +5318,10 @@ export interface TasksServer extends UntypedServiceImplementation {
    * missed and shed tasks.
    */
   listFailures: handleUnaryCall<ListTasksRequest, ListFailuresResponse>;
+  /** Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten. */
+  redrive: handleUnaryCall<RedriveRequest, RedriveResponse>;
+  /** Redrives one page of the tasks that match a filter. Subtasks are skipped. */
+  redriveMany: handleUnaryCall<RedriveManyRequest, BulkResponse>;
 }
 
 export interface TasksClient extends Client {
@@ -5011,6 +5615,38 @@ export interface TasksClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ListFailuresResponse) => void,
+  ): ClientUnaryCall;
+  /** Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten. */
+  redrive(
+    request: RedriveRequest,
+    callback: (error: ServiceError | null, response: RedriveResponse) => void,
+  ): ClientUnaryCall;
+  redrive(
+    request: RedriveRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: RedriveResponse) => void,
+  ): ClientUnaryCall;
+  redrive(
+    request: RedriveRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: RedriveResponse) => void,
+  ): ClientUnaryCall;
+  /** Redrives one page of the tasks that match a filter. Subtasks are skipped. */
+  redriveMany(
+    request: RedriveManyRequest,
+    callback: (error: ServiceError | null, response: BulkResponse) => void,
+  ): ClientUnaryCall;
+  redriveMany(
+    request: RedriveManyRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: BulkResponse) => void,
+  ): ClientUnaryCall;
+  redriveMany(
+    request: RedriveManyRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: BulkResponse) => void,
   ): ClientUnaryCall;
 }
 

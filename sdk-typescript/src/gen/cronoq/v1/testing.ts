@@ -37,6 +37,18 @@ export interface AdvanceRequest {
   seconds: number;
 }
 
+/** How long to wait for running attempts. */
+export interface SettleAttemptsRequest {
+  /** Seconds of real time, at most 3600. 0: 10. */
+  timeoutS: number;
+}
+
+/** Outcome of waiting for running attempts. */
+export interface SettleAttemptsResponse {
+  /** Attempts that still ran when the time was up. 0: none. */
+  running: number;
+}
+
 function createBaseAdvanceRequest(): AdvanceRequest {
   return { seconds: 0 };
 }
@@ -92,10 +104,123 @@ export const AdvanceRequest: MessageFns<AdvanceRequest> = {
   },
 };
 
+function createBaseSettleAttemptsRequest(): SettleAttemptsRequest {
+  return { timeoutS: 0 };
+}
+
+export const SettleAttemptsRequest: MessageFns<SettleAttemptsRequest> = {
+  encode(message: SettleAttemptsRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.timeoutS !== 0) {
+      writer.uint32(9).double(message.timeoutS);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SettleAttemptsRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSettleAttemptsRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 9) {
+              break;
+            }
+
+            message.timeoutS = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SettleAttemptsRequest>): SettleAttemptsRequest {
+    return SettleAttemptsRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SettleAttemptsRequest>): SettleAttemptsRequest {
+    const message = createBaseSettleAttemptsRequest();
+    message.timeoutS = object.timeoutS ?? 0;
+    return message;
+  },
+};
+
+function createBaseSettleAttemptsResponse(): SettleAttemptsResponse {
+  return { running: 0 };
+}
+
+export const SettleAttemptsResponse: MessageFns<SettleAttemptsResponse> = {
+  encode(message: SettleAttemptsResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.running !== 0) {
+      writer.uint32(8).uint32(message.running);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SettleAttemptsResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSettleAttemptsResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.running = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SettleAttemptsResponse>): SettleAttemptsResponse {
+    return SettleAttemptsResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SettleAttemptsResponse>): SettleAttemptsResponse {
+    const message = createBaseSettleAttemptsResponse();
+    message.running = object.running ?? 0;
+    return message;
+  },
+};
+
 /** Controls the test clock. */
 export type TestingService = typeof TestingService;
 export const TestingService = {
-  /** Moves the server's clock forward. */
+  /**
+   * Moves the server's clock forward. It pauses for the attempts that start on the way, each time for
+   * at most 2 seconds of real time.
+   */
   advance: {
     path: "/cronoq.v1.Testing/Advance" as const,
     requestStream: false as const,
@@ -115,17 +240,37 @@ export const TestingService = {
     responseSerialize: (value: Empty): Buffer => Buffer.from(Empty.encode(value).finish()),
     responseDeserialize: (value: Buffer): Empty => Empty.decode(value),
   },
+  /** Settle, which also waits until no attempt runs. */
+  settleAttempts: {
+    path: "/cronoq.v1.Testing/SettleAttempts" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: SettleAttemptsRequest): Buffer =>
+      Buffer.from(SettleAttemptsRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): SettleAttemptsRequest => SettleAttemptsRequest.decode(value),
+    responseSerialize: (value: SettleAttemptsResponse): Buffer =>
+      Buffer.from(SettleAttemptsResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): SettleAttemptsResponse => SettleAttemptsResponse.decode(value),
+  },
 } as const;
 
 export interface TestingServer extends UntypedServiceImplementation {
-  /** Moves the server's clock forward. */
+  /**
+   * Moves the server's clock forward. It pauses for the attempts that start on the way, each time for
+   * at most 2 seconds of real time.
+   */
   advance: handleUnaryCall<AdvanceRequest, Empty>;
   /** Returns when everything that is due has been done. */
   settle: handleUnaryCall<Empty, Empty>;
+  /** Settle, which also waits until no attempt runs. */
+  settleAttempts: handleUnaryCall<SettleAttemptsRequest, SettleAttemptsResponse>;
 }
 
 export interface TestingClient extends Client {
-  /** Moves the server's clock forward. */
+  /**
+   * Moves the server's clock forward. It pauses for the attempts that start on the way, each time for
+   * at most 2 seconds of real time.
+   */
   advance(request: AdvanceRequest, callback: (error: ServiceError | null, response: Empty) => void): ClientUnaryCall;
   advance(
     request: AdvanceRequest,
@@ -150,6 +295,22 @@ export interface TestingClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: Empty) => void,
+  ): ClientUnaryCall;
+  /** Settle, which also waits until no attempt runs. */
+  settleAttempts(
+    request: SettleAttemptsRequest,
+    callback: (error: ServiceError | null, response: SettleAttemptsResponse) => void,
+  ): ClientUnaryCall;
+  settleAttempts(
+    request: SettleAttemptsRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: SettleAttemptsResponse) => void,
+  ): ClientUnaryCall;
+  settleAttempts(
+    request: SettleAttemptsRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: SettleAttemptsResponse) => void,
   ): ClientUnaryCall;
 }
 

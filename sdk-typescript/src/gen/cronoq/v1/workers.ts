@@ -22,7 +22,7 @@ import {
   type ServiceError,
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
-import { Feed, Journal, JournalEntry, Priority, Progress, TaskSpec, TaskStatus } from "./task.js";
+import { Feed, Journal, JournalEntry, Priority, Progress, RetryPolicy, TaskSpec, TaskStatus } from "./task.js";
 
 export const protobufPackage = "cronoq.v1";
 
@@ -33,8 +33,8 @@ export const protobufFileName = "cronoq/v1/workers.proto";
  *
  * The worker opens the stream, sends Register and waits for Registered. From then on leases come
  * as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
- * version 3 or older sees single messages only. Version 5 adds journals. Columns and feeds are
- * negotiated by flags, from version 4 on.
+ * version 3 or older sees single messages only. Version 5 adds journals, and version 6 step retries,
+ * `first`, compensation and restarts. Columns and feeds are negotiated by flags, from version 4 on.
  */
 
 /** A message from a worker to the server. */
@@ -144,6 +144,38 @@ export interface Fail {
    * the task is ready again at once.
    */
   interrupted: boolean;
+  /**
+   * Of a permanent failure (version 6): the failed steps after whose delivery to the handler no step
+   * or wait began. A redrive forgets them. Empty: none.
+   */
+  unhandledSteps: string[];
+  /** The same for waits that failed or timed out; a `first` goes by its own name. Empty: none. */
+  unhandledWaits: string[];
+  /**
+   * Of a permanent failure (version 6): the wait whose signal could not be decoded. A redrive drops
+   * that signal. Empty: none.
+   */
+  undecodableSignal: string;
+  /**
+   * Of a retryable failure (version 6): where the handler failed, at most 300 characters. Recorded
+   * steps renew the budget only if it differs from that of the last failure. Empty: unknown.
+   */
+  place: string;
+  /**
+   * Set if only steps with their own retry policy failed (version 6). The attempt then does not
+   * count against max_attempts. Absent: it counts.
+   */
+  stepRetry: StepRetry | undefined;
+}
+
+/** Determines the backoff before a step's next try. */
+export interface StepRetry {
+  /** The step's policy. Numbers left at 0 are the task's. */
+  policy:
+    | RetryPolicy
+    | undefined;
+  /** How many of the step's tries have failed, this one included. */
+  tries: number;
 }
 
 /** Changes the number of slots. */
@@ -199,6 +231,9 @@ export interface Report {
     | //
     /** Several attempts succeeded; only if Registered set `columns`. */
     { $case: "completes"; value: CompleteColumns }
+    | //
+    /** It restarted the task (version 6). */
+    { $case: "restart"; value: Restart }
     | undefined;
 }
 
@@ -292,6 +327,10 @@ export interface Registered {
   feeds: boolean;
   /** Whether the server reads CompleteColumns. */
   columns: boolean;
+  /** Most rows in one journal (version 6). */
+  maxJournalRows: number;
+  /** Most bytes of contents and messages in one journal (version 6). */
+  maxJournalBytes: bigint;
 }
 
 /** One attempt to run. */
@@ -343,6 +382,15 @@ export interface Lease {
   journal: number;
   /** The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal. */
   entries: JournalEntry[];
+  /** Bytes in the task's journal, as counted against max_journal_bytes (version 6). */
+  journalBytes: bigint;
+  /**
+   * How often the task was restarted or redriven from an entry (version 6). It is part of the
+   * idempotency key of each step without an entry.
+   */
+  generation: number;
+  /** Set if the budget has no attempt after this one (version 6). Absent: it has. */
+  lastAttempt: LastAttempt | undefined;
 }
 
 export interface Lease_TagsEntry {
@@ -353,6 +401,14 @@ export interface Lease_TagsEntry {
 export interface Lease_TraceContextEntry {
   key: string;
   value: string;
+}
+
+/** What can still renew the budget of a task in its last attempt. */
+export interface LastAttempt {
+  /** Whether a recorded step gives the task another attempt. */
+  renewable: boolean;
+  /** `Fail.place` of its last failure; failing there again renews nothing. Empty: none. */
+  place: string;
 }
 
 /** Attempts to run. */
@@ -447,7 +503,10 @@ export interface CompleteColumns {
   contentType: string;
 }
 
-/** The outcome of a step. It is durable with the receipt of its Reports. */
+/**
+ * The outcome of a step, a failed try, or a compensation's registration. It is durable with the
+ * receipt of its Reports.
+ */
 export interface StepRecord {
   /** The lease, which stays active. */
   lease: bigint;
@@ -458,7 +517,44 @@ export interface StepRecord {
   /** Media type of the output. Empty: not stated. */
   contentType: string;
   /** Why it failed permanently. Absent: it succeeded. */
-  failure?: string | undefined;
+  failure?:
+    | string
+    | undefined;
+  /** Name of the error's type, with `failure` (version 6). Empty: not stated. */
+  errorType: string;
+  /** Number of this try, from 1, if the step has its own retry policy (version 6). 0: it has none. */
+  tries: number;
+  /** Whether `failure` ends only this try, so that the step has no outcome yet (version 6). */
+  willRetry: boolean;
+  /** How long the function ran, in seconds (version 6). Absent: not stated. */
+  durationS?:
+    | number
+    | undefined;
+  /**
+   * How many of this attempt's earlier records had no receipt yet, or were still to be made, when
+   * this step began (version 6). 0: it began after all of them.
+   */
+  overlaps: number;
+  /**
+   * How many failures of steps are withheld from the handler while this step runs (version 6).
+   * 0: none.
+   */
+  withheld: number;
+  /**
+   * Registers this subtask under `name`, to run if the task does not succeed (version 6). Absent:
+   * this is a step.
+   */
+  compensation: TaskSpec | undefined;
+}
+
+/** Ends an attempt and continues the task with an empty journal and a fresh budget. */
+export interface Restart {
+  /** The lease that ends. */
+  lease: bigint;
+  /** The handler's next input; at most 64 KiB less than the message limit. */
+  payload: Uint8Array;
+  /** Media type of the payload. Empty: not stated. */
+  contentType: string;
 }
 
 /**
@@ -470,6 +566,11 @@ export interface Suspend {
   lease: bigint;
   /** The task continues when all of these are over. Empty: at once. */
   waits: JournalWait[];
+  /**
+   * Name of a `first` (version 6): the task continues when one of the waits is over, and their names
+   * need to be unique only among themselves. Empty: it waits for all.
+   */
+  first: string;
 }
 
 /** One thing that a suspended task waits for. */
@@ -1219,7 +1320,18 @@ export const Complete: MessageFns<Complete> = {
 };
 
 function createBaseFail(): Fail {
-  return { lease: 0n, message: "", permanent: false, retryAfterS: undefined, interrupted: false };
+  return {
+    lease: 0n,
+    message: "",
+    permanent: false,
+    retryAfterS: undefined,
+    interrupted: false,
+    unhandledSteps: [],
+    unhandledWaits: [],
+    undecodableSignal: "",
+    place: "",
+    stepRetry: undefined,
+  };
 }
 
 export const Fail: MessageFns<Fail> = {
@@ -1241,6 +1353,21 @@ export const Fail: MessageFns<Fail> = {
     }
     if (message.interrupted !== false) {
       writer.uint32(40).bool(message.interrupted);
+    }
+    for (const v of message.unhandledSteps) {
+      writer.uint32(50).string(v!);
+    }
+    for (const v of message.unhandledWaits) {
+      writer.uint32(58).string(v!);
+    }
+    if (message.undecodableSignal !== "") {
+      writer.uint32(66).string(message.undecodableSignal);
+    }
+    if (message.place !== "") {
+      writer.uint32(74).string(message.place);
+    }
+    if (message.stepRetry !== undefined) {
+      StepRetry.encode(message.stepRetry, writer.uint32(82).fork()).join();
     }
     return writer;
   },
@@ -1298,6 +1425,46 @@ export const Fail: MessageFns<Fail> = {
             message.interrupted = reader.bool();
             continue;
           }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.unhandledSteps.push(reader.string());
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.unhandledWaits.push(reader.string());
+            continue;
+          }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.undecodableSignal = reader.string();
+            continue;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.place = reader.string();
+            continue;
+          }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.stepRetry = StepRetry.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1320,6 +1487,82 @@ export const Fail: MessageFns<Fail> = {
     message.permanent = object.permanent ?? false;
     message.retryAfterS = object.retryAfterS ?? undefined;
     message.interrupted = object.interrupted ?? false;
+    message.unhandledSteps = object.unhandledSteps?.map((e) => e) || [];
+    message.unhandledWaits = object.unhandledWaits?.map((e) => e) || [];
+    message.undecodableSignal = object.undecodableSignal ?? "";
+    message.place = object.place ?? "";
+    message.stepRetry = (object.stepRetry !== undefined && object.stepRetry !== null)
+      ? StepRetry.fromPartial(object.stepRetry)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseStepRetry(): StepRetry {
+  return { policy: undefined, tries: 0 };
+}
+
+export const StepRetry: MessageFns<StepRetry> = {
+  encode(message: StepRetry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.policy !== undefined) {
+      RetryPolicy.encode(message.policy, writer.uint32(10).fork()).join();
+    }
+    if (message.tries !== 0) {
+      writer.uint32(16).uint32(message.tries);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): StepRetry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseStepRetry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.policy = RetryPolicy.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.tries = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<StepRetry>): StepRetry {
+    return StepRetry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<StepRetry>): StepRetry {
+    const message = createBaseStepRetry();
+    message.policy = (object.policy !== undefined && object.policy !== null)
+      ? RetryPolicy.fromPartial(object.policy)
+      : undefined;
+    message.tries = object.tries ?? 0;
     return message;
   },
 };
@@ -1605,6 +1848,9 @@ export const Report: MessageFns<Report> = {
       case "completes":
         CompleteColumns.encode(message.report.value, writer.uint32(58).fork()).join();
         break;
+      case "restart":
+        Restart.encode(message.report.value, writer.uint32(66).fork()).join();
+        break;
     }
     return writer;
   },
@@ -1678,6 +1924,14 @@ export const Report: MessageFns<Report> = {
             message.report = { $case: "completes", value: CompleteColumns.decode(reader, reader.uint32()) };
             continue;
           }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.report = { $case: "restart", value: Restart.decode(reader, reader.uint32()) };
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1735,6 +1989,12 @@ export const Report: MessageFns<Report> = {
       case "completes": {
         if (object.report?.value !== undefined && object.report?.value !== null) {
           message.report = { $case: "completes", value: CompleteColumns.fromPartial(object.report.value) };
+        }
+        break;
+      }
+      case "restart": {
+        if (object.report?.value !== undefined && object.report?.value !== null) {
+          message.report = { $case: "restart", value: Restart.fromPartial(object.report.value) };
         }
         break;
       }
@@ -2124,6 +2384,8 @@ function createBaseRegistered(): Registered {
     reportsSeen: 0n,
     feeds: false,
     columns: false,
+    maxJournalRows: 0,
+    maxJournalBytes: 0n,
   };
 }
 
@@ -2171,6 +2433,15 @@ export const Registered: MessageFns<Registered> = {
     }
     if (message.columns !== false) {
       writer.uint32(80).bool(message.columns);
+    }
+    if (message.maxJournalRows !== 0) {
+      writer.uint32(88).uint32(message.maxJournalRows);
+    }
+    if (message.maxJournalBytes !== 0n) {
+      if (BigInt.asUintN(64, message.maxJournalBytes) !== message.maxJournalBytes) {
+        throw new globalThis.Error("value provided for field message.maxJournalBytes of type uint64 too large");
+      }
+      writer.uint32(96).uint64(message.maxJournalBytes);
     }
     return writer;
   },
@@ -2278,6 +2549,22 @@ export const Registered: MessageFns<Registered> = {
             message.columns = reader.bool();
             continue;
           }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.maxJournalRows = reader.uint32();
+            continue;
+          }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.maxJournalBytes = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2307,6 +2594,10 @@ export const Registered: MessageFns<Registered> = {
       : 0n;
     message.feeds = object.feeds ?? false;
     message.columns = object.columns ?? false;
+    message.maxJournalRows = object.maxJournalRows ?? 0;
+    message.maxJournalBytes = (object.maxJournalBytes !== undefined && object.maxJournalBytes !== null)
+      ? BigInt(object.maxJournalBytes)
+      : 0n;
     return message;
   },
 };
@@ -2331,6 +2622,9 @@ function createBaseLease(): Lease {
     parents: [],
     journal: 0,
     entries: [],
+    journalBytes: 0n,
+    generation: 0,
+    lastAttempt: undefined,
   };
 }
 
@@ -2405,6 +2699,18 @@ export const Lease: MessageFns<Lease> = {
     }
     for (const v of message.entries) {
       JournalEntry.encode(v!, writer.uint32(146).fork()).join();
+    }
+    if (message.journalBytes !== 0n) {
+      if (BigInt.asUintN(64, message.journalBytes) !== message.journalBytes) {
+        throw new globalThis.Error("value provided for field message.journalBytes of type uint64 too large");
+      }
+      writer.uint32(152).uint64(message.journalBytes);
+    }
+    if (message.generation !== 0) {
+      writer.uint32(160).uint32(message.generation);
+    }
+    if (message.lastAttempt !== undefined) {
+      LastAttempt.encode(message.lastAttempt, writer.uint32(170).fork()).join();
     }
     return writer;
   },
@@ -2582,6 +2888,30 @@ export const Lease: MessageFns<Lease> = {
             message.entries.push(JournalEntry.decode(reader, reader.uint32()));
             continue;
           }
+          case 19: {
+            if (tag !== 152) {
+              break;
+            }
+
+            message.journalBytes = reader.uint64() as bigint;
+            continue;
+          }
+          case 20: {
+            if (tag !== 160) {
+              break;
+            }
+
+            message.generation = reader.uint32();
+            continue;
+          }
+          case 21: {
+            if (tag !== 170) {
+              break;
+            }
+
+            message.lastAttempt = LastAttempt.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2637,6 +2967,13 @@ export const Lease: MessageFns<Lease> = {
     message.parents = object.parents?.map((e) => BigInt(e)) || [];
     message.journal = object.journal ?? 0;
     message.entries = object.entries?.map((e) => JournalEntry.fromPartial(e)) || [];
+    message.journalBytes = (object.journalBytes !== undefined && object.journalBytes !== null)
+      ? BigInt(object.journalBytes)
+      : 0n;
+    message.generation = object.generation ?? 0;
+    message.lastAttempt = (object.lastAttempt !== undefined && object.lastAttempt !== null)
+      ? LastAttempt.fromPartial(object.lastAttempt)
+      : undefined;
     return message;
   },
 };
@@ -2771,6 +3108,73 @@ export const Lease_TraceContextEntry: MessageFns<Lease_TraceContextEntry> = {
     const message = createBaseLease_TraceContextEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
+    return message;
+  },
+};
+
+function createBaseLastAttempt(): LastAttempt {
+  return { renewable: false, place: "" };
+}
+
+export const LastAttempt: MessageFns<LastAttempt> = {
+  encode(message: LastAttempt, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.renewable !== false) {
+      writer.uint32(8).bool(message.renewable);
+    }
+    if (message.place !== "") {
+      writer.uint32(18).string(message.place);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): LastAttempt {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseLastAttempt();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.renewable = reader.bool();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.place = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<LastAttempt>): LastAttempt {
+    return LastAttempt.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<LastAttempt>): LastAttempt {
+    const message = createBaseLastAttempt();
+    message.renewable = object.renewable ?? false;
+    message.place = object.place ?? "";
     return message;
   },
 };
@@ -3539,7 +3943,20 @@ export const CompleteColumns: MessageFns<CompleteColumns> = {
 };
 
 function createBaseStepRecord(): StepRecord {
-  return { lease: 0n, name: "", output: new Uint8Array(0), contentType: "", failure: undefined };
+  return {
+    lease: 0n,
+    name: "",
+    output: new Uint8Array(0),
+    contentType: "",
+    failure: undefined,
+    errorType: "",
+    tries: 0,
+    willRetry: false,
+    durationS: undefined,
+    overlaps: 0,
+    withheld: 0,
+    compensation: undefined,
+  };
 }
 
 export const StepRecord: MessageFns<StepRecord> = {
@@ -3561,6 +3978,27 @@ export const StepRecord: MessageFns<StepRecord> = {
     }
     if (message.failure !== undefined) {
       writer.uint32(42).string(message.failure);
+    }
+    if (message.errorType !== "") {
+      writer.uint32(50).string(message.errorType);
+    }
+    if (message.tries !== 0) {
+      writer.uint32(56).uint32(message.tries);
+    }
+    if (message.willRetry !== false) {
+      writer.uint32(64).bool(message.willRetry);
+    }
+    if (message.durationS !== undefined) {
+      writer.uint32(73).double(message.durationS);
+    }
+    if (message.overlaps !== 0) {
+      writer.uint32(80).uint32(message.overlaps);
+    }
+    if (message.withheld !== 0) {
+      writer.uint32(88).uint32(message.withheld);
+    }
+    if (message.compensation !== undefined) {
+      TaskSpec.encode(message.compensation, writer.uint32(98).fork()).join();
     }
     return writer;
   },
@@ -3618,6 +4056,62 @@ export const StepRecord: MessageFns<StepRecord> = {
             message.failure = reader.string();
             continue;
           }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.errorType = reader.string();
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.tries = reader.uint32();
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.willRetry = reader.bool();
+            continue;
+          }
+          case 9: {
+            if (tag !== 73) {
+              break;
+            }
+
+            message.durationS = reader.double();
+            continue;
+          }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.overlaps = reader.uint32();
+            continue;
+          }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.withheld = reader.uint32();
+            continue;
+          }
+          case 12: {
+            if (tag !== 98) {
+              break;
+            }
+
+            message.compensation = TaskSpec.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3640,12 +4134,103 @@ export const StepRecord: MessageFns<StepRecord> = {
     message.output = object.output ?? new Uint8Array(0);
     message.contentType = object.contentType ?? "";
     message.failure = object.failure ?? undefined;
+    message.errorType = object.errorType ?? "";
+    message.tries = object.tries ?? 0;
+    message.willRetry = object.willRetry ?? false;
+    message.durationS = object.durationS ?? undefined;
+    message.overlaps = object.overlaps ?? 0;
+    message.withheld = object.withheld ?? 0;
+    message.compensation = (object.compensation !== undefined && object.compensation !== null)
+      ? TaskSpec.fromPartial(object.compensation)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseRestart(): Restart {
+  return { lease: 0n, payload: new Uint8Array(0), contentType: "" };
+}
+
+export const Restart: MessageFns<Restart> = {
+  encode(message: Restart, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.lease !== 0n) {
+      if (BigInt.asUintN(64, message.lease) !== message.lease) {
+        throw new globalThis.Error("value provided for field message.lease of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.lease);
+    }
+    if (message.payload.length !== 0) {
+      writer.uint32(18).bytes(message.payload);
+    }
+    if (message.contentType !== "") {
+      writer.uint32(26).string(message.contentType);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Restart {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRestart();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.lease = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.payload = reader.bytes();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.contentType = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Restart>): Restart {
+    return Restart.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Restart>): Restart {
+    const message = createBaseRestart();
+    message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
+    message.payload = object.payload ?? new Uint8Array(0);
+    message.contentType = object.contentType ?? "";
     return message;
   },
 };
 
 function createBaseSuspend(): Suspend {
-  return { lease: 0n, waits: [] };
+  return { lease: 0n, waits: [], first: "" };
 }
 
 export const Suspend: MessageFns<Suspend> = {
@@ -3658,6 +4243,9 @@ export const Suspend: MessageFns<Suspend> = {
     }
     for (const v of message.waits) {
       JournalWait.encode(v!, writer.uint32(18).fork()).join();
+    }
+    if (message.first !== "") {
+      writer.uint32(26).string(message.first);
     }
     return writer;
   },
@@ -3691,6 +4279,14 @@ export const Suspend: MessageFns<Suspend> = {
             message.waits.push(JournalWait.decode(reader, reader.uint32()));
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.first = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3710,6 +4306,7 @@ export const Suspend: MessageFns<Suspend> = {
     const message = createBaseSuspend();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.waits = object.waits?.map((e) => JournalWait.fromPartial(e)) || [];
+    message.first = object.first ?? "";
     return message;
   },
 };
