@@ -75,6 +75,8 @@ def requests(target: Target) -> dict[str, Request]:
         "ListWorkers": Request("GET", "/v1/workers"),
         "ListPools": Request("GET", "/v1/pools"),
         "ListResources": Request("GET", "/v1/resources"),
+        "ListWorkersPage": Request("GET", "/v1/workers?limit=1"),
+        "ListRecurringPage": Request("GET", "/v1/schedules?limit=1"),
         "ListRecurring": Request("GET", "/v1/schedules"),
         "AddRecurring": Request("PUT", f"/v1/schedules/new-{next(_numbers)}", template),
         "RemoveRecurring": Request("DELETE", schedule),

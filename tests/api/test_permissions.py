@@ -93,7 +93,7 @@ def request(method: str, target: Target) -> Any:
         "ResumePool": lambda: admin_pb2.ResumePoolRequest(pool=target.pool),
         "SetResource": lambda: admin_pb2.SetResourceRequest(name="gpu", permits=2),
     }
-    return requests.get(method, task_pb2.Empty)()
+    return requests.get(method, admin_pb2.PageRequest if "Page" in method else task_pb2.Empty)()
 
 
 class Grpc:

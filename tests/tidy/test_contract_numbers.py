@@ -187,12 +187,15 @@ HistoryPoint: 1 at_unix_ns int64, 2 started double, 3 ended map<string,double>, 
     5 pending uint64
 ListOutboxesResponse: 1 outboxes OutboxInfo *
 ListPoolsResponse: 1 pools PoolSnapshot *, 2 unavailable_shards string *
-ListRecurringResponse: 1 schedules RecurringInfo *, 2 unavailable_shards string *
-ListResourcesResponse: 1 resources Resource *, 2 unavailable_shards string *
+ListRecurringResponse: 1 schedules RecurringInfo *, 2 unavailable_shards string *,
+    3 next_after string
+ListResourcesResponse: 1 resources Resource *, 2 unavailable_shards string *,
+    3 values_omitted uint64
 ListServersResponse: 1 servers ServerInfo *, 2 unavailable_shards string *
-ListWorkersResponse: 1 workers WorkerInfo *, 2 unavailable_shards string *
+ListWorkersResponse: 1 workers WorkerInfo *, 2 unavailable_shards string *, 3 next_after string
 OutboxInfo: 1 name string, 2 error string, 3 waiting uint64, 4 oldest_s double, 5 refused uint64,
     6 refused_rows RefusedRow *
+PageRequest: 1 after string, 2 limit uint32, 3 pool string, 4 text string
 PausePoolRequest: 1 pool string
 PauseRecurringRequest: 1 name string, 2 paused bool, 3 pool string ?
 PoolHistory: 1 pool string, 2 points HistoryPoint *
@@ -202,7 +205,8 @@ PoolSnapshot: 1 name string, 2 capacity uint32, 3 busy uint32, 4 held uint32, 5 
     13 utilization double, 14 schedule_efficiency double, 15 wait_p50_s double,
     16 wait_p90_s double, 17 wait_p99_s double, 18 cost double, 19 workers_connected uint64,
     20 groups WorkerGroup *, 21 paused bool, 22 oldest_ready_s double, 30 ready uint64,
-    31 retrying uint64, 32 waiting_for string *, 33 workers_disconnected uint64
+    31 retrying uint64, 32 waiting_for string *, 33 workers_disconnected uint64,
+    34 groups_omitted uint64
 PreviewRecurringRequest: 1 name string |, 2 spec RecurringRequest |, 3 count uint32,
     4 pool string ?
 PreviewRecurringResponse: 1 at_unix_ns int64 *
@@ -219,7 +223,8 @@ RefusedRowsResponse: 1 changed uint64
 RemoveRecurringRequest: 1 name string, 2 pool string ?
 RemoveRecurringResponse: 1 removed bool
 Resource: 1 name string, 2 kind string, 3 permits uint32, 4 rate double, 5 burst uint32,
-    6 held uint64, 7 tokens double, 8 waiting uint64, 9 overridden bool, 10 per_value bool
+    6 held uint64, 7 tokens double, 8 waiting uint64, 9 overridden bool, 10 per_value bool,
+    11 values uint64
 ResumePoolRequest: 1 pool string
 ServerInfo: 1 name string, 2 shard string, 3 version string, 4 leader bool, 5 blocker string,
     6 age_s double, 7 restart_required string *, 8 differing string *, 9 reload_failed bool
@@ -227,7 +232,7 @@ SetResourceRequest: 1 name string, 2 permits uint32 ?, 3 rate double ?, 4 burst 
     5 restore bool
 SnapshotResponse: 1 pools PoolSnapshot *, 2 live_tasks uint64, 3 running uint64,
     4 pending uint64, 5 totals Totals, 6 workers_connected uint64, 7 unavailable_shards string *,
-    8 resources Resource *
+    8 resources Resource *, 9 values_omitted uint64
 TenantLoad: 1 tenant string, 2 pool string, 3 pending uint64, 4 ready uint64, 5 running uint64,
     6 succeeded uint64, 7 failed uint64, 8 used_s double, 9 recent_s double
 Totals: 1 submitted uint64, 2 dispatched uint64, 3 succeeded uint64, 4 failed uint64,
@@ -287,9 +292,11 @@ GetRecurring: GetRecurringRequest -> RecurringDetail
 ListOutboxes: Empty -> ListOutboxesResponse
 ListPools: Empty -> ListPoolsResponse
 ListRecurring: Empty -> ListRecurringResponse
+ListRecurringPage: PageRequest -> ListRecurringResponse
 ListResources: Empty -> ListResourcesResponse
 ListServers: Empty -> ListServersResponse
 ListWorkers: Empty -> ListWorkersResponse
+ListWorkersPage: PageRequest -> ListWorkersResponse
 PausePool: PausePoolRequest -> Empty
 PauseRecurring: PauseRecurringRequest -> Empty
 PreviewRecurring: PreviewRecurringRequest -> PreviewRecurringResponse

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol, TypeAlias
+
+from google.protobuf.message import Message
 
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api.access import audit
@@ -11,6 +14,7 @@ from cronoq_server.api.access.auth import Operation, require_pools
 from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient, Scope
+from cronoq_server.api.listings import SCHEDULES, WORKERS, Listing, cap_values
 from cronoq_server.api.messages import admin, validators
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
@@ -38,6 +42,8 @@ from cronoq_server.engine import (
 PREVIEW_MAX = 100
 PREVIEW_DEFAULT = 10
 
+ListRequest: TypeAlias = admin_pb2.PageRequest | task_pb2.Empty
+
 
 class ScheduleRequest(Protocol):
     """A request that names a schedule; an empty pool means any."""
@@ -58,6 +64,7 @@ class OperatorCalls:
         return {
             "Snapshot": self.snapshot,
             "ListWorkers": self.list_workers,
+            "ListWorkersPage": self.list_workers,
             "ListPools": self.list_pools,
             "PausePool": partial(self.set_pool_paused, paused=True),
             "ResumePool": partial(self.set_pool_paused, paused=False),
@@ -66,6 +73,7 @@ class OperatorCalls:
             "AddRecurring": self.put_schedule,
             "RemoveRecurring": self.remove_schedule,
             "ListRecurring": self.list_schedules,
+            "ListRecurringPage": self.list_schedules,
             "GetRecurring": self.get_schedule,
             "PauseRecurring": self.pause_schedule,
             "TriggerRecurring": self.trigger_schedule,
@@ -78,7 +86,10 @@ class OperatorCalls:
     async def snapshot(self, request: task_pb2.Empty) -> admin_pb2.SnapshotResponse:
         """Counts of all pools, and the resources."""
         response = admin.snapshot_response(await self._snapshot(), self._engine.wall())
-        response.resources.extend((await self.list_resources(request)).resources)
+        listed = await self.list_resources(request)
+        response.resources.extend(listed.resources)
+        response.values_omitted = listed.values_omitted
+        cap_values(response, self._engine.limits.max_message_bytes)
         return response
 
     async def list_pools(self, _request: task_pb2.Empty) -> admin_pb2.ListPoolsResponse:
@@ -89,11 +100,32 @@ class OperatorCalls:
         scope = caller().pools
         return await self._engine.ask(SnapshotView, lambda call: SnapshotQuery(call, scope))
 
-    async def list_workers(self, _request: task_pb2.Empty) -> admin_pb2.ListWorkersResponse:
-        """The connected sessions."""
-        scope = caller().pools
-        workers = await self._engine.ask(tuple, lambda call: ListWorkers(call, scope))
-        return admin.workers_response(workers)
+    async def list_workers(self, request: ListRequest) -> admin_pb2.ListWorkersResponse:
+        """One page of the connected sessions."""
+        response = admin_pb2.ListWorkersResponse()
+        await self._fill_page(response, request, WORKERS, ListWorkers, admin.worker_info)
+        return response
+
+    async def _fill_page(
+        self,
+        response: Message,
+        request: ListRequest,
+        listing: Listing[Any],
+        event: type[ListWorkers | ListSchedules],
+        convert: Callable[[Any], Message],
+    ) -> None:
+        """Without a `PageRequest`, the page is as large as a message allows."""
+        who = caller()
+        scope, after, limit, text = who.pools, None, None, ""
+        if isinstance(request, admin_pb2.PageRequest):
+            after, limit = listing.read_cursor(request.after), self._engine.page_size(request.limit)
+            text = validators.word(request.text, "text") if request.text else ""
+            if request.pool:
+                require_pools(who, validators.name(request.pool, "pool"))
+                scope = frozenset({request.pool})
+        wanted = None if limit is None else limit + 1  # one more shows whether a page follows
+        views = await self._engine.ask(tuple, lambda call: event(call, scope, after, wanted, text))
+        listing.fill(response, map(convert, views), limit, self._engine.limits.max_message_bytes)
 
     async def set_pool_paused(
         self, request: admin_pb2.PausePoolRequest | admin_pb2.ResumePoolRequest, *, paused: bool
@@ -106,10 +138,14 @@ class OperatorCalls:
         return task_pb2.Empty()
 
     async def list_resources(self, _request: task_pb2.Empty) -> admin_pb2.ListResourcesResponse:
-        """The resources."""
+        """The configured resources and their busiest values."""
         response = admin_pb2.ListResourcesResponse()
-        for resource in await self._engine.ask(tuple, ListResources):
-            admin.fill_resource(response.resources.add(), resource)
+        views = await self._engine.ask(tuple, ListResources)
+        for view in views:
+            admin.fill_resource(response.resources.add(), view)
+        in_use = sum(view.values for view in views)
+        response.values_omitted = max(0, in_use - self._engine.limits.max_list)
+        cap_values(response, self._engine.limits.max_message_bytes)
         return response
 
     async def set_resource(self, request: admin_pb2.SetResourceRequest) -> admin_pb2.Resource:
@@ -162,11 +198,10 @@ class OperatorCalls:
             audit.record(caller(), Operation.REMOVE_SCHEDULE, schedule=name)
         return admin_pb2.RemoveRecurringResponse(removed=done.changed)
 
-    async def list_schedules(self, _request: task_pb2.Empty) -> admin_pb2.ListRecurringResponse:
-        """The schedules, by name."""
-        scope, response = caller().pools, admin_pb2.ListRecurringResponse()
-        for view in await self._engine.ask(tuple, lambda call: ListSchedules(call, scope)):
-            admin.fill_schedule(response.schedules.add(), view.stored)
+    async def list_schedules(self, request: ListRequest) -> admin_pb2.ListRecurringResponse:
+        """One page of the schedules, by name."""
+        response = admin_pb2.ListRecurringResponse()
+        await self._fill_page(response, request, SCHEDULES, ListSchedules, _schedule_info)
         return response
 
     async def get_schedule(
@@ -227,6 +262,12 @@ class OperatorCalls:
             calendar = admin.calendar_of((await self._stored(request)).spec)
         instants = calendar.upcoming(self._engine.wall(), request.count or PREVIEW_DEFAULT)
         return admin_pb2.PreviewRecurringResponse(at_unix_ns=instants)
+
+
+def _schedule_info(view: ScheduleView) -> admin_pb2.RecurringInfo:
+    info = admin_pb2.RecurringInfo()
+    admin.fill_schedule(info, view.stored)
+    return info
 
 
 def _schedule(request: ScheduleRequest) -> tuple[str, Scope]:

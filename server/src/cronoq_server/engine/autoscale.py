@@ -7,6 +7,9 @@ step per sample, and goes down only to the highest demand of the stabilization w
 within the cooldown after a rise; but when there is no demand at all, the window and the cooldown
 don't hold it up. Demand of less than a hundredth of a slot is none.
 
+Running attempts are demand too, and no step limits that part: a new leader starts at the minimum,
+and an autoscaler that followed it would stop busy workers.
+
 Work that a semaphore or a rate limit holds back is left out: more slots would only idle.
 
 Rates are in thousandths per second, demand in thousandths of a slot.
@@ -73,6 +76,10 @@ class Autoscaler:
         """Whether samples would change nothing as long as nothing arrives."""
         return not self._rate and self.desired == self._settings.min
 
+    def desired_with(self, running: int) -> int:
+        """The desired slots, including attempts that started or were recovered since the sample."""
+        return max(self.desired, self._bounded(running))
+
     def sample(
         self,
         arrived: int,
@@ -81,6 +88,8 @@ class Autoscaler:
         reserved: int,
         now: Instant,
         demands: Iterable[Demand] = (),
+        *,
+        running: int = 0,
     ) -> bool:
         """Samples the load; returns whether `desired` has changed.
 
@@ -91,6 +100,7 @@ class Autoscaler:
             reserved: Fixed starts that count within the drain time.
             now: Mono instant, at least one interval after the last sample.
             demands: What the pool's tasks ask for.
+            running: Attempts that run now.
         """
         fresh, startable = float(arrived - self._arrived), float(backlog)
         for limit in _limits(demands, service, self._settings.drain_time):
@@ -98,11 +108,11 @@ class Autoscaler:
             startable -= max(0, limit.waiting - limit.rate * self._settings.drain_time)
         self._arrived = arrived
         self._learn_rate(max(0, fresh), now)
-        demand = self._demand(startable, service, reserved)
+        demand = max(self._demand(startable, service, reserved), running * MILLI)
         wanted = self._bounded(0 if demand < NONE_BELOW else -(-demand // MILLI))
         self._remember(wanted, now)
         before = self.desired
-        self.desired = self._step(wanted, demand < NONE_BELOW, now)
+        self.desired = max(self._step(wanted, demand < NONE_BELOW, now), self._bounded(running))
         if self.desired > before:
             self._raised_at = now
         return self.desired != before

@@ -8,6 +8,7 @@ single value lasts until it is restored.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from heapq import nlargest
 from typing import Final
 
 import msgspec
@@ -199,6 +200,7 @@ def sample_pools(unit: UnitOfWork) -> None:
             pool.bookings.most(now.wall, horizon),
             now.mono,
             unit.state.placement.demands(name),
+            running=pool.counts[Status.RUNNING],
         )
         if changed:
             unit.effects.append(Scaled(name, autoscaler.desired))
@@ -208,17 +210,18 @@ def next_sample(state: State) -> int:
     """When a sample may change something (mono), or never."""
     first = NEVER
     for pool in state.pools.values():
-        if pool.counts[Status.READY] or pool.bookings.total or not pool.autoscaler.is_quiet:
+        has_work = pool.counts[Status.READY] or pool.counts[Status.RUNNING] or pool.bookings.total
+        if has_work or not pool.autoscaler.is_quiet:
             first = min(first, pool.autoscaler.due_at())
     return first
 
 
 def list_resources(unit: UnitOfWork, event: ListResources) -> None:
-    """All resources: configured ones, then counters made by first use."""
+    """The configured resources, then their busiest values."""
     state = unit.state
     state.resources.advance(unit.now.mono)
-    made = [account_view(state, account) for account in state.resources.all() if account.template]
-    unit.reply(event.call, (*configured_views(state), *made))
+    values = busiest_values(state, "", state.settings.max_list)
+    unit.reply(event.call, (*configured_views(state), *values))
 
 
 def configured_views(state: State) -> list[ResourceView]:
@@ -226,9 +229,12 @@ def configured_views(state: State) -> list[ResourceView]:
     return [_view(state, rules.name) for rules in state.resources.all_rules()]
 
 
-def account_view(state: State, account: Resource) -> ResourceView:
-    """One value of a resource."""
-    return _view(state, account.name)
+def busiest_values(state: State, text: str, limit: int) -> list[ResourceView]:
+    """The values with the most waiting tasks among those whose names contain lowercase `text`."""
+    values = (one for one in state.resources.all() if one.template and text in one.name.lower())
+    resized = state.overrides
+    busiest = nlargest(limit, values, key=lambda one: (one.waiting, one.name in resized, one.held))
+    return [_view(state, account.name) for account in busiest]
 
 
 def _view(state: State, name: str) -> ResourceView:
@@ -245,6 +251,7 @@ def _view(state: State, name: str) -> ResourceView:
         sum(each.waiting for each in accounts),
         name in state.overrides or rules.name in state.overrides,
         rules.per_value,
+        0 if account else len(accounts),
     )
 
 

@@ -154,6 +154,7 @@ class ResourceView(msgspec.Struct, frozen=True, gc=False):
         waiting: Waiting tasks that want some.
         overridden: Whether it was resized at run time.
         per_value: Whether each value has a counter of its own.
+        values: How many of its values are in use.
     """
 
     name: str
@@ -166,6 +167,7 @@ class ResourceView(msgspec.Struct, frozen=True, gc=False):
     waiting: int
     overridden: bool
     per_value: bool
+    values: int = 0
 
 
 class Wanted(IntEnum):

@@ -183,10 +183,13 @@ class GetSchedule(msgspec.Struct, frozen=True, gc=False):
 
 
 class ListSchedules(msgspec.Struct, frozen=True, gc=False):
-    """All schedules, by name."""
+    """The first `limit` schedules after a name and pool whose names contain `text`, by name."""
 
     call: int
     scope: Scope = None
+    after: tuple[str, str] | None = None
+    limit: int | None = None
+    text: str = ""
 
 
 class PauseSchedule(msgspec.Struct, frozen=True, gc=False):
@@ -250,7 +253,7 @@ class GetLoad(msgspec.Struct, frozen=True, gc=False):
 
 
 class ListResources(msgspec.Struct, frozen=True, gc=False):
-    """Lists all resources with their usage."""
+    """Lists the resources and their `max_list` busiest values."""
 
     call: int
 
@@ -295,10 +298,13 @@ class SnapshotQuery(msgspec.Struct, frozen=True, gc=False):
 
 
 class ListWorkers(msgspec.Struct, frozen=True, gc=False):
-    """The sessions that are connected."""
+    """The first `limit` connected sessions after a number and pool whose names contain `text`."""
 
     call: int
     scope: Scope = None
+    after: tuple[int, str] | None = None
+    limit: int | None = None
+    text: str = ""
 
 
 class GetOutput(msgspec.Struct, frozen=True, gc=False):

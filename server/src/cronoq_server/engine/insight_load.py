@@ -6,8 +6,8 @@ from collections import Counter
 from heapq import nlargest
 from itertools import chain, islice
 
-from cronoq_server.engine.capacity import account_view, configured_views
-from cronoq_server.engine.effects import LoadView, ResourceView, TenantView, UnservedView
+from cronoq_server.engine.capacity import busiest_values, configured_views
+from cronoq_server.engine.effects import LoadView, TenantView, UnservedView
 from cronoq_server.engine.events import GetLoad
 from cronoq_server.engine.insight_tenants import TenantUsage
 from cronoq_server.engine.model import Instant, Status
@@ -33,7 +33,7 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
     tenants = tuple(_tenant_view(*one, mono) for one in busiest)
     kinds = sorted({kind for pool in pools for kind in _kinds(state, pool)})
     state.resources.advance(mono)
-    resources = (*configured_views(state), *_busiest_values(state, text, event.limit))
+    resources = (*configured_views(state), *busiest_values(state, text, event.limit))
     unserved = tuple(one for pool in pools for one in _unserved(state, pool))
     unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved))
 
@@ -71,10 +71,3 @@ def _unserved(state: State, pool: str) -> list[UnservedView]:
         if reasons[key]:
             counts[demand.kind, reasons[key]] += demand.refs
     return [UnservedView(pool, *group, count) for group, count in counts.most_common(UNSERVED_MAX)]
-
-
-def _busiest_values(state: State, text: str, limit: int) -> list[ResourceView]:
-    values = (one for one in state.resources.all() if one.template and text in one.name.lower())
-    resized = state.overrides
-    busiest = nlargest(limit, values, key=lambda one: (one.waiting, one.name in resized, one.held))
-    return [account_view(state, account) for account in busiest]

@@ -221,10 +221,17 @@ def take_snapshot(unit: UnitOfWork, event: SnapshotQuery) -> None:
 
 
 def list_workers(unit: UnitOfWork, event: ListWorkers) -> None:
-    """The connected sessions, in order of joining."""
-    scope = event.scope
-    sessions = unit.state.sessions.values()
-    shown = [s for s in sessions if s.connected and (scope is None or s.pool in scope)]
+    """One page of the connected sessions, by number."""
+    scope, after, text = event.scope, event.after, event.text.lower()
+    matching = (
+        session
+        for session in unit.state.sessions.values()
+        if session.connected
+        and (scope is None or session.pool in scope)
+        and (after is None or (session.number, session.pool) > after)
+        and text in session.name.lower()
+    )
+    shown = sorted(matching, key=lambda session: session.number)[: event.limit]
     unit.reply(event.call, tuple(worker_view(unit.state, s, unit.lease_now) for s in shown))
 
 

@@ -184,10 +184,16 @@ def get(unit: UnitOfWork, event: GetSchedule) -> None:
 
 
 def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
-    """All schedules that the caller may see, by name."""
-    schedules = unit.state.schedules
-    seen = [schedules[name] for name in sorted(schedules)]
-    views = tuple(ScheduleView(s.stored) for s in seen if _may_see(s, event.scope))
+    """One page of the schedules that the caller may see, by name."""
+    schedules, after, text = unit.state.schedules, event.after, event.text.lower()
+    names = sorted(
+        name
+        for name, schedule in schedules.items()
+        if (after is None or (name, schedule.stored.spec.template.pool) > after)
+        and text in name.lower()
+        and _may_see(schedule, event.scope)
+    )
+    views = tuple(ScheduleView(schedules[name].stored) for name in names[: event.limit])
     unit.reply(event.call, views)
 
 

@@ -253,7 +253,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         pool.paused,
         min(since)[0] - now.mono + now.wall if since else None,
         state.placement.held(name),
-        pool.autoscaler.desired,
+        pool.autoscaler.desired_with(counts[Status.RUNNING]),
         pool.bookings.total,
         quality.adherence.value,
         quality.starts.value,

@@ -16,6 +16,7 @@ from cronoq_server.api.http.requests import (
     NewSchedule,
     NextQuery,
     NoQuery,
+    PageQuery,
     RefusedRows,
     ResourceSize,
     SchedulePreview,
@@ -36,6 +37,22 @@ class AdminRoutes:
 
         async def serve(call: Call) -> Response:
             call.query(NoQuery)
+            return answers.json(to_json(await self._calls[method](task_pb2.Empty())))
+
+        return serve
+
+    def paged(
+        self, method: str, page_method: str, to_json: Callable[[Any], responses.Answer]
+    ) -> Handler:
+        """Serves a listing: through `page_method` if the request has parameters."""
+
+        async def serve(call: Call) -> Response:
+            query = call.query(PageQuery)
+            request = admin_pb2.PageRequest(
+                after=query.after, limit=query.limit, pool=query.pool, text=query.text
+            )
+            if request.ByteSize():
+                return answers.json(to_json(await self._calls[page_method](request)))
             return answers.json(to_json(await self._calls[method](task_pb2.Empty())))
 
         return serve

@@ -46,15 +46,16 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/schedules",
-            serve=admin.listing("ListRecurring", serialize.schedules),
+            serve=admin.paged("ListRecurring", "ListRecurringPage", serialize.schedules),
+            query=requests.PageQuery,
             summary="List the schedules",
             group=SCHEDULES,
             answers=answered(
                 responses.Schedules,
                 {"schedules": [SCHEDULE], "unavailable_shards": []},
-                "All of them.",
+                "One page.",
             ),
-            mirrors=("ListRecurring",),
+            mirrors=("ListRecurring", "ListRecurringPage"),
         ),
         Route(
             method="GET",
@@ -215,7 +216,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             serve=admin.listing("ListResources", serialize.resources),
             summary="List the resources and their usage",
             group=CAPACITY,
-            answers=answered(responses.Resources, None, "All of them."),
+            answers=answered(responses.Resources, None, "With their busiest values."),
             mirrors=("ListResources",),
         ),
         Route(
@@ -234,11 +235,12 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/workers",
-            serve=admin.listing("ListWorkers", serialize.workers),
+            serve=admin.paged("ListWorkers", "ListWorkersPage", serialize.workers),
+            query=requests.PageQuery,
             summary="List the workers that are connected",
             group=CAPACITY,
-            answers=answered(responses.Workers, None, "All of them."),
-            mirrors=("ListWorkers",),
+            answers=answered(responses.Workers, None, "One page."),
+            mirrors=("ListWorkers", "ListWorkersPage"),
         ),
         Route(
             method="GET",

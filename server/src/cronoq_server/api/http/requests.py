@@ -299,6 +299,15 @@ class ListQuery(Search):
     newest_first: bool = False
 
 
+class PageQuery(Request, kw_only=True):
+    """Which schedules or workers to list. Without parameters: as many as fit into a message."""
+
+    pool: str = ""
+    text: Annotated[str, Meta(description="Part of the name, in any case.")] = ""
+    after: Annotated[str, Meta(description="`next_after` of the page before.")] = ""
+    limit: Annotated[Uint32, Meta(description="Page size. 0: the limit.")] = 0
+
+
 class WatchQuery(Request, kw_only=True):
     """Which events to stream."""
 

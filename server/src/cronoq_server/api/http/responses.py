@@ -29,6 +29,12 @@ Counted: TypeAlias = Annotated[int, Meta(ge=0)]
 Shards: TypeAlias = Annotated[
     list[str], Meta(description="Shards that could not be reached. Empty: all were.")
 ]
+NextPage = Annotated[
+    str | None, Meta(description="`after` of the next page. Absent: there are no more.")
+]
+ValuesOmitted = Annotated[
+    Counted, Meta(description="Resource values left out; `/v1/load` finds them by name.")
+]
 
 
 class Answer(msgspec.Struct, omit_defaults=True, gc=False):
@@ -76,7 +82,7 @@ class Task(Answer, kw_only=True):
     attempt: Annotated[Counted, Meta(description="Number of the last attempt.")]
     max_attempts: Counted
     created_unix_ns: Digits
-    started_unix_ns: Annotated[Digits | None, Meta(description="First start.")] = None
+    started_unix_ns: Annotated[Digits | None, Meta(description="Start of the last attempt.")] = None
     finished_unix_ns: Digits | None = None
     next_run_unix_ns: Digits | None = None
     message: str | None = None
@@ -329,6 +335,7 @@ class Schedules(Answer, kw_only=True):
     """The schedules, by name."""
 
     schedules: list[Schedule]
+    next_after: NextPage = None
     unavailable_shards: Shards
 
 
@@ -400,7 +407,8 @@ class Pool(Answer, kw_only=True):
     cost: float
     workers_connected: Counted
     workers_disconnected: Annotated[Counted, Meta(description="Gone, and still holding leases.")]
-    groups: list[WorkerGroup]
+    groups: Annotated[list[WorkerGroup], Meta(description="At most the 100 largest.")]
+    groups_omitted: Counted = 0
     oldest_ready_s: float
     ready: Counted
     retrying: Counted
@@ -445,12 +453,14 @@ class Resource(Answer, kw_only=True):
     waiting: Counted
     overridden: bool
     per_value: bool
+    values: Annotated[Counted, Meta(description="Values in use, if `per_value`.")] = 0
 
 
 class Resources(Answer, kw_only=True):
-    """The resources, by name."""
+    """The configured resources and their busiest values."""
 
     resources: list[Resource]
+    values_omitted: ValuesOmitted = 0
     unavailable_shards: Shards
 
 
@@ -464,6 +474,7 @@ class Snapshot(Answer, kw_only=True):
     totals: Totals
     workers_connected: Counted
     resources: list[Resource]
+    values_omitted: ValuesOmitted = 0
     unavailable_shards: Shards
 
 
@@ -486,6 +497,7 @@ class Workers(Answer, kw_only=True):
     """The sessions, by number."""
 
     workers: list[Worker]
+    next_after: NextPage = None
     unavailable_shards: Shards
 
 

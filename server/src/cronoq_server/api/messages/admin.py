@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from heapq import nlargest
 
 from google.protobuf.message import Message
 
@@ -35,6 +36,11 @@ OCCURRENCE_MARK = 40
 
 NANO = 1_000_000_000
 RATE_MAX = 1e9
+
+GROUPS_MAX = 100
+"""Worker groups shown for a pool; a label such as `host` makes one group per worker."""
+
+GROUP_BYTES_MAX = 32 * 1024
 
 
 # Schedules
@@ -182,6 +188,7 @@ def fill_resource(target: admin_pb2.Resource, view: ResourceView) -> None:
     target.waiting = view.waiting
     target.overridden = view.overridden
     target.per_value = view.per_value
+    target.values = view.values
 
 
 def pools_response(pools: Iterable[PoolView], now: Instant) -> admin_pb2.ListPoolsResponse:
@@ -237,11 +244,15 @@ def _fill_pool(target: admin_pb2.PoolSnapshot, pool: PoolView, now: Instant) -> 
     target.wait_p50_s, target.wait_p90_s, target.wait_p99_s = pool.waits
     if pool.oldest_ready_at is not None:
         target.oldest_ready_s = max(0, now - pool.oldest_ready_at) / SECOND
-    for group in pool.groups:
-        entry = target.groups.add()
+    room = GROUP_BYTES_MAX
+    for group in nlargest(GROUPS_MAX, pool.groups, key=lambda group: group.capacity):
+        entry = admin_pb2.WorkerGroup(capacity=group.capacity, busy=group.busy)
         write.fill_pairs(entry.labels, group.labels)
-        entry.capacity = group.capacity
-        entry.busy = group.busy
+        room -= entry.ByteSize()
+        if room < 0:
+            break
+        target.groups.append(entry)
+    target.groups_omitted = len(pool.groups) - len(target.groups)
 
 
 def copy_numbers(target: Message, source: object) -> None:
@@ -250,19 +261,18 @@ def copy_numbers(target: Message, source: object) -> None:
         setattr(target, field.name, getattr(source, field.name))
 
 
-def workers_response(workers: Sequence[WorkerView]) -> admin_pb2.ListWorkersResponse:
-    """The connected sessions."""
-    response = admin_pb2.ListWorkersResponse()
-    for worker in workers:
-        entry = response.workers.add()
-        entry.id = worker.session
-        entry.name = worker.name
-        entry.pool = worker.pool
-        write.fill_pairs(entry.labels, worker.labels)
-        entry.slots = worker.slots
-        entry.busy = worker.busy
-        entry.connected_unix_ns = worker.connected_at
-        entry.sdk = worker.sdk
-        entry.unresponsive = worker.unresponsive
-        entry.kinds.extend(worker.kinds)
-    return response
+def worker_info(worker: WorkerView) -> admin_pb2.WorkerInfo:
+    """A connected session."""
+    entry = admin_pb2.WorkerInfo(
+        id=worker.session,
+        name=worker.name,
+        pool=worker.pool,
+        slots=worker.slots,
+        busy=worker.busy,
+        connected_unix_ns=worker.connected_at,
+        sdk=worker.sdk,
+        unresponsive=worker.unresponsive,
+        kinds=worker.kinds,
+    )
+    write.fill_pairs(entry.labels, worker.labels)
+    return entry

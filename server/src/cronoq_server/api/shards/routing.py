@@ -16,10 +16,12 @@ from cronoq_server.api.backend import Backend, Stream
 from cronoq_server.api.call_context import call_context, caller, missing_shards
 from cronoq_server.api.feeds import feed_wait_s
 from cronoq_server.api.insight import list_failures
+from cronoq_server.api.listings import SCHEDULES, WORKERS, cap_values
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import is_search
 from cronoq_server.api.shards import feeds, streams, submits
 from cronoq_server.api.shards.client import ShardClient
+from cronoq_server.api.shards.listings import merged_page
 from cronoq_server.api.shards.remote import METHODS
 from cronoq_server.api.tasks import unbatched
 from cronoq_server.engine import ErrorReason, Refusal
@@ -51,15 +53,17 @@ def all_shards(shards: ShardClient) -> Backend:
         "ListTasks": _list_tasks,
         "Bulk": _bulk,
         "GetOutput": _own_shard,
-        "Snapshot": _summed,
+        "Snapshot": _with_resources,
         "ListFailures": _list_failures,
         "GetLoad": _summed,
         "GetHistory": _summed,
         "ListServers": _summed,
-        "ListWorkers": _summed,
+        "ListWorkers": partial(merged_page, WORKERS),
+        "ListWorkersPage": partial(merged_page, WORKERS),
         "ListPools": _summed,
-        "ListResources": _summed,
-        "ListRecurring": _summed,
+        "ListResources": _with_resources,
+        "ListRecurring": partial(merged_page, SCHEDULES),
+        "ListRecurringPage": partial(merged_page, SCHEDULES),
         "PausePool": _by_pool,
         "ResumePool": _by_pool,
         "SetResource": _by_resource,
@@ -192,6 +196,12 @@ async def _summed(shards: ShardClient, method: str, request: Message) -> Any:
     for _, part in found:
         _add(total, part)
     total.unavailable_shards.extend(missing_shards())
+    return total
+
+
+async def _with_resources(shards: ShardClient, method: str, request: Message) -> Any:
+    total = await _summed(shards, method, request)
+    cap_values(total, shards.engine.limits.max_message_bytes)
     return total
 
 
