@@ -298,7 +298,7 @@ type PoolSnapshot struct {
 	Cost float64 `protobuf:"fixed64,18,opt,name=cost,proto3" json:"cost,omitempty"`
 	// Worker sessions.
 	WorkersConnected uint64 `protobuf:"varint,19,opt,name=workers_connected,json=workersConnected,proto3" json:"workers_connected,omitempty"`
-	// Its workers, grouped by equal labels.
+	// Its workers, grouped by equal labels; at most the 100 groups with the most slots.
 	Groups []*WorkerGroup `protobuf:"bytes,20,rep,name=groups,proto3" json:"groups,omitempty"`
 	// Whether it is paused.
 	Paused bool `protobuf:"varint,21,opt,name=paused,proto3" json:"paused,omitempty"`
@@ -312,8 +312,10 @@ type PoolSnapshot struct {
 	WaitingFor []string `protobuf:"bytes,32,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	// Workers that have lost their connection and still hold leases.
 	WorkersDisconnected uint64 `protobuf:"varint,33,opt,name=workers_disconnected,json=workersDisconnected,proto3" json:"workers_disconnected,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Groups of workers that were left out.
+	GroupsOmitted uint64 `protobuf:"varint,34,opt,name=groups_omitted,json=groupsOmitted,proto3" json:"groups_omitted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PoolSnapshot) Reset() {
@@ -524,6 +526,13 @@ func (x *PoolSnapshot) GetWaitingFor() []string {
 func (x *PoolSnapshot) GetWorkersDisconnected() uint64 {
 	if x != nil {
 		return x.WorkersDisconnected
+	}
+	return 0
+}
+
+func (x *PoolSnapshot) GetGroupsOmitted() uint64 {
+	if x != nil {
+		return x.GroupsOmitted
 	}
 	return 0
 }
@@ -763,8 +772,10 @@ type SnapshotResponse struct {
 	WorkersConnected uint64 `protobuf:"varint,6,opt,name=workers_connected,json=workersConnected,proto3" json:"workers_connected,omitempty"`
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,7,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	// The resources, by name.
-	Resources     []*Resource `protobuf:"bytes,8,rep,name=resources,proto3" json:"resources,omitempty"`
+	// The resources, as in ListResourcesResponse.
+	Resources []*Resource `protobuf:"bytes,8,rep,name=resources,proto3" json:"resources,omitempty"`
+	// Resource values that were left out.
+	ValuesOmitted uint64 `protobuf:"varint,9,opt,name=values_omitted,json=valuesOmitted,proto3" json:"values_omitted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -855,6 +866,13 @@ func (x *SnapshotResponse) GetResources() []*Resource {
 	return nil
 }
 
+func (x *SnapshotResponse) GetValuesOmitted() uint64 {
+	if x != nil {
+		return x.ValuesOmitted
+	}
+	return 0
+}
+
 // A limit that tasks share across pools.
 type Resource struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -877,7 +895,9 @@ type Resource struct {
 	// Whether its size was set at run time and differs from the configured one.
 	Overridden bool `protobuf:"varint,9,opt,name=overridden,proto3" json:"overridden,omitempty"`
 	// Whether each value (`name:value`) is counted separately.
-	PerValue      bool `protobuf:"varint,10,opt,name=per_value,json=perValue,proto3" json:"per_value,omitempty"`
+	PerValue bool `protobuf:"varint,10,opt,name=per_value,json=perValue,proto3" json:"per_value,omitempty"`
+	// Values in use, if it is counted per value. 0 for a single value.
+	Values        uint64 `protobuf:"varint,11,opt,name=values,proto3" json:"values,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -980,6 +1000,13 @@ func (x *Resource) GetPerValue() bool {
 		return x.PerValue
 	}
 	return false
+}
+
+func (x *Resource) GetValues() uint64 {
+	if x != nil {
+		return x.Values
+	}
+	return 0
 }
 
 // The definition of a schedule.
@@ -2017,12 +2044,15 @@ func (x *ListPoolsResponse) GetUnavailableShards() []string {
 // The resources.
 type ListResourcesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The resources, by name.
+	// The configured resources and their values in use; of those, at most the `max_list` busiest per
+	// shard. GetLoad finds the others by name.
 	Resources []*Resource `protobuf:"bytes,1,rep,name=resources,proto3" json:"resources,omitempty"`
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,2,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Values that were left out.
+	ValuesOmitted uint64 `protobuf:"varint,3,opt,name=values_omitted,json=valuesOmitted,proto3" json:"values_omitted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListResourcesResponse) Reset() {
@@ -2069,6 +2099,86 @@ func (x *ListResourcesResponse) GetUnavailableShards() []string {
 	return nil
 }
 
+func (x *ListResourcesResponse) GetValuesOmitted() uint64 {
+	if x != nil {
+		return x.ValuesOmitted
+	}
+	return 0
+}
+
+// One page of workers or schedules.
+type PageRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `next_after` of the previous response. Empty: from the start.
+	After string `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"`
+	// Maximum number of entries, up to the server's `max_list`. 0: that limit.
+	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Only those of this pool. Empty: of all pools.
+	Pool string `protobuf:"bytes,3,opt,name=pool,proto3" json:"pool,omitempty"`
+	// Only those whose name contains this, in any case. Empty: all.
+	Text          string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PageRequest) Reset() {
+	*x = PageRequest{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PageRequest) ProtoMessage() {}
+
+func (x *PageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
+func (*PageRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *PageRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+func (x *PageRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *PageRequest) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *PageRequest) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
 // One worker session.
 type WorkerInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2098,7 +2208,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[22]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2110,7 +2220,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[22]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2123,7 +2233,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *WorkerInfo) GetId() uint64 {
@@ -2203,13 +2313,15 @@ type ListWorkersResponse struct {
 	Workers []*WorkerInfo `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,2,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Where ListWorkersPage continues. Empty: there are no more.
+	NextAfter     string `protobuf:"bytes,3,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListWorkersResponse) Reset() {
 	*x = ListWorkersResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[23]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2221,7 +2333,7 @@ func (x *ListWorkersResponse) String() string {
 func (*ListWorkersResponse) ProtoMessage() {}
 
 func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[23]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2234,7 +2346,7 @@ func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListWorkersResponse) GetWorkers() []*WorkerInfo {
@@ -2249,6 +2361,13 @@ func (x *ListWorkersResponse) GetUnavailableShards() []string {
 		return x.UnavailableShards
 	}
 	return nil
+}
+
+func (x *ListWorkersResponse) GetNextAfter() string {
+	if x != nil {
+		return x.NextAfter
+	}
+	return ""
 }
 
 // The current state of a schedule.
@@ -2281,14 +2400,17 @@ type RecurringInfo struct {
 	// When an occurrence was last skipped, in Unix nanoseconds. Absent: never.
 	SkippedUnixNs *int64 `protobuf:"varint,13,opt,name=skipped_unix_ns,json=skippedUnixNs,proto3,oneof" json:"skipped_unix_ns,omitempty"`
 	// Human-readable reason. Empty: none was skipped.
-	SkipReason    string `protobuf:"bytes,14,opt,name=skip_reason,json=skipReason,proto3" json:"skip_reason,omitempty"`
+	SkipReason string `protobuf:"bytes,14,opt,name=skip_reason,json=skipReason,proto3" json:"skip_reason,omitempty"`
+	// Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
+	// until it is put again.
+	Quarantined   bool `protobuf:"varint,15,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RecurringInfo) Reset() {
 	*x = RecurringInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[24]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2300,7 +2422,7 @@ func (x *RecurringInfo) String() string {
 func (*RecurringInfo) ProtoMessage() {}
 
 func (x *RecurringInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[24]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2313,7 +2435,7 @@ func (x *RecurringInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecurringInfo.ProtoReflect.Descriptor instead.
 func (*RecurringInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RecurringInfo) GetName() string {
@@ -2414,6 +2536,13 @@ func (x *RecurringInfo) GetSkipReason() string {
 	return ""
 }
 
+func (x *RecurringInfo) GetQuarantined() bool {
+	if x != nil {
+		return x.Quarantined
+	}
+	return false
+}
+
 // The schedules.
 type ListRecurringResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2421,13 +2550,15 @@ type ListRecurringResponse struct {
 	Schedules []*RecurringInfo `protobuf:"bytes,1,rep,name=schedules,proto3" json:"schedules,omitempty"`
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,2,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Where ListRecurringPage continues. Empty: there are no more.
+	NextAfter     string `protobuf:"bytes,3,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListRecurringResponse) Reset() {
 	*x = ListRecurringResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[25]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2439,7 +2570,7 @@ func (x *ListRecurringResponse) String() string {
 func (*ListRecurringResponse) ProtoMessage() {}
 
 func (x *ListRecurringResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[25]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2452,7 +2583,7 @@ func (x *ListRecurringResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRecurringResponse.ProtoReflect.Descriptor instead.
 func (*ListRecurringResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListRecurringResponse) GetSchedules() []*RecurringInfo {
@@ -2467,6 +2598,13 @@ func (x *ListRecurringResponse) GetUnavailableShards() []string {
 		return x.UnavailableShards
 	}
 	return nil
+}
+
+func (x *ListRecurringResponse) GetNextAfter() string {
+	if x != nil {
+		return x.NextAfter
+	}
+	return ""
 }
 
 // A row of an outbox that did not become a task.
@@ -2486,7 +2624,7 @@ type RefusedRow struct {
 
 func (x *RefusedRow) Reset() {
 	*x = RefusedRow{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2636,7 @@ func (x *RefusedRow) String() string {
 func (*RefusedRow) ProtoMessage() {}
 
 func (x *RefusedRow) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2649,7 @@ func (x *RefusedRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedRow.ProtoReflect.Descriptor instead.
 func (*RefusedRow) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RefusedRow) GetKey() string {
@@ -2563,7 +2701,7 @@ type OutboxInfo struct {
 
 func (x *OutboxInfo) Reset() {
 	*x = OutboxInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2575,7 +2713,7 @@ func (x *OutboxInfo) String() string {
 func (*OutboxInfo) ProtoMessage() {}
 
 func (x *OutboxInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2588,7 +2726,7 @@ func (x *OutboxInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutboxInfo.ProtoReflect.Descriptor instead.
 func (*OutboxInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *OutboxInfo) GetName() string {
@@ -2644,7 +2782,7 @@ type ListOutboxesResponse struct {
 
 func (x *ListOutboxesResponse) Reset() {
 	*x = ListOutboxesResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2656,7 +2794,7 @@ func (x *ListOutboxesResponse) String() string {
 func (*ListOutboxesResponse) ProtoMessage() {}
 
 func (x *ListOutboxesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2669,7 +2807,7 @@ func (x *ListOutboxesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutboxesResponse.ProtoReflect.Descriptor instead.
 func (*ListOutboxesResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListOutboxesResponse) GetOutboxes() []*OutboxInfo {
@@ -2694,7 +2832,7 @@ type RefusedRowsRequest struct {
 
 func (x *RefusedRowsRequest) Reset() {
 	*x = RefusedRowsRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2706,7 +2844,7 @@ func (x *RefusedRowsRequest) String() string {
 func (*RefusedRowsRequest) ProtoMessage() {}
 
 func (x *RefusedRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2719,7 +2857,7 @@ func (x *RefusedRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedRowsRequest.ProtoReflect.Descriptor instead.
 func (*RefusedRowsRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RefusedRowsRequest) GetName() string {
@@ -2754,7 +2892,7 @@ type RefusedRowsResponse struct {
 
 func (x *RefusedRowsResponse) Reset() {
 	*x = RefusedRowsResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2766,7 +2904,7 @@ func (x *RefusedRowsResponse) String() string {
 func (*RefusedRowsResponse) ProtoMessage() {}
 
 func (x *RefusedRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2779,7 +2917,7 @@ func (x *RefusedRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedRowsResponse.ProtoReflect.Descriptor instead.
 func (*RefusedRowsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RefusedRowsResponse) GetChanged() uint64 {
@@ -2802,7 +2940,7 @@ type GetLoadRequest struct {
 
 func (x *GetLoadRequest) Reset() {
 	*x = GetLoadRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2814,7 +2952,7 @@ func (x *GetLoadRequest) String() string {
 func (*GetLoadRequest) ProtoMessage() {}
 
 func (x *GetLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2827,7 +2965,7 @@ func (x *GetLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLoadRequest.ProtoReflect.Descriptor instead.
 func (*GetLoadRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetLoadRequest) GetText() string {
@@ -2871,7 +3009,7 @@ type TenantLoad struct {
 
 func (x *TenantLoad) Reset() {
 	*x = TenantLoad{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2883,7 +3021,7 @@ func (x *TenantLoad) String() string {
 func (*TenantLoad) ProtoMessage() {}
 
 func (x *TenantLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2896,7 +3034,7 @@ func (x *TenantLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantLoad.ProtoReflect.Descriptor instead.
 func (*TenantLoad) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TenantLoad) GetTenant() string {
@@ -2981,7 +3119,7 @@ type GetLoadResponse struct {
 
 func (x *GetLoadResponse) Reset() {
 	*x = GetLoadResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2993,7 +3131,7 @@ func (x *GetLoadResponse) String() string {
 func (*GetLoadResponse) ProtoMessage() {}
 
 func (x *GetLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3006,7 +3144,7 @@ func (x *GetLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLoadResponse.ProtoReflect.Descriptor instead.
 func (*GetLoadResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *GetLoadResponse) GetTenants() []*TenantLoad {
@@ -3061,7 +3199,7 @@ type UnservedTasks struct {
 
 func (x *UnservedTasks) Reset() {
 	*x = UnservedTasks{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3073,7 +3211,7 @@ func (x *UnservedTasks) String() string {
 func (*UnservedTasks) ProtoMessage() {}
 
 func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3086,7 +3224,7 @@ func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnservedTasks.ProtoReflect.Descriptor instead.
 func (*UnservedTasks) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *UnservedTasks) GetPool() string {
@@ -3128,7 +3266,7 @@ type GetHistoryRequest struct {
 
 func (x *GetHistoryRequest) Reset() {
 	*x = GetHistoryRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3140,7 +3278,7 @@ func (x *GetHistoryRequest) String() string {
 func (*GetHistoryRequest) ProtoMessage() {}
 
 func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3153,7 +3291,7 @@ func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GetHistoryRequest) GetSpanS() uint32 {
@@ -3182,7 +3320,7 @@ type HistoryPoint struct {
 
 func (x *HistoryPoint) Reset() {
 	*x = HistoryPoint{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3194,7 +3332,7 @@ func (x *HistoryPoint) String() string {
 func (*HistoryPoint) ProtoMessage() {}
 
 func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3207,7 +3345,7 @@ func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
 func (*HistoryPoint) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *HistoryPoint) GetAtUnixNs() int64 {
@@ -3258,7 +3396,7 @@ type PoolHistory struct {
 
 func (x *PoolHistory) Reset() {
 	*x = PoolHistory{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3270,7 +3408,7 @@ func (x *PoolHistory) String() string {
 func (*PoolHistory) ProtoMessage() {}
 
 func (x *PoolHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3283,7 +3421,7 @@ func (x *PoolHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolHistory.ProtoReflect.Descriptor instead.
 func (*PoolHistory) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PoolHistory) GetPool() string {
@@ -3313,7 +3451,7 @@ type GetHistoryResponse struct {
 
 func (x *GetHistoryResponse) Reset() {
 	*x = GetHistoryResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3325,7 +3463,7 @@ func (x *GetHistoryResponse) String() string {
 func (*GetHistoryResponse) ProtoMessage() {}
 
 func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3338,7 +3476,7 @@ func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetHistoryResponse) GetPools() []*PoolHistory {
@@ -3382,7 +3520,7 @@ type ServerInfo struct {
 
 func (x *ServerInfo) Reset() {
 	*x = ServerInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3394,7 +3532,7 @@ func (x *ServerInfo) String() string {
 func (*ServerInfo) ProtoMessage() {}
 
 func (x *ServerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3407,7 +3545,7 @@ func (x *ServerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerInfo.ProtoReflect.Descriptor instead.
 func (*ServerInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ServerInfo) GetName() string {
@@ -3486,7 +3624,7 @@ type ListServersResponse struct {
 
 func (x *ListServersResponse) Reset() {
 	*x = ListServersResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3498,7 +3636,7 @@ func (x *ListServersResponse) String() string {
 func (*ListServersResponse) ProtoMessage() {}
 
 func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3511,7 +3649,7 @@ func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServersResponse.ProtoReflect.Descriptor instead.
 func (*ListServersResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListServersResponse) GetServers() []*ServerInfo {
@@ -3532,7 +3670,7 @@ var File_cronoq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x14cronoq/v1/task.proto\"\xe6\x06\n" +
+	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x14cronoq/v1/task.proto\"\x8d\a\n" +
 	"\fPoolSnapshot\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x12\n" +
@@ -3566,7 +3704,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\bretrying\x18\x1f \x01(\x04R\bretrying\x12\x1f\n" +
 	"\vwaiting_for\x18  \x03(\tR\n" +
 	"waitingFor\x121\n" +
-	"\x14workers_disconnected\x18! \x01(\x04R\x13workersDisconnected\"\xb4\x01\n" +
+	"\x14workers_disconnected\x18! \x01(\x04R\x13workersDisconnected\x12%\n" +
+	"\x0egroups_omitted\x18\" \x01(\x04R\rgroupsOmitted\"\xb4\x01\n" +
 	"\vWorkerGroup\x12:\n" +
 	"\x06labels\x18\x01 \x03(\v2\".cronoq.v1.WorkerGroup.LabelsEntryR\x06labels\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x12\n" +
@@ -3590,7 +3729,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	" \x01(\x04R\aretries\x12\x1a\n" +
 	"\btimeouts\x18\v \x01(\x04R\btimeouts\x12%\n" +
 	"\x0elease_expiries\x18\f \x01(\x04R\rleaseExpiries\x12+\n" +
-	"\x11stale_completions\x18\r \x01(\x04R\x10staleCompletions\"\xce\x02\n" +
+	"\x11stale_completions\x18\r \x01(\x04R\x10staleCompletions\"\xf5\x02\n" +
 	"\x10SnapshotResponse\x12-\n" +
 	"\x05pools\x18\x01 \x03(\v2\x17.cronoq.v1.PoolSnapshotR\x05pools\x12\x1d\n" +
 	"\n" +
@@ -3600,7 +3739,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x06totals\x18\x05 \x01(\v2\x11.cronoq.v1.TotalsR\x06totals\x12+\n" +
 	"\x11workers_connected\x18\x06 \x01(\x04R\x10workersConnected\x12-\n" +
 	"\x12unavailable_shards\x18\a \x03(\tR\x11unavailableShards\x121\n" +
-	"\tresources\x18\b \x03(\v2\x13.cronoq.v1.ResourceR\tresources\"\xf9\x01\n" +
+	"\tresources\x18\b \x03(\v2\x13.cronoq.v1.ResourceR\tresources\x12%\n" +
+	"\x0evalues_omitted\x18\t \x01(\x04R\rvaluesOmitted\"\x91\x02\n" +
 	"\bResource\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n" +
@@ -3614,7 +3754,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"overridden\x18\t \x01(\bR\n" +
 	"overridden\x12\x1b\n" +
 	"\tper_value\x18\n" +
-	" \x01(\bR\bperValue\"\xbd\x02\n" +
+	" \x01(\bR\bperValue\x12\x16\n" +
+	"\x06values\x18\v \x01(\x04R\x06values\"\xbd\x02\n" +
 	"\x10RecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -3693,10 +3834,16 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x06_burst\"q\n" +
 	"\x11ListPoolsResponse\x12-\n" +
 	"\x05pools\x18\x01 \x03(\v2\x17.cronoq.v1.PoolSnapshotR\x05pools\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"y\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xa0\x01\n" +
 	"\x15ListResourcesResponse\x121\n" +
 	"\tresources\x18\x01 \x03(\v2\x13.cronoq.v1.ResourceR\tresources\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xdc\x02\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\x12%\n" +
+	"\x0evalues_omitted\x18\x03 \x01(\x04R\rvaluesOmitted\"a\n" +
+	"\vPageRequest\x12\x14\n" +
+	"\x05after\x18\x01 \x01(\tR\x05after\x12\x14\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x12\n" +
+	"\x04pool\x18\x03 \x01(\tR\x04pool\x12\x12\n" +
+	"\x04text\x18\x04 \x01(\tR\x04text\"\xdc\x02\n" +
 	"\n" +
 	"WorkerInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
@@ -3712,10 +3859,12 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	" \x01(\bR\funresponsive\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"u\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x94\x01\n" +
 	"\x13ListWorkersResponse\x12/\n" +
 	"\aworkers\x18\x01 \x03(\v2\x15.cronoq.v1.WorkerInfoR\aworkers\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xfd\x03\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\x12\x1d\n" +
+	"\n" +
+	"next_after\x18\x03 \x01(\tR\tnextAfter\"\x9f\x04\n" +
 	"\rRecurringInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -3734,13 +3883,16 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\bcatch_up\x18\f \x01(\x0e2\x12.cronoq.v1.CatchUpR\acatchUp\x12+\n" +
 	"\x0fskipped_unix_ns\x18\r \x01(\x03H\x02R\rskippedUnixNs\x88\x01\x01\x12\x1f\n" +
 	"\vskip_reason\x18\x0e \x01(\tR\n" +
-	"skipReasonB\x0f\n" +
+	"skipReason\x12 \n" +
+	"\vquarantined\x18\x0f \x01(\bR\vquarantinedB\x0f\n" +
 	"\r_next_unix_nsB\x0f\n" +
 	"\r_last_task_idB\x12\n" +
-	"\x10_skipped_unix_ns\"~\n" +
+	"\x10_skipped_unix_ns\"\x9d\x01\n" +
 	"\x15ListRecurringResponse\x126\n" +
 	"\tschedules\x18\x01 \x03(\v2\x18.cronoq.v1.RecurringInfoR\tschedules\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"d\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\x12\x1d\n" +
+	"\n" +
+	"next_after\x18\x03 \x01(\tR\tnextAfter\"d\n" +
 	"\n" +
 	"RefusedRow\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x12\n" +
@@ -3842,13 +3994,15 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x14CATCH_UP_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fCATCH_UP_LATEST\x10\x01\x12\x11\n" +
 	"\rCATCH_UP_NONE\x10\x02\x12\x10\n" +
-	"\fCATCH_UP_ALL\x10\x032\xf8\v\n" +
+	"\fCATCH_UP_ALL\x10\x032\x92\r\n" +
 	"\x05Admin\x129\n" +
 	"\bSnapshot\x12\x10.cronoq.v1.Empty\x1a\x1b.cronoq.v1.SnapshotResponse\x12=\n" +
 	"\fAddRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12X\n" +
 	"\x0fRemoveRecurring\x12!.cronoq.v1.RemoveRecurringRequest\x1a\".cronoq.v1.RemoveRecurringResponse\x12?\n" +
-	"\vListWorkers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListWorkersResponse\x12C\n" +
-	"\rListRecurring\x12\x10.cronoq.v1.Empty\x1a .cronoq.v1.ListRecurringResponse\x12J\n" +
+	"\vListWorkers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListWorkersResponse\x12I\n" +
+	"\x0fListWorkersPage\x12\x16.cronoq.v1.PageRequest\x1a\x1e.cronoq.v1.ListWorkersResponse\x12C\n" +
+	"\rListRecurring\x12\x10.cronoq.v1.Empty\x1a .cronoq.v1.ListRecurringResponse\x12M\n" +
+	"\x11ListRecurringPage\x12\x16.cronoq.v1.PageRequest\x1a .cronoq.v1.ListRecurringResponse\x12J\n" +
 	"\fGetRecurring\x12\x1e.cronoq.v1.GetRecurringRequest\x1a\x1a.cronoq.v1.RecurringDetail\x12D\n" +
 	"\x0ePauseRecurring\x12 .cronoq.v1.PauseRecurringRequest\x1a\x10.cronoq.v1.Empty\x12[\n" +
 	"\x10TriggerRecurring\x12\".cronoq.v1.TriggerRecurringRequest\x1a#.cronoq.v1.TriggerRecurringResponse\x12^\n" +
@@ -3882,7 +4036,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -3910,107 +4064,112 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*SetResourceRequest)(nil),        // 23: cronoq.v1.SetResourceRequest
 	(*ListPoolsResponse)(nil),         // 24: cronoq.v1.ListPoolsResponse
 	(*ListResourcesResponse)(nil),     // 25: cronoq.v1.ListResourcesResponse
-	(*WorkerInfo)(nil),                // 26: cronoq.v1.WorkerInfo
-	(*ListWorkersResponse)(nil),       // 27: cronoq.v1.ListWorkersResponse
-	(*RecurringInfo)(nil),             // 28: cronoq.v1.RecurringInfo
-	(*ListRecurringResponse)(nil),     // 29: cronoq.v1.ListRecurringResponse
-	(*RefusedRow)(nil),                // 30: cronoq.v1.RefusedRow
-	(*OutboxInfo)(nil),                // 31: cronoq.v1.OutboxInfo
-	(*ListOutboxesResponse)(nil),      // 32: cronoq.v1.ListOutboxesResponse
-	(*RefusedRowsRequest)(nil),        // 33: cronoq.v1.RefusedRowsRequest
-	(*RefusedRowsResponse)(nil),       // 34: cronoq.v1.RefusedRowsResponse
-	(*GetLoadRequest)(nil),            // 35: cronoq.v1.GetLoadRequest
-	(*TenantLoad)(nil),                // 36: cronoq.v1.TenantLoad
-	(*GetLoadResponse)(nil),           // 37: cronoq.v1.GetLoadResponse
-	(*UnservedTasks)(nil),             // 38: cronoq.v1.UnservedTasks
-	(*GetHistoryRequest)(nil),         // 39: cronoq.v1.GetHistoryRequest
-	(*HistoryPoint)(nil),              // 40: cronoq.v1.HistoryPoint
-	(*PoolHistory)(nil),               // 41: cronoq.v1.PoolHistory
-	(*GetHistoryResponse)(nil),        // 42: cronoq.v1.GetHistoryResponse
-	(*ServerInfo)(nil),                // 43: cronoq.v1.ServerInfo
-	(*ListServersResponse)(nil),       // 44: cronoq.v1.ListServersResponse
-	nil,                               // 45: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 46: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 47: cronoq.v1.HistoryPoint.EndedEntry
-	(*TaskSpec)(nil),                  // 48: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 49: cronoq.v1.Empty
+	(*PageRequest)(nil),               // 26: cronoq.v1.PageRequest
+	(*WorkerInfo)(nil),                // 27: cronoq.v1.WorkerInfo
+	(*ListWorkersResponse)(nil),       // 28: cronoq.v1.ListWorkersResponse
+	(*RecurringInfo)(nil),             // 29: cronoq.v1.RecurringInfo
+	(*ListRecurringResponse)(nil),     // 30: cronoq.v1.ListRecurringResponse
+	(*RefusedRow)(nil),                // 31: cronoq.v1.RefusedRow
+	(*OutboxInfo)(nil),                // 32: cronoq.v1.OutboxInfo
+	(*ListOutboxesResponse)(nil),      // 33: cronoq.v1.ListOutboxesResponse
+	(*RefusedRowsRequest)(nil),        // 34: cronoq.v1.RefusedRowsRequest
+	(*RefusedRowsResponse)(nil),       // 35: cronoq.v1.RefusedRowsResponse
+	(*GetLoadRequest)(nil),            // 36: cronoq.v1.GetLoadRequest
+	(*TenantLoad)(nil),                // 37: cronoq.v1.TenantLoad
+	(*GetLoadResponse)(nil),           // 38: cronoq.v1.GetLoadResponse
+	(*UnservedTasks)(nil),             // 39: cronoq.v1.UnservedTasks
+	(*GetHistoryRequest)(nil),         // 40: cronoq.v1.GetHistoryRequest
+	(*HistoryPoint)(nil),              // 41: cronoq.v1.HistoryPoint
+	(*PoolHistory)(nil),               // 42: cronoq.v1.PoolHistory
+	(*GetHistoryResponse)(nil),        // 43: cronoq.v1.GetHistoryResponse
+	(*ServerInfo)(nil),                // 44: cronoq.v1.ServerInfo
+	(*ListServersResponse)(nil),       // 45: cronoq.v1.ListServersResponse
+	nil,                               // 46: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 47: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 48: cronoq.v1.HistoryPoint.EndedEntry
+	(*TaskSpec)(nil),                  // 49: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 50: cronoq.v1.Empty
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	5,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
-	45, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	46, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 2: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	6,  // 3: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	8,  // 4: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	48, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	49, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 6: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 7: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 8: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
 	3,  // 9: cronoq.v1.RecurringRequest.catch_up:type_name -> cronoq.v1.CatchUp
-	28, // 10: cronoq.v1.RecurringDetail.info:type_name -> cronoq.v1.RecurringInfo
+	29, // 10: cronoq.v1.RecurringDetail.info:type_name -> cronoq.v1.RecurringInfo
 	9,  // 11: cronoq.v1.RecurringDetail.spec:type_name -> cronoq.v1.RecurringRequest
 	9,  // 12: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 13: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	8,  // 14: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	46, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
-	26, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
+	47, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	27, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 17: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 18: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
 	2,  // 19: cronoq.v1.RecurringInfo.fold:type_name -> cronoq.v1.Fold
 	3,  // 20: cronoq.v1.RecurringInfo.catch_up:type_name -> cronoq.v1.CatchUp
-	28, // 21: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
-	30, // 22: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
-	31, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
-	36, // 24: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
+	29, // 21: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
+	31, // 22: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
+	32, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
+	37, // 24: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
 	8,  // 25: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
-	38, // 26: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	47, // 27: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
-	40, // 28: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
-	41, // 29: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
-	43, // 30: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	49, // 31: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	39, // 26: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
+	48, // 27: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	41, // 28: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	42, // 29: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	44, // 30: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	50, // 31: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
 	9,  // 32: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
 	10, // 33: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	49, // 34: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	49, // 35: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	12, // 36: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	14, // 37: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	15, // 38: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	17, // 39: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	19, // 40: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	49, // 41: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	21, // 42: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	22, // 43: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	49, // 44: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	23, // 45: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	49, // 46: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	33, // 47: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	33, // 48: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	35, // 49: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	39, // 50: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	49, // 51: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	7,  // 52: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	49, // 53: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 54: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	27, // 55: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	29, // 56: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	13, // 57: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	49, // 58: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	16, // 59: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	18, // 60: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	20, // 61: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	24, // 62: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	49, // 63: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	49, // 64: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	25, // 65: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	8,  // 66: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	32, // 67: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	34, // 68: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	34, // 69: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	37, // 70: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	42, // 71: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	44, // 72: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	52, // [52:73] is the sub-list for method output_type
-	31, // [31:52] is the sub-list for method input_type
+	50, // 34: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	26, // 35: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
+	50, // 36: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	26, // 37: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
+	12, // 38: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	14, // 39: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	15, // 40: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	17, // 41: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	19, // 42: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	50, // 43: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	21, // 44: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	22, // 45: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	50, // 46: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	23, // 47: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	50, // 48: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	34, // 49: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	34, // 50: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	36, // 51: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	40, // 52: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	50, // 53: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	7,  // 54: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	50, // 55: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	11, // 56: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	28, // 57: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	28, // 58: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	30, // 59: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	30, // 60: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	13, // 61: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	50, // 62: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	16, // 63: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	18, // 64: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	20, // 65: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	24, // 66: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	50, // 67: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	50, // 68: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	25, // 69: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	8,  // 70: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	33, // 71: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	35, // 72: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	35, // 73: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	38, // 74: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	43, // 75: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	45, // 76: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	54, // [54:77] is the sub-list for method output_type
+	31, // [31:54] is the sub-list for method input_type
 	31, // [31:31] is the sub-list for extension type_name
 	31, // [31:31] is the sub-list for extension extendee
 	0,  // [0:31] is the sub-list for field type_name
@@ -4033,14 +4192,14 @@ func file_cronoq_v1_admin_proto_init() {
 		(*PreviewRecurringRequest_Spec)(nil),
 	}
 	file_cronoq_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
-	file_cronoq_v1_admin_proto_msgTypes[24].OneofWrappers = []any{}
+	file_cronoq_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   44,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

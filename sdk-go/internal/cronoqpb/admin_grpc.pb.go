@@ -30,7 +30,9 @@ const (
 	Admin_AddRecurring_FullMethodName      = "/cronoq.v1.Admin/AddRecurring"
 	Admin_RemoveRecurring_FullMethodName   = "/cronoq.v1.Admin/RemoveRecurring"
 	Admin_ListWorkers_FullMethodName       = "/cronoq.v1.Admin/ListWorkers"
+	Admin_ListWorkersPage_FullMethodName   = "/cronoq.v1.Admin/ListWorkersPage"
 	Admin_ListRecurring_FullMethodName     = "/cronoq.v1.Admin/ListRecurring"
+	Admin_ListRecurringPage_FullMethodName = "/cronoq.v1.Admin/ListRecurringPage"
 	Admin_GetRecurring_FullMethodName      = "/cronoq.v1.Admin/GetRecurring"
 	Admin_PauseRecurring_FullMethodName    = "/cronoq.v1.Admin/PauseRecurring"
 	Admin_TriggerRecurring_FullMethodName  = "/cronoq.v1.Admin/TriggerRecurring"
@@ -61,10 +63,14 @@ type AdminClient interface {
 	AddRecurring(ctx context.Context, in *RecurringRequest, opts ...grpc.CallOption) (*Empty, error)
 	// Removes a schedule. Tasks that it created are kept.
 	RemoveRecurring(ctx context.Context, in *RemoveRecurringRequest, opts ...grpc.CallOption) (*RemoveRecurringResponse, error)
-	// Lists the workers that are connected.
+	// Lists as many connected workers as fit into a message; ListWorkersPage continues.
 	ListWorkers(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListWorkersResponse, error)
-	// Lists the schedules.
+	// Lists one page of the connected workers.
+	ListWorkersPage(ctx context.Context, in *PageRequest, opts ...grpc.CallOption) (*ListWorkersResponse, error)
+	// Lists as many schedules as fit into a message; ListRecurringPage continues.
 	ListRecurring(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListRecurringResponse, error)
+	// Lists one page of the schedules.
+	ListRecurringPage(ctx context.Context, in *PageRequest, opts ...grpc.CallOption) (*ListRecurringResponse, error)
 	// Returns a schedule's definition and current state.
 	GetRecurring(ctx context.Context, in *GetRecurringRequest, opts ...grpc.CallOption) (*RecurringDetail, error)
 	// Pauses or resumes one schedule.
@@ -81,7 +87,7 @@ type AdminClient interface {
 	PausePool(ctx context.Context, in *PausePoolRequest, opts ...grpc.CallOption) (*Empty, error)
 	// Lets a paused pool start attempts again.
 	ResumePool(ctx context.Context, in *ResumePoolRequest, opts ...grpc.CallOption) (*Empty, error)
-	// Lists the resources.
+	// Lists the resources, with their busiest values.
 	ListResources(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListResourcesResponse, error)
 	// Resizes a resource. The override lasts until its configured size changes.
 	SetResource(ctx context.Context, in *SetResourceRequest, opts ...grpc.CallOption) (*Resource, error)
@@ -147,10 +153,30 @@ func (c *adminClient) ListWorkers(ctx context.Context, in *Empty, opts ...grpc.C
 	return out, nil
 }
 
+func (c *adminClient) ListWorkersPage(ctx context.Context, in *PageRequest, opts ...grpc.CallOption) (*ListWorkersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListWorkersResponse)
+	err := c.cc.Invoke(ctx, Admin_ListWorkersPage_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) ListRecurring(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListRecurringResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListRecurringResponse)
 	err := c.cc.Invoke(ctx, Admin_ListRecurring_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ListRecurringPage(ctx context.Context, in *PageRequest, opts ...grpc.CallOption) (*ListRecurringResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListRecurringResponse)
+	err := c.cc.Invoke(ctx, Admin_ListRecurringPage_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -329,10 +355,14 @@ type AdminServer interface {
 	AddRecurring(context.Context, *RecurringRequest) (*Empty, error)
 	// Removes a schedule. Tasks that it created are kept.
 	RemoveRecurring(context.Context, *RemoveRecurringRequest) (*RemoveRecurringResponse, error)
-	// Lists the workers that are connected.
+	// Lists as many connected workers as fit into a message; ListWorkersPage continues.
 	ListWorkers(context.Context, *Empty) (*ListWorkersResponse, error)
-	// Lists the schedules.
+	// Lists one page of the connected workers.
+	ListWorkersPage(context.Context, *PageRequest) (*ListWorkersResponse, error)
+	// Lists as many schedules as fit into a message; ListRecurringPage continues.
 	ListRecurring(context.Context, *Empty) (*ListRecurringResponse, error)
+	// Lists one page of the schedules.
+	ListRecurringPage(context.Context, *PageRequest) (*ListRecurringResponse, error)
 	// Returns a schedule's definition and current state.
 	GetRecurring(context.Context, *GetRecurringRequest) (*RecurringDetail, error)
 	// Pauses or resumes one schedule.
@@ -349,7 +379,7 @@ type AdminServer interface {
 	PausePool(context.Context, *PausePoolRequest) (*Empty, error)
 	// Lets a paused pool start attempts again.
 	ResumePool(context.Context, *ResumePoolRequest) (*Empty, error)
-	// Lists the resources.
+	// Lists the resources, with their busiest values.
 	ListResources(context.Context, *Empty) (*ListResourcesResponse, error)
 	// Resizes a resource. The override lasts until its configured size changes.
 	SetResource(context.Context, *SetResourceRequest) (*Resource, error)
@@ -387,8 +417,14 @@ func (UnimplementedAdminServer) RemoveRecurring(context.Context, *RemoveRecurrin
 func (UnimplementedAdminServer) ListWorkers(context.Context, *Empty) (*ListWorkersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListWorkers not implemented")
 }
+func (UnimplementedAdminServer) ListWorkersPage(context.Context, *PageRequest) (*ListWorkersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListWorkersPage not implemented")
+}
 func (UnimplementedAdminServer) ListRecurring(context.Context, *Empty) (*ListRecurringResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListRecurring not implemented")
+}
+func (UnimplementedAdminServer) ListRecurringPage(context.Context, *PageRequest) (*ListRecurringResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListRecurringPage not implemented")
 }
 func (UnimplementedAdminServer) GetRecurring(context.Context, *GetRecurringRequest) (*RecurringDetail, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetRecurring not implemented")
@@ -531,6 +567,24 @@ func _Admin_ListWorkers_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_ListWorkersPage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PageRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ListWorkersPage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ListWorkersPage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ListWorkersPage(ctx, req.(*PageRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_ListRecurring_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(Empty)
 	if err := dec(in); err != nil {
@@ -545,6 +599,24 @@ func _Admin_ListRecurring_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).ListRecurring(ctx, req.(*Empty))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ListRecurringPage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PageRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ListRecurringPage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ListRecurringPage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ListRecurringPage(ctx, req.(*PageRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -861,8 +933,16 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Admin_ListWorkers_Handler,
 		},
 		{
+			MethodName: "ListWorkersPage",
+			Handler:    _Admin_ListWorkersPage_Handler,
+		},
+		{
 			MethodName: "ListRecurring",
 			Handler:    _Admin_ListRecurring_Handler,
+		},
+		{
+			MethodName: "ListRecurringPage",
+			Handler:    _Admin_ListRecurringPage_Handler,
 		},
 		{
 			MethodName: "GetRecurring",

@@ -154,6 +154,8 @@ const (
 	// FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
 	// `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
 	ErrorReason_ERROR_REASON_NOT_REDRIVABLE ErrorReason = 48
+	// FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is.
+	ErrorReason_ERROR_REASON_DATA_DAMAGED ErrorReason = 49
 )
 
 // Enum value maps for ErrorReason.
@@ -208,6 +210,7 @@ var (
 		46: "ERROR_REASON_TASK_ENDED",
 		47: "ERROR_REASON_MAILBOX_FULL",
 		48: "ERROR_REASON_NOT_REDRIVABLE",
+		49: "ERROR_REASON_DATA_DAMAGED",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":               0,
@@ -259,6 +262,7 @@ var (
 		"ERROR_REASON_TASK_ENDED":                46,
 		"ERROR_REASON_MAILBOX_FULL":              47,
 		"ERROR_REASON_NOT_REDRIVABLE":            48,
+		"ERROR_REASON_DATA_DAMAGED":              49,
 	}
 )
 
@@ -293,7 +297,7 @@ var File_cronoq_v1_errors_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\n" +
-	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1*\xea\f\n" +
+	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1*\x89\r\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1f\n" +
@@ -344,7 +348,8 @@ const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\x15ERROR_REASON_INTERNAL\x10-\x12\x1b\n" +
 	"\x17ERROR_REASON_TASK_ENDED\x10.\x12\x1d\n" +
 	"\x19ERROR_REASON_MAILBOX_FULL\x10/\x12\x1f\n" +
-	"\x1bERROR_REASON_NOT_REDRIVABLE\x100B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\x1bERROR_REASON_NOT_REDRIVABLE\x100\x12\x1d\n" +
+	"\x19ERROR_REASON_DATA_DAMAGED\x101B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_errors_proto_rawDescOnce sync.Once

@@ -314,7 +314,7 @@ const (
 	EntryKind_ENTRY_KIND_RECEIVE EntryKind = 3
 	// A wait for another task.
 	EntryKind_ENTRY_KIND_SUBTASK EntryKind = 4
-	// A signal that no wait has taken yet.
+	// A signal sent to the task: open while it is unread, done once a wait has taken it.
 	EntryKind_ENTRY_KIND_SIGNAL EntryKind = 5
 	// A subtask that is registered to run if the task does not succeed.
 	EntryKind_ENTRY_KIND_COMPENSATION EntryKind = 6

@@ -677,7 +677,7 @@ pub enum EntryKind {
     Receive = 3,
     /// A wait for another task.
     Subtask = 4,
-    /// A signal that no wait has taken yet.
+    /// A signal sent to the task: open while it is unread, done once a wait has taken it.
     Signal = 5,
     /// A subtask that is registered to run if the task does not succeed.
     Compensation = 6,
@@ -896,7 +896,7 @@ pub struct PoolSnapshot {
     /// Worker sessions.
     #[prost(uint64, tag="19")]
     pub workers_connected: u64,
-    /// Its workers, grouped by equal labels.
+    /// Its workers, grouped by equal labels; at most the 100 groups with the most slots.
     #[prost(message, repeated, tag="20")]
     pub groups: ::prost::alloc::vec::Vec<WorkerGroup>,
     /// Whether it is paused.
@@ -917,6 +917,9 @@ pub struct PoolSnapshot {
     /// Workers that have lost their connection and still hold leases.
     #[prost(uint64, tag="33")]
     pub workers_disconnected: u64,
+    /// Groups of workers that were left out.
+    #[prost(uint64, tag="34")]
+    pub groups_omitted: u64,
 }
 /// Workers of one pool with equal labels.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -998,9 +1001,12 @@ pub struct SnapshotResponse {
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="7")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The resources, by name.
+    /// The resources, as in ListResourcesResponse.
     #[prost(message, repeated, tag="8")]
     pub resources: ::prost::alloc::vec::Vec<Resource>,
+    /// Resource values that were left out.
+    #[prost(uint64, tag="9")]
+    pub values_omitted: u64,
 }
 /// A limit that tasks share across pools.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1035,6 +1041,9 @@ pub struct Resource {
     /// Whether each value (`name:value`) is counted separately.
     #[prost(bool, tag="10")]
     pub per_value: bool,
+    /// Values in use, if it is counted per value. 0 for a single value.
+    #[prost(uint64, tag="11")]
+    pub values: u64,
 }
 /// The definition of a schedule.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1251,12 +1260,32 @@ pub struct ListPoolsResponse {
 /// The resources.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListResourcesResponse {
-    /// The resources, by name.
+    /// The configured resources and their values in use; of those, at most the `max_list` busiest per
+    /// shard. GetLoad finds the others by name.
     #[prost(message, repeated, tag="1")]
     pub resources: ::prost::alloc::vec::Vec<Resource>,
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="2")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Values that were left out.
+    #[prost(uint64, tag="3")]
+    pub values_omitted: u64,
+}
+/// One page of workers or schedules.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PageRequest {
+    /// `next_after` of the previous response. Empty: from the start.
+    #[prost(string, tag="1")]
+    pub after: ::prost::alloc::string::String,
+    /// Maximum number of entries, up to the server's `max_list`. 0: that limit.
+    #[prost(uint32, tag="2")]
+    pub limit: u32,
+    /// Only those of this pool. Empty: of all pools.
+    #[prost(string, tag="3")]
+    pub pool: ::prost::alloc::string::String,
+    /// Only those whose name contains this, in any case. Empty: all.
+    #[prost(string, tag="4")]
+    pub text: ::prost::alloc::string::String,
 }
 /// One worker session.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1301,6 +1330,9 @@ pub struct ListWorkersResponse {
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="2")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Where ListWorkersPage continues. Empty: there are no more.
+    #[prost(string, tag="3")]
+    pub next_after: ::prost::alloc::string::String,
 }
 /// The current state of a schedule.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1347,6 +1379,10 @@ pub struct RecurringInfo {
     /// Human-readable reason. Empty: none was skipped.
     #[prost(string, tag="14")]
     pub skip_reason: ::prost::alloc::string::String,
+    /// Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
+    /// until it is put again.
+    #[prost(bool, tag="15")]
+    pub quarantined: bool,
 }
 /// The schedules.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1357,6 +1393,9 @@ pub struct ListRecurringResponse {
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="2")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Where ListRecurringPage continues. Empty: there are no more.
+    #[prost(string, tag="3")]
+    pub next_after: ::prost::alloc::string::String,
 }
 /// A row of an outbox that did not become a task.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1841,6 +1880,8 @@ pub enum ErrorReason {
     /// FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
     /// `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
     NotRedrivable = 48,
+    /// FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is.
+    DataDamaged = 49,
 }
 impl ErrorReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1898,6 +1939,7 @@ impl ErrorReason {
             Self::TaskEnded => "ERROR_REASON_TASK_ENDED",
             Self::MailboxFull => "ERROR_REASON_MAILBOX_FULL",
             Self::NotRedrivable => "ERROR_REASON_NOT_REDRIVABLE",
+            Self::DataDamaged => "ERROR_REASON_DATA_DAMAGED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1952,6 +1994,7 @@ impl ErrorReason {
             "ERROR_REASON_TASK_ENDED" => Some(Self::TaskEnded),
             "ERROR_REASON_MAILBOX_FULL" => Some(Self::MailboxFull),
             "ERROR_REASON_NOT_REDRIVABLE" => Some(Self::NotRedrivable),
+            "ERROR_REASON_DATA_DAMAGED" => Some(Self::DataDamaged),
             _ => None,
         }
     }

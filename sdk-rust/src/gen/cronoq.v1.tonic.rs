@@ -182,6 +182,30 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("cronoq.v1.Admin", "ListWorkers"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn list_workers_page(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListWorkersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Admin/ListWorkersPage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Admin", "ListWorkersPage"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_recurring(
             &mut self,
             request: impl tonic::IntoRequest<super::Empty>,
@@ -204,6 +228,30 @@ pub mod admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("cronoq.v1.Admin", "ListRecurring"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_recurring_page(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRecurringResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Admin/ListRecurringPage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Admin", "ListRecurringPage"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn get_recurring(
@@ -613,9 +661,23 @@ pub mod admin_server {
             tonic::Response<super::ListWorkersResponse>,
             tonic::Status,
         >;
+        async fn list_workers_page(
+            &self,
+            request: tonic::Request<super::PageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListWorkersResponse>,
+            tonic::Status,
+        >;
         async fn list_recurring(
             &self,
             request: tonic::Request<super::Empty>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRecurringResponse>,
+            tonic::Status,
+        >;
+        async fn list_recurring_page(
+            &self,
+            request: tonic::Request<super::PageRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListRecurringResponse>,
             tonic::Status,
@@ -965,6 +1027,49 @@ pub mod admin_server {
                     };
                     Box::pin(fut)
                 }
+                "/cronoq.v1.Admin/ListWorkersPage" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListWorkersPageSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::PageRequest>
+                    for ListWorkersPageSvc<T> {
+                        type Response = super::ListWorkersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_workers_page(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListWorkersPageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/cronoq.v1.Admin/ListRecurring" => {
                     #[allow(non_camel_case_types)]
                     struct ListRecurringSvc<T: Admin>(pub Arc<T>);
@@ -993,6 +1098,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRecurringSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Admin/ListRecurringPage" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListRecurringPageSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::PageRequest>
+                    for ListRecurringPageSvc<T> {
+                        type Response = super::ListRecurringResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_recurring_page(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListRecurringPageSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

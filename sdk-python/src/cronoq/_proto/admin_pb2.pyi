@@ -173,6 +173,7 @@ class PoolSnapshot(_message.Message):
     RETRYING_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
     WORKERS_DISCONNECTED_FIELD_NUMBER: _builtins.int
+    GROUPS_OMITTED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     capacity: _builtins.int
@@ -219,13 +220,15 @@ class PoolSnapshot(_message.Message):
     """Tasks that wait for their next attempt after a failure."""
     workers_disconnected: _builtins.int
     """Workers that have lost their connection and still hold leases."""
+    groups_omitted: _builtins.int
+    """Groups of workers that were left out."""
     @_builtins.property
     def pending_by_class(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Pending tasks by priority: critical, high, normal, low."""
 
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkerGroup]:
-        """Its workers, grouped by equal labels."""
+        """Its workers, grouped by equal labels; at most the 100 groups with the most slots."""
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -260,10 +263,11 @@ class PoolSnapshot(_message.Message):
         retrying: _builtins.int = ...,
         waiting_for: _abc.Iterable[_builtins.str] | None = ...,
         workers_disconnected: _builtins.int = ...,
+        groups_omitted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "held", b"held", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected", "workers_disconnected", b"workers_disconnected"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "groups_omitted", b"groups_omitted", "held", b"held", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected", "workers_disconnected", b"workers_disconnected"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -405,6 +409,7 @@ class SnapshotResponse(_message.Message):
     WORKERS_CONNECTED_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
+    VALUES_OMITTED_FIELD_NUMBER: _builtins.int
     live_tasks: _builtins.int
     """Tasks that have not ended."""
     running: _builtins.int
@@ -413,6 +418,8 @@ class SnapshotResponse(_message.Message):
     """Live tasks that are not running."""
     workers_connected: _builtins.int
     """Worker sessions."""
+    values_omitted: _builtins.int
+    """Resource values that were left out."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolSnapshot]:
         """The pools, by name."""
@@ -427,7 +434,7 @@ class SnapshotResponse(_message.Message):
 
     @_builtins.property
     def resources(self) -> _containers.RepeatedCompositeFieldContainer[Global___Resource]:
-        """The resources, by name."""
+        """The resources, as in ListResourcesResponse."""
 
     def __init__(
         self,
@@ -440,10 +447,11 @@ class SnapshotResponse(_message.Message):
         workers_connected: _builtins.int = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
         resources: _abc.Iterable[Global___Resource] | None = ...,
+        values_omitted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["live_tasks", b"live_tasks", "pending", b"pending", "pools", b"pools", "resources", b"resources", "running", b"running", "totals", b"totals", "unavailable_shards", b"unavailable_shards", "workers_connected", b"workers_connected"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["live_tasks", b"live_tasks", "pending", b"pending", "pools", b"pools", "resources", b"resources", "running", b"running", "totals", b"totals", "unavailable_shards", b"unavailable_shards", "values_omitted", b"values_omitted", "workers_connected", b"workers_connected"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -465,6 +473,7 @@ class Resource(_message.Message):
     WAITING_FIELD_NUMBER: _builtins.int
     OVERRIDDEN_FIELD_NUMBER: _builtins.int
     PER_VALUE_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     kind: _builtins.str
@@ -485,6 +494,8 @@ class Resource(_message.Message):
     """Whether its size was set at run time and differs from the configured one."""
     per_value: _builtins.bool
     """Whether each value (`name:value`) is counted separately."""
+    values: _builtins.int
+    """Values in use, if it is counted per value. 0 for a single value."""
     def __init__(
         self,
         *,
@@ -498,10 +509,11 @@ class Resource(_message.Message):
         waiting: _builtins.int = ...,
         overridden: _builtins.bool = ...,
         per_value: _builtins.bool = ...,
+        values: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["burst", b"burst", "held", b"held", "kind", b"kind", "name", b"name", "overridden", b"overridden", "per_value", b"per_value", "permits", b"permits", "rate", b"rate", "tokens", b"tokens", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["burst", b"burst", "held", b"held", "kind", b"kind", "name", b"name", "overridden", b"overridden", "per_value", b"per_value", "permits", b"permits", "rate", b"rate", "tokens", b"tokens", "values", b"values", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1033,9 +1045,14 @@ class ListResourcesResponse(_message.Message):
 
     RESOURCES_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    VALUES_OMITTED_FIELD_NUMBER: _builtins.int
+    values_omitted: _builtins.int
+    """Values that were left out."""
     @_builtins.property
     def resources(self) -> _containers.RepeatedCompositeFieldContainer[Global___Resource]:
-        """The resources, by name."""
+        """The configured resources and their values in use; of those, at most the `max_list` busiest per
+        shard. GetLoad finds the others by name.
+        """
 
     @_builtins.property
     def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1046,14 +1063,49 @@ class ListResourcesResponse(_message.Message):
         *,
         resources: _abc.Iterable[Global___Resource] | None = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        values_omitted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["resources", b"resources", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["resources", b"resources", "unavailable_shards", b"unavailable_shards", "values_omitted", b"values_omitted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListResourcesResponse: _TypeAlias = ListResourcesResponse  # noqa: Y015
+
+@_typing.final
+class PageRequest(_message.Message):
+    """One page of workers or schedules."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    after: _builtins.str
+    """`next_after` of the previous response. Empty: from the start."""
+    limit: _builtins.int
+    """Maximum number of entries, up to the server's `max_list`. 0: that limit."""
+    pool: _builtins.str
+    """Only those of this pool. Empty: of all pools."""
+    text: _builtins.str
+    """Only those whose name contains this, in any case. Empty: all."""
+    def __init__(
+        self,
+        *,
+        after: _builtins.str = ...,
+        limit: _builtins.int = ...,
+        pool: _builtins.str = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "limit", b"limit", "pool", b"pool", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PageRequest: _TypeAlias = PageRequest  # noqa: Y015
 
 @_typing.final
 class WorkerInfo(_message.Message):
@@ -1145,6 +1197,9 @@ class ListWorkersResponse(_message.Message):
 
     WORKERS_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    NEXT_AFTER_FIELD_NUMBER: _builtins.int
+    next_after: _builtins.str
+    """Where ListWorkersPage continues. Empty: there are no more."""
     @_builtins.property
     def workers(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkerInfo]:
         """The sessions, by id."""
@@ -1158,10 +1213,11 @@ class ListWorkersResponse(_message.Message):
         *,
         workers: _abc.Iterable[Global___WorkerInfo] | None = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        next_after: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["unavailable_shards", b"unavailable_shards", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_after", b"next_after", "unavailable_shards", b"unavailable_shards", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1187,6 +1243,7 @@ class RecurringInfo(_message.Message):
     CATCH_UP_FIELD_NUMBER: _builtins.int
     SKIPPED_UNIX_NS_FIELD_NUMBER: _builtins.int
     SKIP_REASON_FIELD_NUMBER: _builtins.int
+    QUARANTINED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     cron: _builtins.str
@@ -1215,6 +1272,10 @@ class RecurringInfo(_message.Message):
     """When an occurrence was last skipped, in Unix nanoseconds. Absent: never."""
     skip_reason: _builtins.str
     """Human-readable reason. Empty: none was skipped."""
+    quarantined: _builtins.bool
+    """Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
+    until it is put again.
+    """
     def __init__(
         self,
         *,
@@ -1232,10 +1293,11 @@ class RecurringInfo(_message.Message):
         catch_up: Global___CatchUp.ValueType = ...,
         skipped_unix_ns: _builtins.int | None = ...,
         skip_reason: _builtins.str = ...,
+        quarantined: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "last_task_id", b"last_task_id", "next_unix_ns", b"next_unix_ns", "skipped_unix_ns", b"skipped_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "catch_up", b"catch_up", "cron", b"cron", "fold", b"fold", "gap", b"gap", "kind", b"kind", "last_task_id", b"last_task_id", "name", b"name", "next_unix_ns", b"next_unix_ns", "overlap", b"overlap", "paused", b"paused", "pool", b"pool", "skip_reason", b"skip_reason", "skipped_unix_ns", b"skipped_unix_ns", "tz", b"tz"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "catch_up", b"catch_up", "cron", b"cron", "fold", b"fold", "gap", b"gap", "kind", b"kind", "last_task_id", b"last_task_id", "name", b"name", "next_unix_ns", b"next_unix_ns", "overlap", b"overlap", "paused", b"paused", "pool", b"pool", "quarantined", b"quarantined", "skip_reason", b"skip_reason", "skipped_unix_ns", b"skipped_unix_ns", "tz", b"tz"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_task_id: _TypeAlias = _typing.Literal["last_task_id"]  # noqa: Y015
     _WhichOneofArgType__last_task_id: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id"]  # noqa: Y015
@@ -1260,6 +1322,9 @@ class ListRecurringResponse(_message.Message):
 
     SCHEDULES_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    NEXT_AFTER_FIELD_NUMBER: _builtins.int
+    next_after: _builtins.str
+    """Where ListRecurringPage continues. Empty: there are no more."""
     @_builtins.property
     def schedules(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecurringInfo]:
         """The schedules, by name."""
@@ -1273,10 +1338,11 @@ class ListRecurringResponse(_message.Message):
         *,
         schedules: _abc.Iterable[Global___RecurringInfo] | None = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        next_after: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["schedules", b"schedules", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_after", b"next_after", "schedules", b"schedules", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

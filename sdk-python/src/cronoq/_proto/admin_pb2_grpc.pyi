@@ -28,9 +28,13 @@ class AdminStub:
     RemoveRecurring: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveRecurringRequest, _admin_pb2.RemoveRecurringResponse]
     """Removes a schedule. Tasks that it created are kept."""
     ListWorkers: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _admin_pb2.ListWorkersResponse]
-    """Lists the workers that are connected."""
+    """Lists as many connected workers as fit into a message; ListWorkersPage continues."""
+    ListWorkersPage: _aio.UnaryUnaryMultiCallable[_admin_pb2.PageRequest, _admin_pb2.ListWorkersResponse]
+    """Lists one page of the connected workers."""
     ListRecurring: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _admin_pb2.ListRecurringResponse]
-    """Lists the schedules."""
+    """Lists as many schedules as fit into a message; ListRecurringPage continues."""
+    ListRecurringPage: _aio.UnaryUnaryMultiCallable[_admin_pb2.PageRequest, _admin_pb2.ListRecurringResponse]
+    """Lists one page of the schedules."""
     GetRecurring: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetRecurringRequest, _admin_pb2.RecurringDetail]
     """Returns a schedule's definition and current state."""
     PauseRecurring: _aio.UnaryUnaryMultiCallable[_admin_pb2.PauseRecurringRequest, _task_pb2.Empty]
@@ -48,7 +52,7 @@ class AdminStub:
     ResumePool: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResumePoolRequest, _task_pb2.Empty]
     """Lets a paused pool start attempts again."""
     ListResources: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _admin_pb2.ListResourcesResponse]
-    """Lists the resources."""
+    """Lists the resources, with their busiest values."""
     SetResource: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetResourceRequest, _admin_pb2.Resource]
     """Resizes a resource. The override lasts until its configured size changes."""
     ListOutboxes: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _admin_pb2.ListOutboxesResponse]
@@ -93,14 +97,28 @@ class AdminServicer:
         request: _task_pb2.Empty,
         context: _aio.ServicerContext[_task_pb2.Empty, _admin_pb2.ListWorkersResponse],
     ) -> _abc.Awaitable[_admin_pb2.ListWorkersResponse]:
-        """Lists the workers that are connected."""
+        """Lists as many connected workers as fit into a message; ListWorkersPage continues."""
+
+    def ListWorkersPage(
+        self,
+        request: _admin_pb2.PageRequest,
+        context: _aio.ServicerContext[_admin_pb2.PageRequest, _admin_pb2.ListWorkersResponse],
+    ) -> _abc.Awaitable[_admin_pb2.ListWorkersResponse]:
+        """Lists one page of the connected workers."""
 
     def ListRecurring(
         self,
         request: _task_pb2.Empty,
         context: _aio.ServicerContext[_task_pb2.Empty, _admin_pb2.ListRecurringResponse],
     ) -> _abc.Awaitable[_admin_pb2.ListRecurringResponse]:
-        """Lists the schedules."""
+        """Lists as many schedules as fit into a message; ListRecurringPage continues."""
+
+    def ListRecurringPage(
+        self,
+        request: _admin_pb2.PageRequest,
+        context: _aio.ServicerContext[_admin_pb2.PageRequest, _admin_pb2.ListRecurringResponse],
+    ) -> _abc.Awaitable[_admin_pb2.ListRecurringResponse]:
+        """Lists one page of the schedules."""
 
     def GetRecurring(
         self,
@@ -163,7 +181,7 @@ class AdminServicer:
         request: _task_pb2.Empty,
         context: _aio.ServicerContext[_task_pb2.Empty, _admin_pb2.ListResourcesResponse],
     ) -> _abc.Awaitable[_admin_pb2.ListResourcesResponse]:
-        """Lists the resources."""
+        """Lists the resources, with their busiest values."""
 
     def SetResource(
         self,

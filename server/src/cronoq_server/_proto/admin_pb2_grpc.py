@@ -57,9 +57,19 @@ class AdminStub(object):
                 request_serializer=cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_admin__pb2.ListWorkersResponse.FromString,
                 _registered_method=True)
+        self.ListWorkersPage = channel.unary_unary(
+                '/cronoq.v1.Admin/ListWorkersPage',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.PageRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.ListWorkersResponse.FromString,
+                _registered_method=True)
         self.ListRecurring = channel.unary_unary(
                 '/cronoq.v1.Admin/ListRecurring',
                 request_serializer=cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.ListRecurringResponse.FromString,
+                _registered_method=True)
+        self.ListRecurringPage = channel.unary_unary(
+                '/cronoq.v1.Admin/ListRecurringPage',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.PageRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_admin__pb2.ListRecurringResponse.FromString,
                 _registered_method=True)
         self.GetRecurring = channel.unary_unary(
@@ -170,14 +180,28 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListWorkers(self, request, context):
-        """Lists the workers that are connected.
+        """Lists as many connected workers as fit into a message; ListWorkersPage continues.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListWorkersPage(self, request, context):
+        """Lists one page of the connected workers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListRecurring(self, request, context):
-        """Lists the schedules.
+        """Lists as many schedules as fit into a message; ListRecurringPage continues.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListRecurringPage(self, request, context):
+        """Lists one page of the schedules.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -240,7 +264,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListResources(self, request, context):
-        """Lists the resources.
+        """Lists the resources, with their busiest values.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -318,9 +342,19 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=cronoq_dot_v1_dot_task__pb2.Empty.FromString,
                     response_serializer=cronoq_dot_v1_dot_admin__pb2.ListWorkersResponse.SerializeToString,
             ),
+            'ListWorkersPage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListWorkersPage,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.PageRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.ListWorkersResponse.SerializeToString,
+            ),
             'ListRecurring': grpc.unary_unary_rpc_method_handler(
                     servicer.ListRecurring,
                     request_deserializer=cronoq_dot_v1_dot_task__pb2.Empty.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.ListRecurringResponse.SerializeToString,
+            ),
+            'ListRecurringPage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRecurringPage,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.PageRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_admin__pb2.ListRecurringResponse.SerializeToString,
             ),
             'GetRecurring': grpc.unary_unary_rpc_method_handler(
@@ -524,6 +558,33 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
+    def ListWorkersPage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/ListWorkersPage',
+            cronoq_dot_v1_dot_admin__pb2.PageRequest.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.ListWorkersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def ListRecurring(request,
             target,
             options=(),
@@ -539,6 +600,33 @@ class Admin(object):
             target,
             '/cronoq.v1.Admin/ListRecurring',
             cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.ListRecurringResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRecurringPage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/ListRecurringPage',
+            cronoq_dot_v1_dot_admin__pb2.PageRequest.SerializeToString,
             cronoq_dot_v1_dot_admin__pb2.ListRecurringResponse.FromString,
             options,
             channel_credentials,

@@ -151,6 +151,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
     `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
     """
+    ERROR_REASON_DATA_DAMAGED: _ErrorReason.ValueType  # 49
+    """FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is."""
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """The machine-readable reason of a refusal. The comment of each value names the gRPC status and
@@ -261,4 +263,6 @@ ERROR_REASON_NOT_REDRIVABLE: ErrorReason.ValueType  # 48
 """FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
 `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
 """
+ERROR_REASON_DATA_DAMAGED: ErrorReason.ValueType  # 49
+"""FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is."""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

@@ -198,7 +198,7 @@ class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.V
     ENTRY_KIND_SUBTASK: _EntryKind.ValueType  # 4
     """A wait for another task."""
     ENTRY_KIND_SIGNAL: _EntryKind.ValueType  # 5
-    """A signal that no wait has taken yet."""
+    """A signal sent to the task: open while it is unread, done once a wait has taken it."""
     ENTRY_KIND_COMPENSATION: _EntryKind.ValueType  # 6
     """A subtask that is registered to run if the task does not succeed."""
     ENTRY_KIND_RESTART: _EntryKind.ValueType  # 7
@@ -218,7 +218,7 @@ ENTRY_KIND_RECEIVE: EntryKind.ValueType  # 3
 ENTRY_KIND_SUBTASK: EntryKind.ValueType  # 4
 """A wait for another task."""
 ENTRY_KIND_SIGNAL: EntryKind.ValueType  # 5
-"""A signal that no wait has taken yet."""
+"""A signal sent to the task: open while it is unread, done once a wait has taken it."""
 ENTRY_KIND_COMPENSATION: EntryKind.ValueType  # 6
 """A subtask that is registered to run if the task does not succeed."""
 ENTRY_KIND_RESTART: EntryKind.ValueType  # 7

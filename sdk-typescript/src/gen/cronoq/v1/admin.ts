@@ -122,7 +122,7 @@ export interface PoolSnapshot {
   cost: number;
   /** Worker sessions. */
   workersConnected: bigint;
-  /** Its workers, grouped by equal labels. */
+  /** Its workers, grouped by equal labels; at most the 100 groups with the most slots. */
   groups: WorkerGroup[];
   /** Whether it is paused. */
   paused: boolean;
@@ -136,6 +136,8 @@ export interface PoolSnapshot {
   waitingFor: string[];
   /** Workers that have lost their connection and still hold leases. */
   workersDisconnected: bigint;
+  /** Groups of workers that were left out. */
+  groupsOmitted: bigint;
 }
 
 /** Workers of one pool with equal labels. */
@@ -201,8 +203,10 @@ export interface SnapshotResponse {
   workersConnected: bigint;
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
-  /** The resources, by name. */
+  /** The resources, as in ListResourcesResponse. */
   resources: Resource[];
+  /** Resource values that were left out. */
+  valuesOmitted: bigint;
 }
 
 /** A limit that tasks share across pools. */
@@ -227,6 +231,8 @@ export interface Resource {
   overridden: boolean;
   /** Whether each value (`name:value`) is counted separately. */
   perValue: boolean;
+  /** Values in use, if it is counted per value. 0 for a single value. */
+  values: bigint;
 }
 
 /** The definition of a schedule. */
@@ -413,10 +419,27 @@ export interface ListPoolsResponse {
 
 /** The resources. */
 export interface ListResourcesResponse {
-  /** The resources, by name. */
+  /**
+   * The configured resources and their values in use; of those, at most the `max_list` busiest per
+   * shard. GetLoad finds the others by name.
+   */
   resources: Resource[];
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
+  /** Values that were left out. */
+  valuesOmitted: bigint;
+}
+
+/** One page of workers or schedules. */
+export interface PageRequest {
+  /** `next_after` of the previous response. Empty: from the start. */
+  after: string;
+  /** Maximum number of entries, up to the server's `max_list`. 0: that limit. */
+  limit: number;
+  /** Only those of this pool. Empty: of all pools. */
+  pool: string;
+  /** Only those whose name contains this, in any case. Empty: all. */
+  text: string;
 }
 
 /** One worker session. */
@@ -454,6 +477,8 @@ export interface ListWorkersResponse {
   workers: WorkerInfo[];
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
+  /** Where ListWorkersPage continues. Empty: there are no more. */
+  nextAfter: string;
 }
 
 /** The current state of a schedule. */
@@ -492,6 +517,11 @@ export interface RecurringInfo {
     | undefined;
   /** Human-readable reason. Empty: none was skipped. */
   skipReason: string;
+  /**
+   * Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
+   * until it is put again.
+   */
+  quarantined: boolean;
 }
 
 /** The schedules. */
@@ -500,6 +530,8 @@ export interface ListRecurringResponse {
   schedules: RecurringInfo[];
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
+  /** Where ListRecurringPage continues. Empty: there are no more. */
+  nextAfter: string;
 }
 
 /** A row of an outbox that did not become a task. */
@@ -707,6 +739,7 @@ function createBasePoolSnapshot(): PoolSnapshot {
     retrying: 0n,
     waitingFor: [],
     workersDisconnected: 0n,
+    groupsOmitted: 0n,
   };
 }
 
@@ -820,6 +853,12 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
         throw new globalThis.Error("value provided for field message.workersDisconnected of type uint64 too large");
       }
       writer.uint32(264).uint64(message.workersDisconnected);
+    }
+    if (message.groupsOmitted !== 0n) {
+      if (BigInt.asUintN(64, message.groupsOmitted) !== message.groupsOmitted) {
+        throw new globalThis.Error("value provided for field message.groupsOmitted of type uint64 too large");
+      }
+      writer.uint32(272).uint64(message.groupsOmitted);
     }
     return writer;
   },
@@ -1055,6 +1094,14 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
             message.workersDisconnected = reader.uint64() as bigint;
             continue;
           }
+          case 34: {
+            if (tag !== 272) {
+              break;
+            }
+
+            message.groupsOmitted = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1105,6 +1152,9 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
     message.waitingFor = object.waitingFor?.map((e) => e) || [];
     message.workersDisconnected = (object.workersDisconnected !== undefined && object.workersDisconnected !== null)
       ? BigInt(object.workersDisconnected)
+      : 0n;
+    message.groupsOmitted = (object.groupsOmitted !== undefined && object.groupsOmitted !== null)
+      ? BigInt(object.groupsOmitted)
       : 0n;
     return message;
   },
@@ -1537,6 +1587,7 @@ function createBaseSnapshotResponse(): SnapshotResponse {
     workersConnected: 0n,
     unavailableShards: [],
     resources: [],
+    valuesOmitted: 0n,
   };
 }
 
@@ -1577,6 +1628,12 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
     }
     for (const v of message.resources) {
       Resource.encode(v!, writer.uint32(66).fork()).join();
+    }
+    if (message.valuesOmitted !== 0n) {
+      if (BigInt.asUintN(64, message.valuesOmitted) !== message.valuesOmitted) {
+        throw new globalThis.Error("value provided for field message.valuesOmitted of type uint64 too large");
+      }
+      writer.uint32(72).uint64(message.valuesOmitted);
     }
     return writer;
   },
@@ -1658,6 +1715,14 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
             message.resources.push(Resource.decode(reader, reader.uint32()));
             continue;
           }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.valuesOmitted = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1687,6 +1752,9 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
       : 0n;
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
     message.resources = object.resources?.map((e) => Resource.fromPartial(e)) || [];
+    message.valuesOmitted = (object.valuesOmitted !== undefined && object.valuesOmitted !== null)
+      ? BigInt(object.valuesOmitted)
+      : 0n;
     return message;
   },
 };
@@ -1703,6 +1771,7 @@ function createBaseResource(): Resource {
     waiting: 0n,
     overridden: false,
     perValue: false,
+    values: 0n,
   };
 }
 
@@ -1743,6 +1812,12 @@ export const Resource: MessageFns<Resource> = {
     }
     if (message.perValue !== false) {
       writer.uint32(80).bool(message.perValue);
+    }
+    if (message.values !== 0n) {
+      if (BigInt.asUintN(64, message.values) !== message.values) {
+        throw new globalThis.Error("value provided for field message.values of type uint64 too large");
+      }
+      writer.uint32(88).uint64(message.values);
     }
     return writer;
   },
@@ -1840,6 +1915,14 @@ export const Resource: MessageFns<Resource> = {
             message.perValue = reader.bool();
             continue;
           }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.values = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1867,6 +1950,7 @@ export const Resource: MessageFns<Resource> = {
     message.waiting = (object.waiting !== undefined && object.waiting !== null) ? BigInt(object.waiting) : 0n;
     message.overridden = object.overridden ?? false;
     message.perValue = object.perValue ?? false;
+    message.values = (object.values !== undefined && object.values !== null) ? BigInt(object.values) : 0n;
     return message;
   },
 };
@@ -3159,7 +3243,7 @@ export const ListPoolsResponse: MessageFns<ListPoolsResponse> = {
 };
 
 function createBaseListResourcesResponse(): ListResourcesResponse {
-  return { resources: [], unavailableShards: [] };
+  return { resources: [], unavailableShards: [], valuesOmitted: 0n };
 }
 
 export const ListResourcesResponse: MessageFns<ListResourcesResponse> = {
@@ -3169,6 +3253,12 @@ export const ListResourcesResponse: MessageFns<ListResourcesResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(18).string(v!);
+    }
+    if (message.valuesOmitted !== 0n) {
+      if (BigInt.asUintN(64, message.valuesOmitted) !== message.valuesOmitted) {
+        throw new globalThis.Error("value provided for field message.valuesOmitted of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.valuesOmitted);
     }
     return writer;
   },
@@ -3202,6 +3292,14 @@ export const ListResourcesResponse: MessageFns<ListResourcesResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.valuesOmitted = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3221,6 +3319,100 @@ export const ListResourcesResponse: MessageFns<ListResourcesResponse> = {
     const message = createBaseListResourcesResponse();
     message.resources = object.resources?.map((e) => Resource.fromPartial(e)) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.valuesOmitted = (object.valuesOmitted !== undefined && object.valuesOmitted !== null)
+      ? BigInt(object.valuesOmitted)
+      : 0n;
+    return message;
+  },
+};
+
+function createBasePageRequest(): PageRequest {
+  return { after: "", limit: 0, pool: "", text: "" };
+}
+
+export const PageRequest: MessageFns<PageRequest> = {
+  encode(message: PageRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.after !== "") {
+      writer.uint32(10).string(message.after);
+    }
+    if (message.limit !== 0) {
+      writer.uint32(16).uint32(message.limit);
+    }
+    if (message.pool !== "") {
+      writer.uint32(26).string(message.pool);
+    }
+    if (message.text !== "") {
+      writer.uint32(34).string(message.text);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PageRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePageRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.after = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.limit = reader.uint32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.text = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PageRequest>): PageRequest {
+    return PageRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PageRequest>): PageRequest {
+    const message = createBasePageRequest();
+    message.after = object.after ?? "";
+    message.limit = object.limit ?? 0;
+    message.pool = object.pool ?? "";
+    message.text = object.text ?? "";
     return message;
   },
 };
@@ -3486,7 +3678,7 @@ export const WorkerInfo_LabelsEntry: MessageFns<WorkerInfo_LabelsEntry> = {
 };
 
 function createBaseListWorkersResponse(): ListWorkersResponse {
-  return { workers: [], unavailableShards: [] };
+  return { workers: [], unavailableShards: [], nextAfter: "" };
 }
 
 export const ListWorkersResponse: MessageFns<ListWorkersResponse> = {
@@ -3496,6 +3688,9 @@ export const ListWorkersResponse: MessageFns<ListWorkersResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(18).string(v!);
+    }
+    if (message.nextAfter !== "") {
+      writer.uint32(26).string(message.nextAfter);
     }
     return writer;
   },
@@ -3529,6 +3724,14 @@ export const ListWorkersResponse: MessageFns<ListWorkersResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.nextAfter = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3548,6 +3751,7 @@ export const ListWorkersResponse: MessageFns<ListWorkersResponse> = {
     const message = createBaseListWorkersResponse();
     message.workers = object.workers?.map((e) => WorkerInfo.fromPartial(e)) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.nextAfter = object.nextAfter ?? "";
     return message;
   },
 };
@@ -3568,6 +3772,7 @@ function createBaseRecurringInfo(): RecurringInfo {
     catchUp: 0,
     skippedUnixNs: undefined,
     skipReason: "",
+    quarantined: false,
   };
 }
 
@@ -3623,6 +3828,9 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
     }
     if (message.skipReason !== "") {
       writer.uint32(114).string(message.skipReason);
+    }
+    if (message.quarantined !== false) {
+      writer.uint32(120).bool(message.quarantined);
     }
     return writer;
   },
@@ -3752,6 +3960,14 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
             message.skipReason = reader.string();
             continue;
           }
+          case 15: {
+            if (tag !== 120) {
+              break;
+            }
+
+            message.quarantined = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3789,12 +4005,13 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
       ? BigInt(object.skippedUnixNs)
       : undefined;
     message.skipReason = object.skipReason ?? "";
+    message.quarantined = object.quarantined ?? false;
     return message;
   },
 };
 
 function createBaseListRecurringResponse(): ListRecurringResponse {
-  return { schedules: [], unavailableShards: [] };
+  return { schedules: [], unavailableShards: [], nextAfter: "" };
 }
 
 export const ListRecurringResponse: MessageFns<ListRecurringResponse> = {
@@ -3804,6 +4021,9 @@ export const ListRecurringResponse: MessageFns<ListRecurringResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(18).string(v!);
+    }
+    if (message.nextAfter !== "") {
+      writer.uint32(26).string(message.nextAfter);
     }
     return writer;
   },
@@ -3837,6 +4057,14 @@ export const ListRecurringResponse: MessageFns<ListRecurringResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.nextAfter = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3856,6 +4084,7 @@ export const ListRecurringResponse: MessageFns<ListRecurringResponse> = {
     const message = createBaseListRecurringResponse();
     message.schedules = object.schedules?.map((e) => RecurringInfo.fromPartial(e)) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.nextAfter = object.nextAfter ?? "";
     return message;
   },
 };
@@ -5333,7 +5562,7 @@ export const AdminService = {
       Buffer.from(RemoveRecurringResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): RemoveRecurringResponse => RemoveRecurringResponse.decode(value),
   },
-  /** Lists the workers that are connected. */
+  /** Lists as many connected workers as fit into a message; ListWorkersPage continues. */
   listWorkers: {
     path: "/cronoq.v1.Admin/ListWorkers" as const,
     requestStream: false as const,
@@ -5343,13 +5572,34 @@ export const AdminService = {
     responseSerialize: (value: ListWorkersResponse): Buffer => Buffer.from(ListWorkersResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ListWorkersResponse => ListWorkersResponse.decode(value),
   },
-  /** Lists the schedules. */
+  /** Lists one page of the connected workers. */
+  listWorkersPage: {
+    path: "/cronoq.v1.Admin/ListWorkersPage" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: PageRequest): Buffer => Buffer.from(PageRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): PageRequest => PageRequest.decode(value),
+    responseSerialize: (value: ListWorkersResponse): Buffer => Buffer.from(ListWorkersResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ListWorkersResponse => ListWorkersResponse.decode(value),
+  },
+  /** Lists as many schedules as fit into a message; ListRecurringPage continues. */
   listRecurring: {
     path: "/cronoq.v1.Admin/ListRecurring" as const,
     requestStream: false as const,
     responseStream: false as const,
     requestSerialize: (value: Empty): Buffer => Buffer.from(Empty.encode(value).finish()),
     requestDeserialize: (value: Buffer): Empty => Empty.decode(value),
+    responseSerialize: (value: ListRecurringResponse): Buffer =>
+      Buffer.from(ListRecurringResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ListRecurringResponse => ListRecurringResponse.decode(value),
+  },
+  /** Lists one page of the schedules. */
+  listRecurringPage: {
+    path: "/cronoq.v1.Admin/ListRecurringPage" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: PageRequest): Buffer => Buffer.from(PageRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): PageRequest => PageRequest.decode(value),
     responseSerialize: (value: ListRecurringResponse): Buffer =>
       Buffer.from(ListRecurringResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ListRecurringResponse => ListRecurringResponse.decode(value),
@@ -5441,7 +5691,7 @@ export const AdminService = {
     responseSerialize: (value: Empty): Buffer => Buffer.from(Empty.encode(value).finish()),
     responseDeserialize: (value: Buffer): Empty => Empty.decode(value),
   },
-  /** Lists the resources. */
+  /** Lists the resources, with their busiest values. */
   listResources: {
     path: "/cronoq.v1.Admin/ListResources" as const,
     requestStream: false as const,
@@ -5532,10 +5782,14 @@ export interface AdminServer extends UntypedServiceImplementation {
   addRecurring: handleUnaryCall<RecurringRequest, Empty>;
   /** Removes a schedule. Tasks that it created are kept. */
   removeRecurring: handleUnaryCall<RemoveRecurringRequest, RemoveRecurringResponse>;
-  /** Lists the workers that are connected. */
+  /** Lists as many connected workers as fit into a message; ListWorkersPage continues. */
   listWorkers: handleUnaryCall<Empty, ListWorkersResponse>;
-  /** Lists the schedules. */
+  /** Lists one page of the connected workers. */
+  listWorkersPage: handleUnaryCall<PageRequest, ListWorkersResponse>;
+  /** Lists as many schedules as fit into a message; ListRecurringPage continues. */
   listRecurring: handleUnaryCall<Empty, ListRecurringResponse>;
+  /** Lists one page of the schedules. */
+  listRecurringPage: handleUnaryCall<PageRequest, ListRecurringResponse>;
   /** Returns a schedule's definition and current state. */
   getRecurring: handleUnaryCall<GetRecurringRequest, RecurringDetail>;
   /** Pauses or resumes one schedule. */
@@ -5552,7 +5806,7 @@ export interface AdminServer extends UntypedServiceImplementation {
   pausePool: handleUnaryCall<PausePoolRequest, Empty>;
   /** Lets a paused pool start attempts again. */
   resumePool: handleUnaryCall<ResumePoolRequest, Empty>;
-  /** Lists the resources. */
+  /** Lists the resources, with their busiest values. */
   listResources: handleUnaryCall<Empty, ListResourcesResponse>;
   /** Resizes a resource. The override lasts until its configured size changes. */
   setResource: handleUnaryCall<SetResourceRequest, Resource>;
@@ -5616,7 +5870,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: RemoveRecurringResponse) => void,
   ): ClientUnaryCall;
-  /** Lists the workers that are connected. */
+  /** Lists as many connected workers as fit into a message; ListWorkersPage continues. */
   listWorkers(
     request: Empty,
     callback: (error: ServiceError | null, response: ListWorkersResponse) => void,
@@ -5632,7 +5886,23 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ListWorkersResponse) => void,
   ): ClientUnaryCall;
-  /** Lists the schedules. */
+  /** Lists one page of the connected workers. */
+  listWorkersPage(
+    request: PageRequest,
+    callback: (error: ServiceError | null, response: ListWorkersResponse) => void,
+  ): ClientUnaryCall;
+  listWorkersPage(
+    request: PageRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ListWorkersResponse) => void,
+  ): ClientUnaryCall;
+  listWorkersPage(
+    request: PageRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ListWorkersResponse) => void,
+  ): ClientUnaryCall;
+  /** Lists as many schedules as fit into a message; ListRecurringPage continues. */
   listRecurring(
     request: Empty,
     callback: (error: ServiceError | null, response: ListRecurringResponse) => void,
@@ -5644,6 +5914,22 @@ export interface AdminClient extends Client {
   ): ClientUnaryCall;
   listRecurring(
     request: Empty,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ListRecurringResponse) => void,
+  ): ClientUnaryCall;
+  /** Lists one page of the schedules. */
+  listRecurringPage(
+    request: PageRequest,
+    callback: (error: ServiceError | null, response: ListRecurringResponse) => void,
+  ): ClientUnaryCall;
+  listRecurringPage(
+    request: PageRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ListRecurringResponse) => void,
+  ): ClientUnaryCall;
+  listRecurringPage(
+    request: PageRequest,
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ListRecurringResponse) => void,
@@ -5776,7 +6062,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: Empty) => void,
   ): ClientUnaryCall;
-  /** Lists the resources. */
+  /** Lists the resources, with their busiest values. */
   listResources(
     request: Empty,
     callback: (error: ServiceError | null, response: ListResourcesResponse) => void,

@@ -149,4 +149,6 @@ export enum ErrorReason {
    * `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
    */
   NOT_REDRIVABLE = 48,
+  /** DATA_DAMAGED - FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is. */
+  DATA_DAMAGED = 49,
 }

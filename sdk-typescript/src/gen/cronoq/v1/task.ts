@@ -104,7 +104,7 @@ export enum EntryKind {
   RECEIVE = 3,
   /** SUBTASK - A wait for another task. */
   SUBTASK = 4,
-  /** SIGNAL - A signal that no wait has taken yet. */
+  /** SIGNAL - A signal sent to the task: open while it is unread, done once a wait has taken it. */
   SIGNAL = 5,
   /** COMPENSATION - A subtask that is registered to run if the task does not succeed. */
   COMPENSATION = 6,
