@@ -116,12 +116,15 @@ def lint() -> int:
     return 0
 
 
-def breaking() -> int:
-    """Tells whether peers that know the last contract on main would still be understood.
+RELEASES = ("97c43b6", "dea2698")
+"""The released commits, whose peers must stay compatible."""
 
-    Where the present contract is itself the last one on main, it is held against the one before.
-    A copy without the history (a release, a shallow clone) has nothing to compare with: that is
-    said and no fault, but for CI, where it would be a check that cannot fail.
+
+def breaking() -> int:
+    """Checks that the contract is compatible with each release and with its last version on main.
+
+    A copy without the history (an archive, a shallow clone) has nothing to compare with. That is
+    an error only in CI, where the check could otherwise never fail.
     """
     commit, why_not = _last_contract()
     if commit is None:
@@ -129,6 +132,13 @@ def breaking() -> int:
             raise ToolError(f"cannot compare the contract: {why_not}")
         print(f"contract: not compared, {why_not or 'main has no earlier one'}")
         return 0
+    for earlier in (*RELEASES, commit):
+        _check_against(earlier)
+        print(f"contract: compatible with {earlier[:12]}")
+    return 0
+
+
+def _check_against(commit: str) -> None:
     with tempfile.TemporaryDirectory() as made:
         archive = Path(made) / "contract.zip"
         run(["git", "archive", f"--output={archive}", commit, "proto"], cwd=REPOSITORY)
@@ -136,8 +146,6 @@ def breaking() -> int:
         config: Command = ["--config", PROTO / "buf.yaml", "--against-config", PROTO / "buf.yaml"]
         against: Command = ["--against", Path(made) / "proto"]
         run(["buf", "breaking", *against, *config], path=[node_tools()])
-    print(f"contract: compatible with {commit[:12]}")
-    return 0
 
 
 def _last_contract() -> tuple[str | None, str]:
