@@ -6,7 +6,7 @@
   steps:
     - script_worker: {lease_ttl_s: 3}
     - heard: s
-      order: [{register: {protocol_version: 5}}]
+      order: [{register: {protocol_version: {at_least: 5}}}]
     - script: 1
       calls: &two
         - {op: step, name: a, does: {act: native_values}, describe: true}

@@ -1,4 +1,4 @@
-"""Has the installed server write a SQLite store, a PostgreSQL store and an outbox; see README.md."""
+"""Has the installed server write both kinds of store and an outbox; see README.md."""
 
 from __future__ import annotations
 
