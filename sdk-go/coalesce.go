@@ -309,8 +309,15 @@ func (c *poolBatcher) pump() {
 func (c *poolBatcher) dropSettled(sending *batch) {
 	sending.keep(func(index int) bool {
 		waiting := sending.members[index]
-		return !waiting.isSettled && waiting.ctx.Err() == nil
+		return !waiting.isSettled && !hasEnded(waiting.ctx)
 	})
+}
+
+// hasEnded also reads the clock. A request can fail at a shared deadline, and make room for the next,
+// before the timer of the caller's context has fired.
+func hasEnded(ctx context.Context) bool {
+	deadline, hasDeadline := ctx.Deadline()
+	return ctx.Err() != nil || (hasDeadline && time.Until(deadline) <= 0)
 }
 
 // send makes a request until none of its members is left.

@@ -1,14 +1,9 @@
 package cronoq
 
 import (
-	"context"
-	"fmt"
-	"log"
 	"log/slog"
 	"runtime/debug"
-	"slices"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -82,55 +77,4 @@ func writeLevel(level slog.Level) pb.LogLevel {
 		found--
 	}
 	return found
-}
-
-var isCapturing atomic.Bool
-
-// LogHandler returns a slog handler that passes records on to next and copies those logged with a
-// handler's context, as by slog.InfoContext(ctx, …), to the attempt's log. Next decides which levels
-// are enabled; nil writes text to the standard logger's output.
-func LogHandler(next slog.Handler) slog.Handler {
-	// slog's initial handler deadlocks when it is wrapped and made the default again.
-	if next == nil || fmt.Sprintf("%T", next) == "*slog.defaultHandler" {
-		next = slog.NewTextHandler(log.Writer(), nil)
-	}
-	isCapturing.Store(true)
-	return &logHandler{Handler: next}
-}
-
-type logHandler struct {
-	slog.Handler
-	derivations []func(slog.Handler) slog.Handler
-}
-
-func (h *logHandler) derive(derivation func(slog.Handler) slog.Handler) slog.Handler {
-	return &logHandler{derivation(h.Handler), append(slices.Clip(h.derivations), derivation)}
-}
-
-func (h *logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return h.derive(func(from slog.Handler) slog.Handler { return from.WithAttrs(slices.Clone(attrs)) })
-}
-
-func (h *logHandler) WithGroup(name string) slog.Handler {
-	return h.derive(func(from slog.Handler) slog.Handler { return from.WithGroup(name) })
-}
-
-func (h *logHandler) Handle(ctx context.Context, record slog.Record) error {
-	if attempt := AttemptFrom(ctx); attempt != nil {
-		attempt.LogAt(record.Level, record.Message+h.attributes(ctx, record))
-	}
-	return h.Handler.Handle(ctx, record)
-}
-
-// attributes formats a record's attributes as slog's text handler does.
-func (h *logHandler) attributes(ctx context.Context, record slog.Record) string {
-	var line strings.Builder
-	var text slog.Handler = slog.NewTextHandler(&line, nil)
-	for _, derivation := range h.derivations {
-		text = derivation(text)
-	}
-	record.Message, record.Time = "", time.Time{}
-	_ = text.Handle(ctx, record) // A strings.Builder does not fail.
-	_, attributes, _ := strings.Cut(line.String(), `msg=""`)
-	return strings.TrimSuffix(attributes, "\n")
 }

@@ -182,3 +182,25 @@ func TestSubmitMany_SendsWhatFitsOneRequestTogether(t *testing.T) {
 		}
 	}
 }
+
+// lateContext has a deadline whose timer has not fired yet, as on a busy machine.
+type lateContext struct {
+	context.Context
+	deadline time.Time
+}
+
+func (c lateContext) Deadline() (time.Time, bool) { return c.deadline, true }
+
+func TestSubmit_PastItsDeadlineIsNotExecutedEvenIfTheTimerIsLate(t *testing.T) {
+	client := newTestClient(t, admitting(), ClientOptions{})
+	ctx, fire := context.WithCancel(within(t))
+	task, _ := client.submits.encode(lateContext{ctx, time.Now()}, &TaskSpec{})
+	batcher := client.submits.of("")
+	task.member.batcher = batcher
+	batcher.try(&batch{tasks: []*pb.TaskSpec{task.task}, members: []*member{task.member}})
+	fire()
+	_, _, err := batcher.admitted(task.member)
+	if failed, _ := errors.AsType[*Error](err); failed == nil || !failed.NotExecuted {
+		t.Errorf("got %#v", err)
+	}
+}

@@ -44,7 +44,7 @@ func validateID(field string, id uint64) error {
 	return nil
 }
 
-// validateTask runs forevery submit, so it avoids the reflection of validateStrings.
+// validateTask runs for every submit, so it avoids the reflection of validateStrings.
 func validateTask(task *pb.TaskSpec) *Error {
 	if task.TimeoutS != nil && task.GetTimeoutS() <= 0 {
 		return invalidField("timeout_s", "must be positive; leave Timeout nil for no limit")

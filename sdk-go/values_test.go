@@ -193,3 +193,24 @@ func TestDecode_RefusesATargetThatIsNoPointer(t *testing.T) {
 		}
 	}
 }
+
+func TestCodecs_TakeNamedTypesAsTheirUnderlyingOnes(t *testing.T) {
+	type html string
+	type blob []byte
+	type page struct {
+		Parts map[html][]html
+		Image blob
+	}
+	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}} {
+		for _, value := range []any{html("<p>"), blob("\xff"), page{map[html][]html{"a": {"b"}}, blob("c")}} {
+			into := reflect.New(reflect.TypeOf(value))
+			payload, contentType, err := codec.Encode(value)
+			if err == nil {
+				err = codec.Decode(payload, contentType, into.Interface())
+			}
+			if err != nil || !reflect.DeepEqual(into.Elem().Interface(), value) {
+				t.Errorf("%T, %#v: got %#v, %v", codec, value, into.Elem(), err)
+			}
+		}
+	}
+}

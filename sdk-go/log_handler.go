@@ -1,0 +1,168 @@
+package cronoq
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"log"
+	"log/slog"
+	"reflect"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+// Copies slog records to the log of the attempt that their context belongs to.
+
+var isCapturing atomic.Bool
+
+// LogHandler returns a slog handler that passes records on to next and copies those logged with a
+// handler's context, as by slog.InfoContext(ctx, …), to the attempt's log. Next decides which levels
+// are enabled; nil writes text to the standard logger's output.
+//
+// The copy hides what next hides. If next is slog's text or JSON handler, its ReplaceAttr applies. Any
+// other handler may redact attributes in ways that cannot be seen from outside, so only the message is
+// copied; use [AttemptLogHandler] to keep the attributes.
+func LogHandler(next slog.Handler) slog.Handler {
+	// slog's initial handler deadlocks when it is wrapped and made the default again.
+	if next == nil || fmt.Sprintf("%T", next) == "*slog.defaultHandler" {
+		next = slog.NewTextHandler(log.Writer(), nil)
+	}
+	isCapturing.Store(true)
+	return &logHandler{next: next, format: formatOf(next)}
+}
+
+// AttemptLogHandler returns a slog handler that writes only to the attempt's log, with the Level and
+// ReplaceAttr of the options, which may be nil. Combine it with the program's handler by
+// [slog.NewMultiHandler], and put redacting middleware around both.
+func AttemptLogHandler(options *slog.HandlerOptions) slog.Handler {
+	isCapturing.Store(true)
+	options = or(options, &slog.HandlerOptions{})
+	return &logHandler{level: or[slog.Leveler](options.Level, slog.LevelInfo), format: lineFormat{
+		hasAttributes: true, replace: options.ReplaceAttr,
+	}}
+}
+
+type replaceAttr = func(groups []string, attr slog.Attr) slog.Attr
+
+// lineFormat is how a record becomes a line.
+type lineFormat struct {
+	hasAttributes bool
+	isJSON        bool // Values are marshalled, so that json:"-" and MarshalJSON hide what they should.
+	replace       replaceAttr
+}
+
+// formatOf reads the options of slog's own handlers, which have no accessor for them. If their layout
+// changes, attributes are left out.
+func formatOf(next slog.Handler) lineFormat {
+	_, isText := next.(*slog.TextHandler)
+	_, isJSON := next.(*slog.JSONHandler)
+	if !isText && !isJSON {
+		return lineFormat{}
+	}
+	field := reflect.ValueOf(next).Elem().FieldByName("opts")
+	if !field.IsValid() || field.Type() != reflect.TypeFor[slog.HandlerOptions]() {
+		return lineFormat{}
+	}
+	options := (*slog.HandlerOptions)(field.Addr().UnsafePointer())
+	return lineFormat{hasAttributes: true, isJSON: isJSON, replace: options.ReplaceAttr}
+}
+
+type logHandler struct {
+	next        slog.Handler // Nil for an AttemptLogHandler, which has a level instead.
+	level       slog.Leveler
+	format      lineFormat
+	derivations []func(slog.Handler) slog.Handler
+}
+
+func (h *logHandler) Enabled(ctx context.Context, level slog.Level) bool {
+	if h.next != nil {
+		return h.next.Enabled(ctx, level)
+	}
+	return level >= h.level.Level() && AttemptFrom(ctx) != nil
+}
+
+func (h *logHandler) derive(derivation func(slog.Handler) slog.Handler) slog.Handler {
+	derived := *h
+	derived.derivations = append(slices.Clip(h.derivations), derivation)
+	if h.next != nil {
+		derived.next = derivation(h.next)
+	}
+	return &derived
+}
+
+func (h *logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return h.derive(func(from slog.Handler) slog.Handler { return from.WithAttrs(slices.Clone(attrs)) })
+}
+
+func (h *logHandler) WithGroup(name string) slog.Handler {
+	return h.derive(func(from slog.Handler) slog.Handler { return from.WithGroup(name) })
+}
+
+func (h *logHandler) Handle(ctx context.Context, record slog.Record) error {
+	if attempt := AttemptFrom(ctx); attempt != nil {
+		attempt.LogAt(record.Level, h.line(ctx, record))
+	}
+	if h.next == nil {
+		return nil
+	}
+	return h.next.Handle(ctx, record)
+}
+
+// line is the message, then the attributes as slog's text handler formats them.
+func (h *logHandler) line(ctx context.Context, record slog.Record) string {
+	if !h.format.hasAttributes {
+		return record.Message
+	}
+	var attributes strings.Builder
+	builtIns := 0
+	var text slog.Handler = slog.NewTextHandler(&attributes, &slog.HandlerOptions{
+		ReplaceAttr: func(groups []string, attr slog.Attr) slog.Attr {
+			if builtIns > 0 {
+				builtIns--
+				return slog.Attr{}
+			}
+			return h.format.apply(groups, attr)
+		},
+	})
+	for _, derivation := range h.derivations {
+		text = derivation(text)
+	}
+	record.Time, builtIns = time.Time{}, 2 // The level and the message come first.
+	_ = text.Handle(ctx, record)           // A strings.Builder does not fail.
+	message := ""
+	if attr := h.format.apply(nil, slog.String(slog.MessageKey, record.Message)); attr.Key != "" {
+		message = attr.Value.String()
+	}
+	if rest := strings.TrimSpace(attributes.String()); rest != "" {
+		return message + " " + rest
+	}
+	return message
+}
+
+func (f lineFormat) apply(groups []string, attr slog.Attr) slog.Attr {
+	if f.replace != nil {
+		attr = f.replace(groups, attr)
+		attr.Value = attr.Value.Resolve()
+	}
+	if f.isJSON && attr.Value.Kind() == slog.KindAny && attr.Value.Any() != nil {
+		attr.Value = slog.AnyValue(jsonText{attr.Value.Any()})
+	}
+	return attr
+}
+
+// jsonText formats a value as slog's JSON handler does. The text handler recovers its panics.
+type jsonText struct{ value any }
+
+func (j jsonText) MarshalText() ([]byte, error) {
+	_, isMarshaler := j.value.(json.Marshaler)
+	if err, isError := j.value.(error); isError && !isMarshaler {
+		return []byte(err.Error()), nil
+	}
+	raw, err := json.Marshal(j.value)
+	if text := ""; err == nil && raw[0] == '"' && json.Unmarshal(raw, &text) == nil {
+		return []byte(text), nil
+	}
+	return raw, err
+}
