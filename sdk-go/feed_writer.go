@@ -118,6 +118,24 @@ type feedWriter struct {
 
 	// Must be read before more is sent. Not those that precede reports, which may never pause.
 	awaited uint64
+	resent  uint64 // The number of the last message when the present stream had repeated what it must.
+}
+
+// isStalled reports whether the last stream ended before the server had read what it repeated.
+func (w *feedWriter) isStalled() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.read < w.resent
+}
+
+// dropSent forgets the blocks that the next stream would repeat.
+func (w *feedWriter) dropSent() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.unconfirmed = blockQueue{}
+	for _, feed := range w.feeds {
+		feed.recent = blockQueue{}
+	}
 }
 
 // connected sends again what the server of a new stream may lack.
@@ -140,7 +158,7 @@ func (w *feedWriter) connected(write func(*pb.WorkerMessage), isEnabled bool) {
 	w.send(slices.SortedFunc(maps.Keys(unique), func(a, b *pb.FeedBlock) int {
 		return cmp.Or(cmp.Compare(a.Attempt, b.Attempt), cmp.Compare(a.First, b.First))
 	}))
-	w.awaited = w.number
+	w.awaited, w.resent = w.number, w.number
 	w.pump()
 }
 

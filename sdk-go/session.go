@@ -43,10 +43,15 @@ type received struct {
 // sentReports is a Reports message without receipt.
 type sentReports struct {
 	number uint64
-	leases []uint64
-	tasks  []uint64
-	rows   []*pb.Report
-	steps  []recorded
+	rows   []sentReport
+}
+
+// sentReport is one report of such a message.
+type sentReport struct {
+	report      *pb.Report
+	size        int
+	lease, task uint64
+	durable     chan struct{} // Set for a step's record, which does not end the lease.
 }
 
 type sentBeat struct {
@@ -100,6 +105,7 @@ type session struct {
 	hasProgress     bool
 	feeds           feedWriter
 	hasColumns      bool
+	stalls          stalls
 }
 
 func newSession(register *pb.Register, maxMessageBytes int) *session {
@@ -122,7 +128,11 @@ func (s *session) opening(now instant) *pb.WorkerMessage {
 		}
 		slices.Sort(register.Resume.Leases)
 		for _, sent := range s.sent {
-			register.Resume.Leases = append(register.Resume.Leases, sent.leases...)
+			for _, row := range sent.rows {
+				if row.durable == nil {
+					register.Resume.Leases = append(register.Resume.Leases, row.lease)
+				}
+			}
 		}
 	}
 	s.openedAt = now
@@ -131,10 +141,11 @@ func (s *session) opening(now instant) *pb.WorkerMessage {
 	return &pb.WorkerMessage{Message: &pb.WorkerMessage_Register{Register: register}}
 }
 
-// accepted takes the server's acceptance and returns the runs that it did not adopt.
+// accepted takes the server's acceptance and returns the runs that must stop, and the reports that
+// were given up.
 func (s *session) accepted(
 	answer *pb.Registered, write func(*pb.WorkerMessage), now instant,
-) []*runningAttempt {
+) (lost []*runningAttempt, undelivered []sentReport) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.version = or(answer.GetProtocolVersion(), 1)
@@ -151,16 +162,17 @@ func (s *session) accepted(
 	s.beats = nil
 	s.isRegistering, s.isRegistered = false, true
 	s.isServing = !s.isDraining
-	lost := s.loseUnadopted(answer.GetAdopted())
+	lost = s.loseUnadopted(answer.GetAdopted())
 	if len(answer.GetAdopted()) == 0 && answer.GetReportsSeen() == 0 {
 		s.beginAnew()
 	}
+	undelivered, stopped := s.relieveStall(answer.GetReportsSeen())
 	s.feeds.connected(write, answer.GetFeeds())
 	s.sendAgain(answer.GetReportsSeen())
 	if s.isDraining {
 		s.putNoSlots()
 	}
-	return lost
+	return append(lost, stopped...), undelivered
 }
 
 // loseUnadopted is WP-32: drops the leases that were not adopted; returns those still running.
@@ -242,7 +254,7 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 	case *pb.ServerMessage_Shutdown:
 		got.shutdown = message.Shutdown
 		s.notLeader = message.Shutdown.GetNotLeader()
-		s.isServing = false
+		s.isServing, s.stalls.sawShutdown = false, true
 	}
 	// Anything else is a newer server's message: not for us.
 	return got
@@ -289,9 +301,12 @@ func (s *session) confirm(receipt *pb.Receipt) {
 	s.feeds.confirm(receipt)
 	s.confirmedNumber = max(s.confirmedNumber, receipt.GetReports())
 	for len(s.sent) > 0 && s.sent[0].number <= receipt.GetReports() {
-		for _, step := range s.sent[0].steps {
-			close(step.durable)
+		for _, row := range s.sent[0].rows {
+			if row.durable != nil {
+				close(row.durable)
+			}
 		}
+		s.sent[0] = nil
 		s.sent = s.sent[1:]
 	}
 	for len(s.beats) > 0 && s.beats[0].number <= receipt.GetHeartbeats() {
@@ -362,13 +377,7 @@ func (s *session) put(ends []endedAttempt) {
 		if filling == nil {
 			filling, left = &sentReports{}, room
 		}
-		filling.rows = append(filling.rows, report)
-		if isStep {
-			filling.steps = append(filling.steps, step)
-		} else {
-			filling.leases = append(filling.leases, lease)
-			filling.tasks = append(filling.tasks, end.run.message.GetTaskId())
-		}
+		filling.rows = append(filling.rows, sentReport{report, size, lease, end.run.message.GetTaskId(), step.durable})
 		left -= size
 	}
 	if filling != nil {
@@ -422,9 +431,9 @@ func (s *session) remember(lease uint64) {
 func (s *session) putReports(filled *sentReports) {
 	if s.version < receiptsSince {
 		// Forgotten once written: an old server knows no resume.
-		for _, report := range filled.rows {
+		for _, row := range filled.rows {
 			if s.write != nil {
-				s.write(singleReport(report))
+				s.write(singleReport(row.report))
 			}
 		}
 		return
@@ -439,9 +448,10 @@ func (s *session) putReports(filled *sentReports) {
 
 // writeReports packs again for each stream: the next server may read no columns.
 func (s *session) writeReports(sent *sentReports) {
-	reports := &pb.Reports{Number: sent.number, Reports: sent.rows}
+	rows := each(sent.rows, func(row sentReport) *pb.Report { return row.report })
+	reports := &pb.Reports{Number: sent.number, Reports: rows}
 	if s.hasColumns {
-		reports.Reports = packReports(sent.rows)
+		reports.Reports = packReports(rows)
 	}
 	s.write(&pb.WorkerMessage{Message: &pb.WorkerMessage_Reports{Reports: reports}})
 }
@@ -495,7 +505,11 @@ func (s *session) unconfirmedTasks() []uint64 {
 	defer s.mu.Unlock()
 	var tasks []uint64
 	for _, sent := range s.sent {
-		tasks = append(tasks, sent.tasks...)
+		for _, row := range sent.rows {
+			if row.durable == nil {
+				tasks = append(tasks, row.task)
+			}
+		}
 	}
 	return tasks
 }

@@ -44,6 +44,7 @@ type workerConnection struct {
 	listener listener
 	logger   *slog.Logger
 	outage   outageLog
+	cuts     cutCounter
 	clock    func() instant
 
 	slow       *time.Timer   // Logs a connection attempt that stays unanswered.
@@ -235,6 +236,9 @@ func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.Worker
 				return c.notConnected(at, what)
 			}
 			c.session.broken()
+			if c.session.wasCut() && c.cuts.add(c.clock()) {
+				c.logger.Warn(cutsWarning(at, reason))
+			}
 			c.listener.disconnected(at, reason)
 			return what
 		}
@@ -254,7 +258,10 @@ func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.Worker
 
 func (c *workerConnection) accepted(answer *pb.Registered, sendQueue *queue[*pb.WorkerMessage], at string) {
 	c.policy.decide(registered{}, c.clock())
-	lost := c.session.accepted(answer, sendQueue.put, c.clock())
+	lost, undelivered := c.session.accepted(answer, sendQueue.put, c.clock())
+	for _, row := range undelivered {
+		c.logger.Error("cronoq: task failed", "task", row.task, "message", row.report.GetFail().GetMessage())
+	}
 	notify(c.resetTimer)
 	c.slow.Stop()
 	if !c.outage.connected(at) {
