@@ -7,7 +7,6 @@ import pytest
 from cronoq_server.engine import effects, events, parse_cron
 from cronoq_server.engine.effects import Done
 from cronoq_server.engine.events import AttemptsReported, Recorded, Suspended, WaitSpec
-from cronoq_server.engine.journal import fold
 from cronoq_server.engine.model import (
     SECOND,
     EntryKind,
@@ -20,6 +19,7 @@ from cronoq_server.engine.model import (
     ScheduleSpec,
     Status,
 )
+from cronoq_server.engine.steps.journal import fold
 from tests.engine.harness import World, after, spec
 
 DAY = 86_400 * SECOND
@@ -443,7 +443,7 @@ def test_old_and_new_workers_share_plain_tasks():
 def test_lease_carries_a_whole_journal_or_none(miss, monkeypatch):
     """EN-171."""
     if miss == "evicted":
-        monkeypatch.setattr("cronoq_server.engine.journal_cache.TOTAL_BYTES_MAX", 700)
+        monkeypatch.setattr("cronoq_server.engine.steps.cache.TOTAL_BYTES_MAX", 700)
     world = Journals().start()
     world.record("charge", bytes(20_000 if miss == "large" else 1))
     world.suspend(receive())

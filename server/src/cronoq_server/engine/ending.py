@@ -17,8 +17,8 @@ from cronoq_server.engine.model import EdgeCondition, ErrorReason, Overlap, Stat
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.records import Finished, Task
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.waits import close_journal, subtask_ended
 from cronoq_server.engine.unit_of_work import UnitOfWork
-from cronoq_server.engine.waits import close_journal, subtask_ended
 
 _READY = Status.READY
 _RUNNING = Status.RUNNING

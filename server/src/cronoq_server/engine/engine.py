@@ -27,8 +27,6 @@ from cronoq_server.engine import (
     redrive,
     reports,
     schedules,
-    signals,
-    suspension,
     validation,
     views,
     workers,
@@ -38,6 +36,7 @@ from cronoq_server.engine.model import SECOND, EngineSettings, Now
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk
 from cronoq_server.engine.policies import Chance
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps import signals, suspension
 from cronoq_server.engine.timers import NEVER
 from cronoq_server.engine.unit_of_work import UnitOfWork
 

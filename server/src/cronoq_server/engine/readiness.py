@@ -18,8 +18,8 @@ from cronoq_server.engine.model import Now, Status
 from cronoq_server.engine.records import Task, TimerKind
 from cronoq_server.engine.starts import hold, start_missed, watch_start
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.waits import expire_waits
 from cronoq_server.engine.unit_of_work import UnitOfWork
-from cronoq_server.engine.waits import expire_waits
 
 STEP_TIMERS_MAX = 2000
 """Timers of each clock that one step handles; the rest wait for the next."""

@@ -30,7 +30,7 @@ from cronoq_server.engine.runs import is_plain, outside_runs, recover_like
 from cronoq_server.engine.schedules import restore_schedules
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
-from cronoq_server.engine.suspension import restore_waits
+from cronoq_server.engine.steps.suspension import restore_waits
 from cronoq_server.engine.takeover import take_over
 from cronoq_server.engine.unit_of_work import UnitOfWork
 

@@ -17,7 +17,6 @@ from cronoq_server.engine.effects import Bulked, Done
 from cronoq_server.engine.ending import edge_holds, refuse_unknown
 from cronoq_server.engine.events import Bulk, Delete, Found, Redrive
 from cronoq_server.engine.filters import passes
-from cronoq_server.engine.journal import REDRIVE_MARKER, undecodable_receive
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -41,6 +40,7 @@ from cronoq_server.engine.readiness import settle
 from cronoq_server.engine.records import Finished, Task
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.journal import REDRIVE_MARKER, undecodable_receive
 from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.validation import resources_refusal
 from cronoq_server.engine.views import scan

@@ -32,7 +32,7 @@ from cronoq_server.engine.records import (
     Total,
 )
 from cronoq_server.engine.runs import complete, outside_runs
-from cronoq_server.engine.suspension import recorded, refuse_record, suspended
+from cronoq_server.engine.steps.suspension import recorded, refuse_record, suspended
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 NACKS_MAX = 5

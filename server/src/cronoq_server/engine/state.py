@@ -19,8 +19,6 @@ from cronoq_server.engine import ids
 from cronoq_server.engine.events import Scope, Submit
 from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.index import IdIndex, Postings
-from cronoq_server.engine.journal import Journal
-from cronoq_server.engine.journal_cache import JournalCache
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     EngineSettings,
@@ -58,6 +56,8 @@ from cronoq_server.engine.records import (
     Total,
     WaitState,
 )
+from cronoq_server.engine.steps.cache import JournalCache
+from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.timers import ExpiryList, TimerHeap
 
 _UNSTARTED = (Status.BLOCKED, Status.SCHEDULED, Status.READY)

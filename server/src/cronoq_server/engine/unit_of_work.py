@@ -21,7 +21,6 @@ from cronoq_server.engine.effects import (
     Results,
     StatusEvent,
 )
-from cronoq_server.engine.journal import Journal, size_of
 from cronoq_server.engine.lifecycle import Cause, next_status
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -42,6 +41,7 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.engine.records import Attempt, Pool, Schedule, Session, Task
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.journal import Journal, size_of
 
 _RUNNING = Status.RUNNING
 _LIVES_AGAIN = Status.READY

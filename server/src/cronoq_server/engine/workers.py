@@ -15,11 +15,11 @@ from cronoq_server.engine.attempts import fail_retryable, give_back
 from cronoq_server.engine.effects import Dropped, Joined, NotJoined
 from cronoq_server.engine.events import SlotsSet, WorkerJoined, WorkerLost
 from cronoq_server.engine.ids import last_lease_after
-from cronoq_server.engine.journal import JOURNAL_PROTOCOL
 from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
 from cronoq_server.engine.placement.worker_index import JOURNAL_LABEL
 from cronoq_server.engine.records import RESUMABLE_PROTOCOL, Attempt, Pool, Session, TimerKind
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.journal import JOURNAL_PROTOCOL
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 REPORT_GRACE = 2 * SECOND

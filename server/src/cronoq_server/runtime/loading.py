@@ -26,10 +26,10 @@ from cronoq_server.engine.effects import (
 )
 from cronoq_server.engine.events import JournalUnreadable, Scope
 from cronoq_server.engine.filters import passes
-from cronoq_server.engine.journal import fold
 from cronoq_server.engine.model import EntryKind, ErrorReason, Refusal, Status, TaskRef
 from cronoq_server.engine.mutations import JournalEntry, StoredTask
-from cronoq_server.engine.signals import answer_after_end
+from cronoq_server.engine.steps.journal import fold
+from cronoq_server.engine.steps.signals import answer_after_end
 from cronoq_server.engine.views import (
     merge_page,
     stored_detail,

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from cronoq_server.engine.journal import fold
 from cronoq_server.engine.model import EntryKind
 from cronoq_server.engine.mutations import JournalEntry
+from cronoq_server.engine.steps.journal import fold
 
 JOURNAL_BYTES_MAX = 16 * 1024
 """Larger journals are always fetched."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.journal import Journal, kind_of
 from cronoq_server.engine.model import EntryState
 from cronoq_server.engine.mutations import JournalEntry, OpenWait, OutputStored
 from cronoq_server.engine.records import Task
+from cronoq_server.engine.steps.journal import Journal, kind_of
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 

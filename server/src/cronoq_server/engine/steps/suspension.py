@@ -17,7 +17,6 @@ from cronoq_server.engine.attempts import end_attempt, end_from_outside, record_
 from cronoq_server.engine.effects import JournalView
 from cronoq_server.engine.ending import finish
 from cronoq_server.engine.events import GetJournal, JournalUnreadable, Recorded, Suspended, WaitSpec
-from cronoq_server.engine.journal import Journal, size_of
 from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -36,9 +35,10 @@ from cronoq_server.engine.readiness import became_ready, settle
 from cronoq_server.engine.records import Attempt, Session, Task, TimerKind
 from cronoq_server.engine.starts import book_again, miss_if_late
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.journal import Journal, size_of
+from cronoq_server.engine.steps.waits import expire_waits, open_wait, subtask_ended
 from cronoq_server.engine.unit_of_work import UnitOfWork
 from cronoq_server.engine.validation import resources_refusal
-from cronoq_server.engine.waits import expire_waits, open_wait, subtask_ended
 
 
 def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recorded) -> None:

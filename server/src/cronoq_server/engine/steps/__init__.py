@@ -1,0 +1,1 @@
+"""Durable steps: journals, waits, signals, subtasks, compensation and restarts."""
