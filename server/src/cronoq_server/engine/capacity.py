@@ -162,7 +162,7 @@ def prune(unit: UnitOfWork, event: Prune) -> None:
     ended = state.pinned.keys() & state.finished.keys()
     old = {parent for parent in ended if state.finished[parent].finished_at < event.before}
     keep = tuple(sorted(old.union(state.spared)))
-    unit.others.append(TasksPruned(event.before, event.limit, keep))
+    unit.others.append(TasksPruned(event.before, event.limit, keep, event.grace))
     unit.reply(event.call, Done(True))
 
 

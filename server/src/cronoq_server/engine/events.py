@@ -20,6 +20,7 @@ import msgspec
 from cronoq_server.engine.cron import Calendar
 from cronoq_server.engine.model import (
     BulkAction,
+    Duration,
     EngineSettings,
     Instant,
     Pairs,
@@ -527,6 +528,7 @@ class Prune(msgspec.Struct, frozen=True, gc=False):
     call: int
     before: Instant
     limit: int
+    grace: Duration = 0
 
 
 class ClockSet(msgspec.Struct, frozen=True, gc=False):

@@ -8,11 +8,19 @@ the spec and its parents, and never written.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import TypeAlias
 
 import msgspec
 
-from cronoq_server.engine.model import Instant, PastAttempt, Progress, ScheduleSpec, TaskSpec
+from cronoq_server.engine.model import (
+    Duration,
+    Instant,
+    PastAttempt,
+    Progress,
+    ScheduleSpec,
+    TaskSpec,
+)
 
 
 class TaskInserted(msgspec.Struct, frozen=True, gc=False):
@@ -161,11 +169,13 @@ class TasksPruned(msgspec.Struct, frozen=True, gc=False):
         before: Tasks that ended at or after this instant stay.
         limit: Maximum to delete at once.
         keep: These stay however old they are: live tasks depend on them.
+        grace: How much longer a store may hold the rows of pruned tasks, to remove them in bulk.
     """
 
     before: Instant
     limit: int
     keep: tuple[int, ...] = ()
+    grace: Duration = 0
 
 
 class TaskDeleted(msgspec.Struct, frozen=True, gc=False):
@@ -193,6 +203,8 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
             even if the key is forgotten.
         skipped_at: Wall instant at which it last skipped an occurrence; 0 = never.
         skip_reason: Human-readable reason.
+        is_quarantined: Whether this stands in for a row that cannot be read. Only its name is
+            real, and it is never saved.
     """
 
     spec: ScheduleSpec
@@ -208,6 +220,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     latest_at: Instant = 0
     skipped_at: Instant = 0
     skip_reason: str = ""
+    is_quarantined: bool = False
 
 
 class ScheduleSaved(msgspec.Struct, frozen=True, gc=False):
@@ -261,6 +274,16 @@ Mutation: TypeAlias = (
 )
 
 
+class Damage(IntEnum):
+    """What a store could not read of a finished task, and replaced with defaults."""
+
+    NONE = 0
+    STATE = 1
+    """Its attempts and the state of its journal. Spec and payload are intact."""
+    SPEC = 2
+    """Its spec or its payload, and possibly its state."""
+
+
 class StoredTask(msgspec.Struct, frozen=True, gc=False):
     """A task as a store holds it.
 
@@ -270,6 +293,7 @@ class StoredTask(msgspec.Struct, frozen=True, gc=False):
         spec: Its spec; the payload may be left empty where a look-up does not need it.
         change: Its last written change; None = it never ran.
         position: Position of the batch that ended it; 0 = it has not ended.
+        damage: A `Damage`. A damaged task must never run again.
     """
 
     task_id: int
@@ -277,6 +301,7 @@ class StoredTask(msgspec.Struct, frozen=True, gc=False):
     spec: TaskSpec
     change: StatusChanged | None = None
     position: int = 0
+    damage: int = 0
 
 
 class Output(msgspec.Struct, frozen=True, gc=False):

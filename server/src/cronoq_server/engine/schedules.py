@@ -91,6 +91,8 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
         unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
         return
     old = state.schedules.get(spec.name)
+    if old is not None and old.stored.is_quarantined:
+        old = None  # its pool and its state are unknown
     if old is not None and not _may_see(old, event.scope):
         message = f"name: {spec.name!r} is in use in a pool that you may not use"
         unit.refuse(event.call, ErrorReason.KEY_IN_USE, message)
@@ -164,6 +166,16 @@ def _find(unit: UnitOfWork, call: int, name: str, scope: Scope) -> Schedule | No
     return schedule
 
 
+def _find_intact(unit: UnitOfWork, call: int, name: str, scope: Scope) -> Schedule | None:
+    """Like `_find`, and refuses a quarantined schedule, whose row must not be overwritten."""
+    schedule = _find(unit, call, name, scope)
+    if schedule is not None and schedule.stored.is_quarantined:
+        message = f"name: schedule {name!r} is quarantined: {schedule.stored.skip_reason}"
+        unit.refuse(call, ErrorReason.DATA_DAMAGED, message)
+        return None
+    return schedule
+
+
 def remove(unit: UnitOfWork, event: RemoveSchedule) -> None:
     """Removes a schedule; what it has created stays."""
     schedule = unit.state.schedules.get(event.name)
@@ -199,7 +211,7 @@ def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
 
 def pause(unit: UnitOfWork, event: PauseSchedule) -> None:
     """Pauses or resumes; what was due during a pause is missed, and `catch_up` decides."""
-    schedule = _find(unit, event.call, event.name, event.scope)
+    schedule = _find_intact(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
     stored = schedule.stored
@@ -211,7 +223,7 @@ def pause(unit: UnitOfWork, event: PauseSchedule) -> None:
 
 def trigger(unit: UnitOfWork, event: TriggerSchedule) -> None:
     """Creates one occurrence now."""
-    schedule = _find(unit, event.call, event.name, event.scope)
+    schedule = _find_intact(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
     if not unit.state.ids.left():
@@ -225,7 +237,7 @@ def trigger(unit: UnitOfWork, event: TriggerSchedule) -> None:
 
 def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
     """Creates the occurrences of a range, except for those whose keys are live or retained."""
-    schedule = _find(unit, event.call, event.name, event.scope)
+    schedule = _find_intact(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
     if schedule.calendar is None:
@@ -483,6 +495,11 @@ def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> Non
     for chunk in chunks:
         for stored in chunk.schedules:
             spec = stored.spec
+            if stored.is_quarantined:
+                reason = "its stored row cannot be read; put it again, or remove it"
+                shown = replace(stored, skipped_at=unit.now.wall, skip_reason=reason)
+                unit.state.schedules[spec.name] = Schedule(shown, None)
+                continue
             parsed = parse(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold))
             calendar = parsed if isinstance(parsed, Calendar) else None
             schedule = Schedule(stored, calendar)

@@ -132,7 +132,8 @@ def orphans(state: State) -> list[Orphan]:
     if not state.orphans and all(pool.configured for pool in state.pools.values()):
         return []
     tasks = Counter(name for t in state.tasks.values() for name in _unconfigured(state, t.spec))
-    templates = (schedule.stored.spec.template for schedule in state.schedules.values())
+    stored = (schedule.stored for schedule in state.schedules.values())
+    templates = (each.spec.template for each in stored if not each.is_quarantined)
     schedules = Counter(name for spec in templates for name in _unconfigured(state, spec))
     names = (tasks + schedules).most_common()
     return [Orphan(name, tasks[name], schedules[name]) for name, _ in names]

@@ -27,7 +27,7 @@ from cronoq_server.engine.effects import (
 from cronoq_server.engine.events import JournalUnreadable, Scope
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.model import EntryKind, ErrorReason, Refusal, Status, TaskRef
-from cronoq_server.engine.mutations import JournalEntry, StoredTask
+from cronoq_server.engine.mutations import Damage, JournalEntry, StoredTask
 from cronoq_server.engine.steps.journal import fold
 from cronoq_server.engine.steps.signals import answer_after_end
 from cronoq_server.engine.views import (
@@ -149,7 +149,11 @@ class Loader:
         if task is None or task.change is None:
             raise Refused(task_unknown(target))
         if answer.want is Wanted.VIEW:
-            return stored_view(task)
+            view = stored_view(task)
+            if task.damage == Damage.SPEC:
+                note = "its stored spec or payload is damaged"
+                return replace(view, message=f"{view.message} ({note})" if view.message else note)
+            return view
         if answer.want is Wanted.CANCELLED:
             return Done(task.change.status == Status.CANCELLED)
         if answer.want is Wanted.SIGNAL:
@@ -158,10 +162,20 @@ class Loader:
                 raise Refused(outcome)
             return outcome
         if answer.want is Wanted.OUTPUT:
-            return (await self.with_outputs([stored_result(task)]))[0]
+            return await self._output(task)
         task = await self._with_payload(task)
+        if task.damage == Damage.SPEC:
+            raise _damaged("spec or payload", task.task_id)
         detail = stored_detail(task) if self._relatives is None else await self._relatives(task)
         return await self._with_journal(await self._with_parents(detail))
+
+    async def _output(self, task: StoredTask) -> Result:
+        """The result of a live task's parent. Only the memory store evicts such an output."""
+        ended = stored_result(task)
+        (result,) = await self.with_outputs([ended])
+        if ended.fetch and result.output is None and self._store.capabilities.survives_restart:
+            raise _damaged("output", task.task_id)
+        return result
 
     async def _entries(self, task_id: int, rows: int) -> tuple[JournalEntry, ...] | None:
         """A journal as it was when it had so many rows; None if one is damaged or missing."""
@@ -177,6 +191,8 @@ class Loader:
 
     async def _with_journal(self, detail: TaskDetail) -> TaskDetail:
         entries = await self._entries(detail.view.task_id, detail.view.journal_rows)
+        if entries is None:
+            raise _damaged("journal", detail.view.task_id)
         return replace(detail, journal=entries) if entries else detail
 
     async def _journal(self, view: JournalView) -> JournalView:
@@ -202,7 +218,9 @@ class Loader:
             whole = await self._store.load_tasks([task.task_id])
         except Unavailable as error:
             raise unreachable(error) from error
-        return replace(task, spec=whole[0].spec) if whole else task
+        if not whole:  # deleted or pruned since it was found
+            raise Refused(task_unknown(task.task_id))
+        return replace(task, spec=whole[0].spec, damage=whole[0].damage)
 
     async def _page(self, part: PartPage) -> Page:
         if not part.finished:
@@ -222,3 +240,8 @@ class Loader:
             and passes(task.spec, end.status, part.filter, end.message, end.at)
         ]
         return merge_page(part, tasks, page.next_after)
+
+
+def _damaged(part: str, task_id: int) -> Refused:
+    message = f"the stored {part} of task {task_id} is damaged; its rows are kept for salvage"
+    return Refused(Refusal(ErrorReason.DATA_DAMAGED, message))

@@ -8,7 +8,8 @@ Rules a change must keep:
 2. A change is a msgpack array; new fields go to its end.
 3. Ids are signed in SQL, two's complement, and unsigned in values. Their order is that of the
    unsigned numbers: `id_spans` says which signed spans to read, and in which order.
-4. What cannot be decoded is never fatal: the caller is told, and gets what the columns say.
+4. What cannot be decoded is never fatal and never passes for empty: the caller gets what the
+   columns say, marked as damaged.
 
 Apart from key and payload, thousands of tasks have the same spec. Recently decoded blobs are
 therefore cached, and such tasks share their strings.
@@ -33,10 +34,12 @@ from cronoq_server.engine.model import (
     PastAttempt,
     Priority,
     Progress,
+    ScheduleSpec,
     Status,
     TaskSpec,
 )
 from cronoq_server.engine.mutations import (
+    Damage,
     JournalState,
     ResourceResized,
     StatusChanged,
@@ -226,6 +229,14 @@ def decode_schedule(blob: bytes) -> StoredSchedule | None:
     return schedule if is_valid_schedule(schedule) else None
 
 
+def read_schedule(name: str, blob: bytes) -> StoredSchedule:
+    """The schedule in a row, or a quarantined stand-in if the row cannot be read."""
+    schedule = decode_schedule(blob)
+    if schedule is None or schedule.spec.name != name:
+        return StoredSchedule(ScheduleSpec(name, "", TaskSpec("", "")), 0, is_quarantined=True)
+    return schedule
+
+
 def decode_resized(blob: bytes) -> ResourceResized | None:
     """The size of a resource; None when it cannot be read: then the configured one holds."""
     try:
@@ -336,11 +347,18 @@ class EndedColumns(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 WHOLE = (
-    "e.id, t.created_at, t.key, t.pool, t.kind, t.tenant, t.spec, t.payload, "
+    "e.id, coalesce(t.created_at, e.at) AS created_at, t.key, coalesce(t.pool, '') AS pool, "
+    "coalesce(t.kind, '') AS kind, t.tenant, coalesce(t.spec, '') AS spec, t.payload, "
     "e.position, e.at, e.status, e.change, "
-    "substr(t.priorities, CAST(e.id - t.first_id + 1 AS INTEGER), 1) AS priority"
+    "CASE WHEN t.first_id IS NULL AND t.priorities IS NULL THEN NULL "
+    "WHEN t.priorities IS NULL OR t.first_id IS NULL OR t.first_id < (e.id & -128) THEN '' "
+    "ELSE substr(t.priorities, CAST(e.id - t.first_id + 1 AS INTEGER), 1) END AS priority"
 )
-"""`EndedColumns` in SQL, from an end `e` and the row `t` of its spec."""
+"""`EndedColumns` in SQL, from an end `e` and the row `t` of its spec, which may be missing.
+
+A member of a damaged group has an empty priority, so that it never passes for a single task
+without a payload.
+"""
 
 SLIM = WHOLE.replace("t.payload", "NULL")
 
@@ -349,22 +367,29 @@ def read_ended(columns: EndedColumns) -> StoredTask:
     """A task that has ended; what cannot be read of it is filled in from its columns."""
     task_id = unsigned(columns.id)
     spec = read_spec(columns.spec, columns.payload, columns.key)
+    is_intact = spec is not None
     if spec is None:
         spec = TaskSpec(
             columns.pool, columns.kind, key=columns.key or "", tenant=columns.tenant or ""
         )
     if columns.priority is not None:
+        is_intact = is_intact and columns.priority in PRIORITY_OF_DIGIT
         spec = replace(spec, priority=PRIORITY_OF_DIGIT.get(columns.priority, spec.priority))
     change = read_change(task_id, columns.change)
     if change is None or change.status < FIRST_TERMINAL:
         is_end = FIRST_TERMINAL <= columns.status <= Status.SHED
         status = columns.status if is_end else Status.FAILED
-        change = StatusChanged(task_id, status, 0, 0, columns.at, message=UNREADABLE)
-    return StoredTask(task_id, columns.created_at, spec, change, columns.position)
+        # An output has its own column, and may be intact.
+        has_output = status == Status.SUCCEEDED
+        change = replace(quarantined(task_id, columns.at), status=status, has_output=has_output)
+    if is_intact and change.attempts_max:
+        return StoredTask(task_id, columns.created_at, spec, change, columns.position)
+    damage = Damage.STATE if is_intact else Damage.SPEC
+    return StoredTask(task_id, columns.created_at, spec, change, columns.position, damage)
 
 
 def quarantined(task_id: int, at: Instant) -> StatusChanged:
-    """The terminal change for a live task that cannot be decoded."""
+    """The terminal change for a task that cannot be decoded; no other has `attempts_max` 0."""
     return StatusChanged(task_id, Status.FAILED, 0, 0, at, message=UNREADABLE)
 
 

@@ -125,6 +125,7 @@ def fill_schedule(target: admin_pb2.RecurringInfo, stored: StoredSchedule) -> No
     target.fold = spec.fold  # type: ignore[assignment]
     target.catch_up = spec.catch_up  # type: ignore[assignment]
     target.paused = stored.paused
+    target.quarantined = stored.is_quarantined
     if stored.next_at is not None:
         target.next_unix_ns = stored.next_at
     if stored.skipped_at:
@@ -143,7 +144,8 @@ def schedule_detail(stored: StoredSchedule) -> admin_pb2.RecurringDetail:
     """A schedule in full."""
     detail = admin_pb2.RecurringDetail(skipped=stored.skipped, chain_broken=stored.chain_broken)
     fill_schedule(detail.info, stored)
-    fill_schedule_spec(detail.spec, stored.spec, paused=stored.paused)
+    if not stored.is_quarantined:
+        fill_schedule_spec(detail.spec, stored.spec, paused=stored.paused)
     return detail
 
 
