@@ -110,7 +110,7 @@ class TestQuarantine:
         assert (ids(after.live), after.finished) == ([2], before.finished)
 
     @pytest.mark.regression("R25")
-    async def test_an_unreadable_schedule_is_left_out(self, place: SqlPlace) -> None:
+    async def test_an_unreadable_schedule_is_quarantined(self, place: SqlPlace) -> None:
         """Until it is put again."""
         saved = [
             ScheduleSaved(StoredSchedule(ScheduleSpec(name, "@hourly", task()), EPOCH_START))
@@ -118,9 +118,10 @@ class TestQuarantine:
         ]
         store, leadership = await written(place, *saved)
         await place.spoil("cronoq_schedules", "schedule", "name", "a")
-        assert (await recovered(store, leadership)).schedules == (saved[1].schedule,)
+        damaged, intact = (await recovered(store, leadership)).schedules
+        assert (damaged.spec.name, damaged.is_quarantined, intact) == ("a", True, saved[1].schedule)
         await store.commit(leadership, batch(2, saved[0]))
-        assert len((await recovered(store, leadership)).schedules) == 2
+        assert (await recovered(store, leadership)).schedules[0] == saved[0].schedule
 
     async def test_an_ended_task_that_cannot_be_read_is_told_by_its_columns(
         self, place: SqlPlace

@@ -16,7 +16,7 @@ from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.stores.base import LATEST, FinishedQuery
 from cronoq_server.stores.postgres import PostgresStore, reads
 from cronoq_server.stores.postgres.ledger import Segments
-from cronoq_server.stores.postgres.pruning import LATER, OLDEST
+from cronoq_server.stores.postgres.pruning import HIDDEN, OLDEST, WITH_VISIBLE_ENDS
 from cronoq_server.stores.postgres.session import connect
 from cronoq_server.testing.builders import batch, changed, inserted, output
 from cronoq_server.testing.store_suite import ids, lead
@@ -113,6 +113,7 @@ LOOKS: dict[str, Look] = {
         db, at, FinishedQuery(filter=FAILED, ended_until=LATEST), 0
     ),
     "the oldest ends": lambda db, _: db.fetch(OLDEST, 3, 700, 20),
+    "hidden ends": lambda db, _: db.fetch(HIDDEN, 3, 700, 9, 2500, 20),
 }
 
 
@@ -157,8 +158,8 @@ async def test_whether_a_segment_can_be_dropped_is_one_look_at_its_index(
     """However many of its ends lie behind the mark."""
     await filled(place)
     async with explaining(place) as explained:
-        await explained.fetch(LATER.format(segment=3), 3, number)
-        assert explained.rows <= 2
+        await explained.fetch(WITH_VISIBLE_ENDS, [3], 3, number)
+        assert explained.rows <= 5
         assert explained.read_whole == set()
 
 

@@ -178,7 +178,8 @@ async def test_tables_of_the_first_version_are_taken_over(place: PostgresPlace) 
         await store.commit(leadership, batch(position, *rows))
     found = await store.find_finished(FinishedQuery(keys=("a", "key-65", "key-99", "b")))
     assert sorted(ids(found.tasks)) == [1, 65, 99]
-    await store.commit(leadership, batch(6, TasksPruned(EPOCH_START + 1, 100)))
+    for position in (6, 7):
+        await store.commit(leadership, batch(position, TasksPruned(EPOCH_START + 1, 100)))
     assert 1 not in await segments(place)
     assert [task.change for task in (await recovered(store, leadership)).live] == running
 

@@ -350,6 +350,8 @@ class Store(Protocol):
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """Tasks with spec and payload, finished or not; unknown ids are left out.
 
+        A finished task that cannot be read whole has its `damage` set.
+
         Raises:
             Unavailable: The store can't be reached.
         """
@@ -371,6 +373,14 @@ class JournalStore(Store, Protocol):
             Unreadable: A row is damaged, or missing before the last one.
             Unavailable: The store can't be reached.
         """
+
+
+@runtime_checkable
+class PruneProgress(Protocol):
+    """A store that tells the pruner when to stop; otherwise it has to guess from a page."""
+
+    def has_more_to_prune(self) -> bool:
+        """Whether the last `TasksPruned` left work that another one would do at once."""
 
 
 ServerReport: TypeAlias = tuple[str, float, bytes]

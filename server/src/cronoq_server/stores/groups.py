@@ -6,19 +6,21 @@ Rules a change must keep:
    priority. What a filter asks of a spec therefore holds for all of them or for none.
 2. The row has the id of the last member. The row of any task is the first one at or after its id,
    provided that its `first_id`, or else its `id`, is not above the task's.
-3. The row says nothing about a member's state. A deleted member's payload is replaced by nil.
+3. The row says nothing about a member's state. The payload of a member that was pruned or deleted
+   is replaced by nil.
+4. A damaged row is never rewritten. It goes with its last member.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant
-from cronoq_server.engine.mutations import StoredTask, TaskInserted
+from cronoq_server.engine.mutations import Damage, StoredTask, TaskInserted
 from cronoq_server.stores.base import Rejected
 from cronoq_server.stores.codec import (
     PRIORITY_OF_DIGIT,
@@ -35,6 +37,8 @@ BLOCK_MASK = 127
 MEMBERS_MIN = 4
 BYTES_MAX = 32 * 1024
 """Payload bytes in a group: the most that reading or deleting one member has to touch."""
+
+_PART = 500
 
 SPEC_COLUMNS = ("id", "created_at", "key", "pool", "kind", "tenant", "schedule", "spec")
 GROUP_COLUMNS = (*SPEC_COLUMNS, "first_id", "priorities", "payloads")
@@ -101,6 +105,13 @@ def spans(numbers: Iterable[int]) -> list[tuple[int, int]]:
     return [(lowest[block], number) for block, number in highest.items()]
 
 
+def in_parts(numbers: Iterable[int]) -> Iterator[list[int]]:
+    """These ids in order, in parts whose groups fit in memory even if each id has its own."""
+    ordered = sorted(numbers)
+    for start in range(0, len(ordered), _PART):
+        yield ordered[start : start + _PART]
+
+
 class Group(NamedTuple):
     """A group's row as it is read; ids are signed."""
 
@@ -114,15 +125,21 @@ class Group(NamedTuple):
     def members(self, wanted: Collection[int]) -> list[tuple[int, str, bytes | None]]:
         """Id, priority digit and payload of the wanted members; nothing if the row is damaged."""
         payloads, first = self._unpacked(), self.first_id
-        numbers = self._among(wanted) if payloads else ()
+        numbers = self.among(wanted) if payloads else ()
         return [(n, self.priorities[n - first], payloads[n - first]) for n in numbers]
 
-    def payloads_without(self, deleted: Collection[int]) -> bytes:
-        """The `payloads` column once these members are deleted."""
+    def payloads_without(self, deleted: Collection[int]) -> bytes | None:
+        """The `payloads` column once these members are deleted; None if the row is damaged."""
+        payloads = enumerate(self._unpacked(), self.first_id)
+        left = [None if number in deleted else payload for number, payload in payloads]
+        return pack(left) if left else None
+
+    def payloads_of(self, remaining: Collection[int]) -> bytes | None:
+        """The `payloads` column once only these members remain; None if the row is damaged."""
         payloads = self._unpacked()
-        for number in self._among(deleted) if payloads else ():
-            payloads[number - self.first_id] = None
-        return pack(payloads)
+        if not payloads:
+            return None
+        return pack([p if n in remaining else None for n, p in enumerate(payloads, self.first_id)])
 
     def _unpacked(self) -> list[bytes | None]:
         try:
@@ -134,8 +151,9 @@ class Group(NamedTuple):
             return []
         return payloads if is_whole else []
 
-    def _among(self, wanted: Collection[int]) -> list[int]:
-        numbers = range(self.first_id, self.id + 1)
+    def among(self, wanted: Collection[int]) -> list[int]:
+        """Those of these ids that are members."""
+        numbers = range(max(self.first_id, self.id & ~BLOCK_MASK), self.id + 1)
         if len(wanted) < len(numbers):
             return sorted([number for number in wanted if number in numbers])
         return [number for number in numbers if number in wanted]
@@ -153,7 +171,7 @@ def read_live_members(
     found: dict[int, StoredTask] = {}
     for group in groups:
         model, created_at = read_spec(group.spec, None), group.created_at
-        if model is None:
+        if model is None or type(created_at) is not int:
             continue
         wrap = unsigned(group.id) - group.id
         for number, digit, payload in group.members(changes):
@@ -169,12 +187,17 @@ def read_live_members(
     return found
 
 
-def with_payloads(tasks: Sequence[StoredTask], groups: Iterable[Group]) -> list[StoredTask]:
-    """These tasks, of which the members of groups were read without their payloads."""
+def with_payloads(
+    tasks: Sequence[StoredTask], members: Collection[int], groups: Iterable[Group]
+) -> list[StoredTask]:
+    """Adds the payloads of the tasks that are `members` (signed), or marks them as damaged."""
     found = {signed(task.task_id): task for task in tasks}
-    for group in groups:
-        for number, _, payload in group.members(found):
-            if payload:
-                task = found[number]
-                found[number] = replace(task, spec=replace(task.spec, payload=payload))
+    wanted = set(members)
+    payloads = {n: payload for group in groups for n, _, payload in group.members(wanted)}
+    for number in wanted:
+        task, payload = found[number], payloads.get(number)
+        if payload is None:
+            found[number] = replace(task, damage=Damage.SPEC)
+        elif payload:
+            found[number] = replace(task, spec=replace(task.spec, payload=payload))
     return list(found.values())

@@ -111,6 +111,10 @@ class MemoryStore:
             raise Rejected(f"batch {batch.position} does not follow {disk.position}", "Batch")
         disk.write(batch, term.base)
 
+    def has_more_to_prune(self) -> bool:
+        """See `PruneProgress.has_more_to_prune`."""
+        return self._disk.has_more_to_prune
+
     async def recover(
         self, leadership: Leadership, horizon: Instant
     ) -> AsyncIterator[RecoveredChunk]:

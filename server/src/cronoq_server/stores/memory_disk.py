@@ -69,6 +69,7 @@ class MemoryDisk:
         position: Number of the last batch.
         high_water: The highest id in any batch.
         forgotten: Highest position of an end that was pruned.
+        has_more_to_prune: Whether the last pruning stopped at its limit.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class MemoryDisk:
         self.position = 0
         self.high_water = 0
         self.forgotten = 0
+        self.has_more_to_prune = False
         self._finished_max = finished_max
         self._cache_bytes = cache_bytes
         self._payloads_max = payloads_max
@@ -252,7 +254,9 @@ class MemoryDisk:
     def _prune(self, before: Instant, limit: int, keep: set[int]) -> None:
         changes = self._changes
         old = takewhile(lambda end: changes[end[1]].at < before, self._oldest())
-        self._let_go(list(islice((end for end in old if end[1] not in keep), limit)))
+        expired = list(islice((end for end in old if end[1] not in keep), limit))
+        self.has_more_to_prune = len(expired) == limit
+        self._let_go(expired)
 
     def _oldest(self) -> Iterator[tuple[int, int]]:
         """Finished tasks that nobody needs, in order of their ends."""
@@ -261,9 +265,13 @@ class MemoryDisk:
             position, task_id = order[index]
             if ends.get(task_id) != position:
                 continue
-            if needed and (task_id in needed or self._rows[task_id].spec.key in needed):
-                continue
-            yield position, task_id
+            if not (needed and self._is_needed(task_id)):
+                yield position, task_id
+
+    def _is_needed(self, task_id: int) -> bool:
+        """Whether a live task depends on it; a key names only the last task that ended with it."""
+        key = self._rows[task_id].spec.key
+        return task_id in self._needed or (key in self._needed and self._keys.get(key) == task_id)
 
     def _let_go(self, victims: list[tuple[int, int]]) -> None:
         """Evicts the oldest finished tasks; readers from before that position get `Forgotten`."""

@@ -1,15 +1,22 @@
-"""Recovery helpers of the SQL stores: parents of live tasks, retention, and read-ahead."""
+"""Recovery helpers of the SQL stores: settings, parents, retention, and read-ahead."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from cronoq_server.engine.model import SECOND, Instant
-from cronoq_server.engine.mutations import StoredTask
+from cronoq_server.engine.mutations import RecoveredChunk, StoredTask
 from cronoq_server.stores.base import FinishedQuery
+from cronoq_server.stores.codec import decode_resized, read_schedule
+from cronoq_server.stores.timebase import shift_schedule
+
+log = logging.getLogger(__name__)
+
+QUARANTINED = {"action": "row_quarantined"}
 
 T = TypeVar("T")
 P = TypeVar("P")
@@ -20,6 +27,27 @@ _NAMES = 1000
 OUT_OF_ORDER = 3600 * SECOND
 """How far the instants of ends may be out of the order of their positions: clocks of hosts differ,
 and a leader's clock may be set back."""
+
+
+def read_settings(
+    schedules: Iterable[tuple[str, bytes]],
+    paused: Iterable[tuple[str]],
+    resized: Iterable[tuple[str, bytes]],
+    base: int,
+) -> RecoveredChunk:
+    """Decodes the rows of schedules, paused pools and resized resources, and logs damaged ones."""
+    read = [read_schedule(name, blob) for name, blob in schedules]
+    if names := [each.spec.name for each in read if each.is_quarantined]:
+        log.error("schedules that cannot be read are quarantined: %s", names, extra=QUARANTINED)
+    sizes = {name: decode_resized(blob) for name, blob in resized}
+    if names := [name for name, size in sizes.items() if size is None]:
+        message = "resources whose stored size cannot be read have the configured one: %s"
+        log.error(message, names, extra=QUARANTINED)
+    return RecoveredChunk(
+        schedules=tuple(shift_schedule(each, -base) if base else each for each in read),
+        paused_pools=tuple(pool for (pool,) in paused),
+        resized=tuple(size for size in sizes.values() if size is not None),
+    )
 
 
 class Parents:

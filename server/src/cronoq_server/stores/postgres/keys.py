@@ -19,6 +19,8 @@ _PER_ROW = 16
 _BITS_MIN, _BITS_MAX = 10, 24
 """Bits of a filter, as powers of two: from 128 bytes to 2 MiB."""
 
+_SIZES = frozenset(1 << power for power in range(_BITS_MIN, _BITS_MAX + 1))
+
 _SPREAD = 0x9E3779B97F4A7C15
 _WRAP = (1 << 64) - 1
 
@@ -32,6 +34,11 @@ class KeyFilter:
         """Takes a filter as it was stored."""
         self.bits = bytearray(bitmap)
         self.shift = 64 - (8 * len(bitmap) - 1).bit_length()
+
+    @staticmethod
+    def is_valid(bitmap: bytes | None) -> bool:
+        """Whether a stored value has the size of a filter."""
+        return bitmap is not None and 8 * len(bitmap) in _SIZES
 
     @classmethod
     def for_rows(cls, count: int) -> KeyFilter:

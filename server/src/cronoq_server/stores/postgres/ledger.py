@@ -11,6 +11,7 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator, Sequence
 
+from cronoq_server.engine.model import Duration, Instant
 from cronoq_server.stores.postgres.keys import KeyFilter, that_may_hold
 
 _BITS = 10
@@ -29,6 +30,20 @@ class Blocks:
     def __init__(self, rows: Iterable[tuple[int, bytes]] = ()) -> None:
         """Takes the blocks as they are stored."""
         self._alive = {block: int.from_bytes(bits, "little") for block, bits in rows}
+
+    def __len__(self) -> int:
+        """How many ids are live."""
+        return sum(bits.bit_count() for bits in self._alive.values())
+
+    def between(self, low: int, high: int, altered: dict[int, int]) -> Blocks:
+        """The ids from `low` up to below `high` that are live once these changes are applied."""
+        part = Blocks()
+        for block, bits in (self._alive | altered).items():
+            first = block << _BITS
+            if low - BLOCK < first < high:
+                below, above = max(0, low - first), min(BLOCK, high - first)
+                part._alive[block] = bits & ((1 << above) - (1 << below))
+        return part
 
     def not_alive(self, ids: Sequence[int]) -> list[int]:
         """Those of these sorted ids that do not live."""
@@ -91,6 +106,7 @@ class Segments:
         filters: Which keys segments may hold, as far as that is known.
         unread: Segments whose filters are stored and were not read yet.
         with_starts: Segments that have a partition of `cronoq_starts`.
+        paused_until: When to try again to drop a segment, as a value of `TasksPruned.before`.
     """
 
     def __init__(
@@ -106,6 +122,7 @@ class Segments:
         self.filters: dict[int, KeyFilter] = {}
         self.unread = dict.fromkeys(unread)
         self.with_starts = set(with_starts)
+        self.paused_until: dict[int, Instant] = {}
 
     def __len__(self) -> int:
         """How many there are, that of the stragglers not counted."""
@@ -118,8 +135,9 @@ class Segments:
 
     def of(self, task_id: int) -> int:
         """The segment that holds the rows of a task, if it is anywhere."""
-        if task_id in self.stragglers:
-            return STRAGGLERS
+        return STRAGGLERS if task_id in self.stragglers else self._origin(task_id)
+
+    def _origin(self, task_id: int) -> int:
         index = bisect_right(self._firsts, (task_id, 1 << 62))
         return self._firsts[index - 1][1] if index else STRAGGLERS
 
@@ -130,6 +148,14 @@ class Segments:
         found: dict[int, list[int]] = {}
         for task_id in ids:
             found.setdefault(self.of(task_id), []).append(task_id)
+        return found
+
+    def by_origin(self, ids: Iterable[int]) -> dict[int, list[int]]:
+        """Stragglers by the segment that may still hold their original rows."""
+        found: dict[int, list[int]] = {}
+        for task_id in ids:
+            found.setdefault(self._origin(task_id), []).append(task_id)
+        found.pop(STRAGGLERS, None)
         return found
 
     def that_may_hold(self, keys: Iterable[str]) -> tuple[list[int], list[str]]:
@@ -148,6 +174,7 @@ class Segments:
         self.filters.pop(segment, None)
         self.unread.pop(segment, None)
         self.with_starts.discard(segment)
+        self.paused_until.pop(segment, None)
         self._firsts = [pair for pair in self._firsts if pair[1] != segment]
 
     def full_ones(self) -> list[tuple[int, int, int]]:
@@ -166,7 +193,10 @@ class Ledger:
         position: The batch that it reflects.
         top: The highest id so far.
         rows: Tasks in the newest segment.
-        pruned: (position, signed id) up to which ends are gone.
+        pruned: (position, signed id) up to which ends are hidden.
+        swept: The same, up to which this leader has deleted their rows.
+        segment_since: When the newest segment got its first task, in stored time.
+        segment_span: How long a segment should be filled, known from the first pruning; 0 = any.
     """
 
     def __init__(
@@ -177,6 +207,7 @@ class Ledger:
         pruned: tuple[int, int],
         segments: Segments,
         blocks: Blocks,
+        segment_since: Instant,
     ) -> None:
         self.position = position
         self.top = top
@@ -184,3 +215,6 @@ class Ledger:
         self.pruned = pruned
         self.segments = segments
         self.blocks = blocks
+        self.swept = (0, -(1 << 63))
+        self.segment_since = segment_since
+        self.segment_span: Duration = 0

@@ -1,203 +1,238 @@
-"""Prunes finished tasks in PostgreSQL: logically at once, physically later.
+"""Prunes finished tasks in PostgreSQL: hidden at once, removed within a grace period.
 
 A mark in the leader row hides all ends up to it; advancing it is one index query, however many rows
-there are. A segment whose ends are all hidden is dropped whole, leaving nothing to vacuum. Its live
-tasks, and parents of live tasks, are first copied to the stragglers' segment. The mark does not
-remove stragglers: they are deleted one by one.
+there are. Hidden rows then leave in one of two ways:
+
+- Their segment is dropped, which leaves nothing to vacuum. The few tasks in it that are live or not
+  yet expired first move to the stragglers' segment.
+- Otherwise they are deleted row by row once the grace period is over.
+
+The mark does not hide stragglers from lookups by name: they are deleted as soon as it passes them,
+unless a live task depends on them.
 """
 
 from __future__ import annotations
 
-from itertools import islice, takewhile
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import takewhile
+from typing import Any
 
+from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import TasksPruned
 from cronoq_server.stores.codec import signed, signed_list, unsigned
-from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, Group, pack
-from cronoq_server.stores.postgres.changes import last_changes
+from cronoq_server.stores.groups import BLOCK_MASK
 from cronoq_server.stores.postgres.ledger import STRAGGLERS, Ledger
 from cronoq_server.stores.postgres.partitions import drop_segment
-from cronoq_server.stores.postgres.reads import groups
+from cronoq_server.stores.postgres.removal import delete_ends, delete_rows, move_to_stragglers
+from cronoq_server.stores.postgres.rows import Plan
 from cronoq_server.stores.postgres.session import Connection
 
 MOVED_MAX = 1000
-"""Stragglers that one batch moves."""
-
-_LOOKED_AT = 3
-"""Oldest segments that one batch looks at."""
+"""Stragglers that one batch moves, rounded up to whole blocks of ids."""
 
 _WORTH = 10
-"""A segment is emptied once at most one in this many of its tasks is live."""
+"""A segment is emptied once at most one in this many of its tasks has to stay."""
 
+_PAUSE = SECOND
+"""How long a segment that could not be dropped is left alone; each try costs a count or a wait."""
 
 OLDEST = (
-    "SELECT id, position, at FROM cronoq_ends WHERE (position, id) > ($1, $2) "
+    "SELECT segment, id, position, at FROM cronoq_ends WHERE (position, id) > ($1, $2) "
     "ORDER BY position, id LIMIT $3"
 )
 
-LATER = (
-    "SELECT id FROM cronoq_ends_{segment} WHERE (position, id) > ($1, $2) "
-    "ORDER BY position, id LIMIT 1"
+HIDDEN = (
+    "SELECT segment, id, position, at FROM cronoq_ends WHERE (position, id) > ($1, $2) "
+    f"AND (position, id) <= ($3, $4) AND segment > {STRAGGLERS} ORDER BY position, id LIMIT $5"
 )
-"""Says whether a segment has ends behind the mark. Without an order the planner, which expects
-many, would look through the rows until it meets one."""
+
+WITH_VISIBLE_ENDS = (
+    "SELECT s.segment FROM unnest($1::integer[]) s (segment) CROSS JOIN LATERAL ("
+    "SELECT FROM cronoq_ends WHERE segment = s.segment AND (position, id) > ($2, $3) "
+    "ORDER BY position, id LIMIT 1) e"
+)
+"""Without an order the planner, which expects many, would read rows until it meets one."""
 
 
-class Pruned:
-    """What one pruning changed; the ledger takes it over when it is committed.
+class Pruning:
+    """The deletions and the pruning of one batch; the ledger takes them over after its commit.
 
     Attributes:
-        gone: Ids that are no longer seen.
-        mark: The new mark, or None.
-        moved: Ids that became stragglers.
-        left: Ids that were among the stragglers and have gone.
-        dropped: Segments that were dropped.
+        gone: Ids that are no longer found.
+        is_behind: Whether another step would have work at once.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, db: Connection, ledger: Ledger, plan: Plan) -> None:
+        """Works in the open transaction, after the plan's rows were written."""
         self.gone: list[int] = []
-        self.mark: tuple[int, int] | None = None
-        self.moved: list[int] = []
-        self.left: list[int] = []
-        self.dropped: list[int] = []
+        self.is_behind = False
+        self._db = db
+        self._ledger = ledger
+        self._plan = plan
+        self._mark = ledger.pruned
+        self._swept = ledger.swept
+        self._moved: set[int] = set()
+        self._moved_from: set[int] = set()
+        self._left: list[int] = []
+        self._dropped: int | None = None
 
-    def apply(self, ledger: Ledger) -> None:
+    def apply(self) -> None:
         """Applies the committed changes."""
-        if self.mark is not None:
-            ledger.pruned = self.mark
-        ledger.segments.stragglers.difference_update(self.left)
-        ledger.segments.stragglers.update(self.moved)
-        for segment in self.dropped:
-            ledger.segments.drop(segment)
+        ledger = self._ledger
+        ledger.pruned, ledger.swept = self._mark, self._swept
+        ledger.segments.stragglers.update(self._moved)
+        ledger.segments.stragglers.difference_update(self._left)
+        if self._dropped is not None:
+            ledger.segments.drop(self._dropped)
 
+    async def delete(self, ids: list[int]) -> None:
+        """Removes those of these tasks that have ended."""
+        for segment, some in self._ledger.segments.by_segment(ids).items():
+            self.gone += await self._delete(segment, signed_list(some))
 
-async def prune(
-    connection: Connection, ledger: Ledger, mark: tuple[int, int], wanted: TasksPruned
-) -> Pruned:
-    """Moves the mark over at most `limit` old ends; what must stay joins the stragglers."""
-    done = Pruned()
-    keep = {signed(i) for i in wanted.keep}
-    oldest = await connection.fetch(OLDEST, *mark, wanted.limit)
-    victims = list(takewhile(lambda end: end["at"] < wanted.before, oldest))
-    if victims:
-        last = victims[-1]
-        mark = done.mark = (last["position"], last["id"])
-        await connection.execute(
-            "UPDATE cronoq_leader SET pruned_position = $1, pruned_id = $2", *mark
+    async def prune(self, steps: list[TasksPruned]) -> None:
+        """Hides old ends, then removes a bounded number of hidden ones."""
+        for step in steps:
+            reached = await self._advance_mark(step)
+            await self._delete_stragglers(step)
+        step = steps[-1]
+        # A segment that was filled in half the grace period is hidden whole before it runs out.
+        self._ledger.segment_span = step.grace // 2
+        overdue = await self._overdue(reached - step.grace, step.limit)
+        if await self._retire_segment({end["segment"] for end in overdue}, step):
+            self.is_behind = True
+        elif overdue:
+            for segment, numbers in _by_segment(overdue).items():
+                await self._delete(segment, numbers)
+            self._swept = (overdue[-1]["position"], overdue[-1]["id"])
+            self.is_behind |= len(overdue) == step.limit
+
+    async def _advance_mark(self, step: TasksPruned) -> Instant:
+        """Hides at most `limit` old ends; returns the instant up to which all are hidden."""
+        keep = {signed(i) for i in step.keep}
+        oldest = await self._db.fetch(OLDEST, *self._mark, step.limit)
+        expired = list(takewhile(lambda end: end["at"] < step.before, oldest))
+        if not expired:
+            return step.before
+        self._mark = (expired[-1]["position"], expired[-1]["id"])
+        await self._db.execute(
+            "UPDATE cronoq_leader SET pruned_position = $1, pruned_id = $2", *self._mark
         )
-        done.gone = [unsigned(end["id"]) for end in victims if end["id"] not in keep]
-        spared = [unsigned(end["id"]) for end in victims if end["id"] in keep]
-        for segment, ids in ledger.segments.by_segment(spared).items():
+        self.gone += [unsigned(end["id"]) for end in expired if end["id"] not in keep]
+        for segment, numbers in _by_segment(end for end in expired if end["id"] in keep).items():
             if segment != STRAGGLERS:
-                await _move_to_stragglers(connection, segment, ids)
-                done.moved += ids
-    done.left = await _leave(connection, mark, keep, wanted.limit)
-    done.gone += done.left
-    return done
+                await self._move(segment, numbers)
+        if len(expired) < step.limit:
+            return step.before
+        self.is_behind = True
+        return int(expired[-1]["at"]) + 1
 
-
-async def _leave(
-    connection: Connection, mark: tuple[int, int], keep: set[int], limit: int
-) -> list[int]:
-    """Removes the stragglers behind the mark that nobody needs any more; returns their ids."""
-    rows = await connection.fetch(
-        f"SELECT id FROM cronoq_ends_{STRAGGLERS} WHERE (position, id) <= ($1, $2) "
-        "AND NOT id = ANY($3) ORDER BY position, id LIMIT $4",
-        *mark,
-        list(keep),
-        limit,
-    )
-    left = [unsigned(number) for (number,) in rows]
-    await _delete(connection, left, STRAGGLERS)
-    return left
-
-
-async def delete(connection: Connection, ledger: Ledger, ids: list[int]) -> Pruned:
-    """Removes those of these tasks that have ended."""
-    done = Pruned()
-    for segment, some in ledger.segments.by_segment(ids).items():
-        gone = await _delete(connection, some, segment)
-        done.gone += gone
-        if segment == STRAGGLERS:
-            done.left = gone
-    return done
-
-
-async def _delete(connection: Connection, ids: list[int], segment: int) -> list[int]:
-    if not ids:
-        return []
-    rows = await connection.fetch(
-        f"DELETE FROM cronoq_ends_{segment} WHERE id = ANY($1) RETURNING id", signed_list(ids)
-    )
-    numbers = {number for (number,) in rows}
-    await connection.execute(f"DELETE FROM cronoq_changes_{segment} WHERE id = ANY($1)", numbers)
-    singles = await connection.fetch(
-        f"DELETE FROM cronoq_tasks_{segment} WHERE id = ANY($1) AND coalesce(first_id, id) = id "
-        "RETURNING id",
-        numbers,
-    )
-    if members := numbers - {number for (number,) in singles}:
-        for group in await groups(connection, segment, members):
-            await _erase(connection, segment, group, members)
-    return [unsigned(number) for number in numbers]
-
-
-async def _erase(connection: Connection, segment: int, group: Group, members: set[int]) -> None:
-    """Erases payloads from a group, whose row goes with the last one."""
-    table, payloads = f"cronoq_tasks_{segment}", group.payloads_without(members)
-    if payloads == pack([None] * len(group.priorities)):
-        await connection.execute(f"DELETE FROM {table} WHERE id = $1", group.id)
-    elif payloads != group.payloads:
-        await connection.execute(
-            f"UPDATE {table} SET payloads = $2 WHERE id = $1", group.id, payloads
+    async def _delete_stragglers(self, step: TasksPruned) -> None:
+        """Removes the stragglers behind the mark that no live task depends on."""
+        rows = await self._db.fetch(
+            f"SELECT id FROM cronoq_ends_{STRAGGLERS} WHERE (position, id) <= ($1, $2) "
+            "AND id NOT IN (SELECT unnest($3::bigint[])) ORDER BY position, id LIMIT $4",
+            *self._mark,
+            signed_list(step.keep),
+            step.limit,
         )
+        if rows:
+            self.gone += await self._delete(STRAGGLERS, [number for (number,) in rows])
+            self.is_behind |= len(rows) == step.limit
+
+    async def _overdue(self, before: Instant, limit: int) -> list[Any]:
+        """The oldest hidden ends, as far as they are from before this instant."""
+        first = await self._db.fetchrow(HIDDEN, *self._swept, *self._mark, 1)
+        if first is None or first["at"] >= before:
+            return []
+        hidden = await self._db.fetch(HIDDEN, *self._swept, *self._mark, limit)
+        return list(takewhile(lambda end: end["at"] < before, hidden))
+
+    async def _retire_segment(self, overdue: set[int], step: TasksPruned) -> bool:
+        """Empties or drops one segment whose ends are all hidden, or overdue in part.
+
+        Returns:
+            Whether it made progress.
+        """
+        segments = self._ledger.segments
+        full = [
+            (segment, first, end)
+            for segment, first, end in segments.full_ones()
+            if segments.paused_until.get(segment, step.before) <= step.before
+        ]
+        if not full:
+            return False
+        rows = await self._db.fetch(WITH_VISIBLE_ENDS, [each[0] for each in full], *self._mark)
+        visible = {segment for (segment,) in rows}
+        retry_at = step.before + min(step.grace, _PAUSE)
+        for segment, first, end in full:
+            if segment in visible and segment not in overdue:
+                continue
+            staying = await self._staying(segment, first, end, has_visible_ends=segment in visible)
+            if staying is None:
+                segments.paused_until[segment] = retry_at
+                continue
+            if staying:
+                await self._move(segment, _first_blocks(staying))
+            # A drop ignores snapshots: readers must be able to see the moved rows first.
+            if segment in self._moved_from:
+                return True
+            if await drop_segment(self._db, segment):
+                self._dropped = segment
+                return True
+            segments.paused_until = {each[0]: retry_at for each in full}
+            break
+        return False
+
+    async def _staying(
+        self, segment: int, first: int, end: int, *, has_visible_ends: bool
+    ) -> list[int] | None:
+        """The signed ids that must move before a segment is dropped; None if they are too many."""
+        most = min(end - first, self._plan.segment_rows) // _WORTH
+        if not has_visible_ends:
+            most = max(most, MOVED_MAX)
+        stragglers = self._ledger.segments.stragglers
+        live = self._ledger.blocks.between(first, end, self._plan.altered)
+        if len(live) > most + len(stragglers):
+            return None
+        staying = [signed(i) for i in live.ids() if i not in stragglers]
+        if has_visible_ends and len(staying) <= most:
+            staying += await self._db.fetchval(
+                f"SELECT array(SELECT id FROM cronoq_ends_{segment} "
+                "WHERE (position, id) > ($1, $2) ORDER BY position, id LIMIT $3)",
+                *self._mark,
+                most + 1 - len(staying),
+            )
+        return sorted(staying) if len(staying) <= most else None
+
+    async def _move(self, segment: int, numbers: list[int]) -> None:
+        await move_to_stragglers(self._db, segment, numbers)
+        self._moved.update(map(unsigned, numbers))
+        self._moved_from.add(segment)
+
+    async def _delete(self, segment: int, numbers: list[int]) -> list[int]:
+        """Deletes the rows of those of these signed ids that have ended; returns their ids."""
+        ended = await delete_ends(self._db, segment, numbers)
+        await delete_rows(self._db, segment, ended)
+        ids = list(map(unsigned, ended))
+        if segment == STRAGGLERS:
+            self._left += ids
+            # A straggler's original rows remain for as long as their segment does.
+            for origin, some in self._ledger.segments.by_origin(ids).items():
+                await delete_ends(self._db, origin, signed_list(some))
+                await delete_rows(self._db, origin, signed_list(some))
+        return ids
 
 
-async def drop_oldest(connection: Connection, ledger: Ledger, mark: tuple[int, int]) -> Pruned:
-    """Drops the first droppable of the oldest segments, after emptying it incrementally."""
-    done = Pruned()
-    for segment, first, end in ledger.segments.full_ones()[:_LOOKED_AT]:
-        if await connection.fetchval(LATER.format(segment=segment), *mark) is not None:
-            continue
-        stragglers = ledger.segments.stragglers
-        living = [i for i in ledger.blocks.ids(first, end) if i not in stragglers]
-        if len(living) > MOVED_MAX and len(living) * _WORTH > end - first:
-            continue
-        done.moved = list(islice(living, MOVED_MAX))
-        await _move_to_stragglers(connection, segment, done.moved)
-        if len(done.moved) == len(living) and await drop_segment(connection, segment):
-            done.dropped.append(segment)
-        break
-    return done
+def _by_segment(ends: Iterable[Any]) -> dict[int, list[int]]:
+    found = defaultdict(list)
+    for end in ends:
+        found[end["segment"]].append(end["id"])
+    return found
 
 
-async def _move_to_stragglers(connection: Connection, segment: int, ids: list[int]) -> None:
-    """Copies tasks, with their ends if they have ended, among the stragglers."""
-    if not ids:
-        return
-    numbers = [signed(i) for i in ids]
-    await connection.execute(
-        "INSERT INTO cronoq_tasks_0 SELECT 0, id, created_at, key, pool, kind, tenant, schedule, "
-        f"spec, payload, change FROM cronoq_tasks_{segment} WHERE id = ANY($1) "
-        "AND first_id IS NULL",
-        numbers,
-    )
-    wanted = set(numbers)
-    await connection.executemany(  # a member becomes a group of one
-        f"INSERT INTO cronoq_tasks_0 (segment, {', '.join(GROUP_COLUMNS)}) SELECT 0, $1::bigint, "
-        f"{', '.join(SPEC_COLUMNS[1:])}, $1, $2, $3 FROM cronoq_tasks_{segment} WHERE id = $4",
-        [
-            (number, digit, pack([payload]), group.id)
-            for group in await groups(connection, segment, numbers)
-            for number, digit, payload in group.members(wanted)
-        ],
-    )
-    changes = await last_changes(connection, segment, numbers)
-    await connection.executemany(
-        "INSERT INTO cronoq_changes_0 (segment, id, position, change) VALUES (0, $1, $2, $3)",
-        [(number, *last) for number, last in changes.items()],
-    )
-    await connection.execute(
-        "INSERT INTO cronoq_ends_0 SELECT 0, id, position, at, status, change, content_type, "
-        f"output FROM cronoq_ends_{segment} WHERE id = ANY($1)",
-        numbers,
-    )
+def _first_blocks(numbers: list[int]) -> list[int]:
+    """About `MOVED_MAX` of these sorted ids. Pages rely on a group's ends being in one segment."""
+    last = numbers[:MOVED_MAX][-1] | BLOCK_MASK
+    return list(takewhile(lambda number: number <= last, numbers))

@@ -1,4 +1,4 @@
-"""Quarantines the rows that a new leader cannot decode, fenced by its epoch."""
+"""Quarantines the tasks that a new leader cannot decode, fenced by its epoch."""
 
 from __future__ import annotations
 
@@ -36,22 +36,6 @@ async def quarantine_tasks(
         )
         await write_blocks(db, altered)
     return altered
-
-
-async def quarantine_schedules(
-    db: Connection, epoch: int, holder: str, names: Sequence[str]
-) -> None:
-    """Schedules are left out from now on, until they are put again.
-
-    Raises:
-        Fenced: The term is over.
-    """
-    async with transaction(db):
-        await _fence(db, epoch, holder)
-        await db.execute(
-            "UPDATE cronoq_schedules SET quarantined = 'it cannot be read' WHERE name = ANY($1)",
-            list(names),
-        )
 
 
 async def _fence(db: Connection, epoch: int, holder: str) -> Instant:

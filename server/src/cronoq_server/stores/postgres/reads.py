@@ -6,6 +6,7 @@ statement sees one state of the database, so most look-ups need no transaction.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -13,7 +14,6 @@ from cronoq_server.engine.mutations import (
     JournalEntry,
     Output,
     RecoveredChunk,
-    StoredSchedule,
     StoredTask,
 )
 from cronoq_server.stores import leader_row
@@ -22,8 +22,6 @@ from cronoq_server.stores.codec import (
     SLIM,
     WHOLE,
     EndedColumns,
-    decode_resized,
-    decode_schedule,
     read_ended,
     read_live,
     signed,
@@ -35,9 +33,19 @@ from cronoq_server.stores.journals import read_journal
 from cronoq_server.stores.pages import Statement, Window
 from cronoq_server.stores.postgres.changes import last_changes
 from cronoq_server.stores.postgres.keys import KeyFilter
-from cronoq_server.stores.postgres.ledger import STRAGGLERS, Blocks, Ledger, Segments
+from cronoq_server.stores.postgres.ledger import (
+    BLOCK,
+    STRAGGLERS,
+    Blocks,
+    Ledger,
+    Segments,
+    block_bytes,
+)
 from cronoq_server.stores.postgres.session import ID_RANGES, Connection, id_ranges, transaction
-from cronoq_server.stores.timebase import shift_schedule, shift_task
+from cronoq_server.stores.recovery import QUARANTINED, read_settings
+from cronoq_server.stores.timebase import shift_task
+
+log = logging.getLogger(__name__)
 
 CHUNK = 1000
 """Tasks read at once."""
@@ -58,10 +66,16 @@ Statistics lag behind these fast-growing tables and could cause sequential scans
 reason, joins use `LATERAL … LIMIT 1`, which the planner cannot reorder.
 """
 
-_END = """CROSS JOIN LATERAL (
-    SELECT id, position, at, status, change, content_type, output FROM cronoq_ends
-    WHERE segment = w.segment AND id = w.id LIMIT 1
+_SELECT_END = "SELECT segment, id, position, at, status, change, content_type, output"
+_END = f"""CROSS JOIN LATERAL (
+    {_SELECT_END} FROM cronoq_ends WHERE segment = w.segment AND id = w.id LIMIT 1
 ) e"""
+_END_OR_MOVED = f"""CROSS JOIN LATERAL (
+    {_SELECT_END} FROM cronoq_ends WHERE segment = w.segment AND id = w.id UNION ALL
+    {_SELECT_END} FROM cronoq_ends_{STRAGGLERS} WHERE id = w.id AND w.segment <> {STRAGGLERS}
+    LIMIT 1
+) e"""
+"""The ledger learns only after the commit that an end has moved to the stragglers."""
 _TASK = """JOIN LATERAL (
     SELECT id, first_id, created_at, key, pool, kind, tenant, schedule, spec, payload, priorities
     FROM cronoq_tasks WHERE segment = w.segment AND id >= w.id ORDER BY id LIMIT 1
@@ -69,10 +83,12 @@ _TASK = """JOIN LATERAL (
 _TASK_OF_END = _TASK.replace("w.", "e.")
 _ENDS = "SELECT e.segment, e.id, e.position, e.at, e.status, e.change"
 _KEPT = "(e.position, e.id) > (l.pruned_position, l.pruned_id)"
-_SPARED = f"({_KEPT} OR w.segment = {STRAGGLERS})"
+_SPARED = f"({_KEPT} OR e.segment = {STRAGGLERS})"
 """By name a straggler is found whatever the mark says; pages leave it out."""
 _IDS = "unnest($1::integer[], $2::bigint[]) AS w (segment, id)"
-_NAMED = f"{_IDS} {_END} CROSS JOIN cronoq_leader l"
+_NAMED = f"{_IDS} {_END_OR_MOVED} CROSS JOIN cronoq_leader l"
+_BY_ID = f"{_NAMED} LEFT {_TASK_OF_END} WHERE {_SPARED}"
+"""An end whose spec row is missing is found too: its children must learn how it ended."""
 
 _KEYED = """(
     SELECT k.segment, k.id FROM unnest({}::integer[], {}::text[]) AS p (segment, key)
@@ -120,9 +136,7 @@ async def named(
     """Finished tasks by id and by key, each once."""
     found: dict[int, StoredTask] = {}
     if query.ids:
-        rows = await db.fetch(
-            f"SELECT {SLIM} FROM {_NAMED} {_TASK} WHERE {_SPARED}", *places(segments, query.ids)
-        )
+        rows = await db.fetch(f"SELECT {SLIM} FROM {_BY_ID}", *places(segments, query.ids))
         found = {task.task_id: task for task in _ended(rows, base)}
     if query.keys:
         await read_filters(db, segments)
@@ -145,7 +159,8 @@ async def read_filters(db: Connection, segments: Segments) -> None:
         )
         for segment in wanted:
             segments.unread.pop(segment, None)
-        segments.filters |= {segment: KeyFilter(bits) for segment, bits in stored}
+        # A segment without a filter is always searched.
+        segments.filters |= {s: KeyFilter(bits) for s, bits in stored if KeyFilter.is_valid(bits)}
 
 
 async def tasks(
@@ -153,11 +168,14 @@ async def tasks(
 ) -> list[StoredTask]:
     """Tasks with their payloads, whether they are live or have ended."""
     where = places(segments, dict.fromkeys(ids))
-    rows = await db.fetch(f"SELECT {WHOLE} FROM {_NAMED} {_TASK} WHERE {_SPARED}", *where)
-    found = _ended(rows, base)
-    members = [unsigned(row["id"]) for row in rows if row["priority"] is not None]
-    for segment, some in segments.by_segment(members).items():
-        found = with_payloads(found, await groups(db, segment, signed_list(some)))
+    rows = await db.fetch(f"SELECT {WHOLE}, e.segment FROM {_BY_ID}", *where)
+    found = _ended([row[:-1] for row in rows], base)
+    members: dict[int, list[int]] = {}
+    for row in rows:
+        if row["priority"] is not None:
+            members.setdefault(row["segment"], []).append(row["id"])
+    for segment, some in members.items():
+        found = with_payloads(found, some, await groups(db, segment, some))
     if len(found) == len(where[1]):
         return found
     # Of the others those live that have no end at all, not even one behind the mark.
@@ -166,7 +184,9 @@ async def tasks(
         "(SELECT FROM cronoq_ends e WHERE e.segment = w.segment AND e.id = w.id)",
         *where,
     )
-    return found + (await live(db, segments, [unsigned(number) for (number,) in rows], base))[0]
+    ended = {task.task_id for task in found}
+    others = [unsigned(number) for (number,) in rows if unsigned(number) not in ended]
+    return found + (await live(db, segments, others, base))[0]
 
 
 async def stored(db: Connection, segments: Segments, ids: Iterable[int]) -> list[int]:
@@ -202,7 +222,14 @@ async def ledger(db: Connection) -> Ledger:
             "FROM cronoq_segments ORDER BY segment"
         )
         stragglers = await db.fetch(f"SELECT id FROM cronoq_tasks_{STRAGGLERS}")
-        blocks = await db.fetch("SELECT block, alive FROM cronoq_blocks")
+        blocks = [
+            (block, bits if len(bits) == BLOCK // 8 else await _rebuilt_block(db, block))
+            for block, bits in await db.fetch("SELECT block, alive FROM cronoq_blocks")
+        ]
+        since = await db.fetchval(
+            "SELECT created_at FROM cronoq_tasks WHERE segment = $1 ORDER BY id LIMIT 1",
+            segments[-1]["segment"] if segments else STRAGGLERS,
+        )
     highest = leader["high_water"]
     return Ledger(
         leader["position"],
@@ -215,30 +242,37 @@ async def ledger(db: Connection) -> Ledger:
             (row["segment"] for row in segments if row["has_keys"]),
             (row["segment"] for row in segments if row["has_starts"]),
         ),
-        Blocks((block, bits) for block, bits in blocks),
+        Blocks(blocks),
+        since or 0,
     )
 
 
-async def settings(db: Connection, base: int) -> tuple[RecoveredChunk, list[str]]:
-    """Schedules, paused pools and resized resources; and names of schedules not readable."""
-    schedules: list[StoredSchedule] = []
-    broken: list[str] = []
-    stored = "SELECT name, schedule FROM cronoq_schedules WHERE quarantined IS NULL ORDER BY name"
-    for name, blob in await db.fetch(stored):
-        schedule = decode_schedule(blob)
-        if schedule is None:
-            broken.append(name)
+async def _rebuilt_block(db: Connection, block: int) -> bytes:
+    """A damaged bitmap of live tasks, derived from the tables: stored tasks without an end."""
+    log.error("the bitmap of live tasks %d is damaged and was rebuilt", block, extra=QUARANTINED)
+    low = signed(block * BLOCK)
+    bounds = (low, low + BLOCK - 1)
+    stored: set[int] = set()
+    select = f"SELECT {', '.join(Group._fields)} FROM cronoq_tasks WHERE id BETWEEN $1 AND $2"
+    for row in await db.fetch(select, *bounds):
+        if row["first_id"] is None:
+            stored.add(row["id"])
         else:
-            schedules.append(shift_schedule(schedule, -base) if base else schedule)
-    paused = await db.fetch("SELECT pool FROM cronoq_paused_pools ORDER BY pool")
-    resized = await db.fetch("SELECT resized FROM cronoq_resized ORDER BY name")
-    chunk = RecoveredChunk(
-        schedules=tuple(schedules),
-        paused_pools=tuple(pool for (pool,) in paused),
-        # Where what was set by hand cannot be read, the configured size holds.
-        resized=tuple(size for (blob,) in resized if (size := decode_resized(blob)) is not None),
+            group, ids = Group(*row), range(low, low + BLOCK)
+            erased = {number for number, _, payload in group.members(ids) if payload is None}
+            stored.update(set(group.among(ids)) - erased)
+    ended = await db.fetch("SELECT id FROM cronoq_ends WHERE id BETWEEN $1 AND $2", *bounds)
+    return block_bytes(sum(1 << number - low for number in stored - {n for (n,) in ended}))
+
+
+async def settings(db: Connection, base: int) -> RecoveredChunk:
+    """Schedules, paused pools and resized resources."""
+    return read_settings(
+        await db.fetch("SELECT name, schedule FROM cronoq_schedules ORDER BY name"),
+        await db.fetch("SELECT pool FROM cronoq_paused_pools ORDER BY pool"),
+        await db.fetch("SELECT name, resized FROM cronoq_resized ORDER BY name"),
+        base,
     )
-    return chunk, broken
 
 
 async def live(
@@ -254,7 +288,8 @@ async def live(
         singles = await db.fetch(
             f"SELECT t.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
             "SELECT id, created_at, key, spec, payload, change FROM cronoq_tasks "
-            "WHERE segment = $1 AND id BETWEEN w.low AND w.high AND first_id IS NULL OFFSET 0) t",
+            "WHERE segment = $1 AND id BETWEEN w.low AND w.high AND first_id IS NULL "
+            "AND priorities IS NULL OFFSET 0) t",
             segment,
             *id_ranges(numbers),
         )
@@ -324,7 +359,7 @@ class _Statement(Statement):
         if not keys:
             return "cronoq_ends e"
         keyed = _KEYED.format(*map(self.bind, self._segments.that_may_hold(dict.fromkeys(keys))))
-        return f"(SELECT w.segment, e.* FROM {keyed} {_END}) e"
+        return f"(SELECT e.* FROM {keyed} {_END}) e"
 
     def ends_of_task(self) -> str:
         return (

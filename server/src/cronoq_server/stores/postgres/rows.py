@@ -43,6 +43,10 @@ from cronoq_server.stores.timebase import shift_change, shift_inserted, shift_sc
 SEGMENTS_WANTED = 64
 """Segments grow so that there are no more than about so many: pages and unknown keys visit each."""
 
+_EARLY_ROWS_DIVISOR = 50
+"""A segment that is closed for its age has at least this fraction of the usual tasks. Fewer are
+cheaper to delete row by row."""
+
 _COPY_MIN = 16
 """For fewer rows a prepared INSERT is faster: COPY takes more round trips."""
 
@@ -61,6 +65,8 @@ class Plan:
         returned: Ids whose end is taken back: tasks redriven, or ended again after that.
         altered: Blocks of living ids that change.
         rows: Tasks in the newest segment afterwards.
+        segment_rows: Tasks in a full segment.
+        segment_since: When the newest segment got its first task, afterwards.
         top: The highest id afterwards.
     """
 
@@ -72,7 +78,10 @@ class Plan:
             inserted = [shift_inserted(row, base) for row in inserted]
             changed = {i: shift_change(row, base) for i, row in changed.items()}
         self._ledger = ledger
-        self.begins = self._new_segment(segment_rows)
+        grown = len(ledger.segments) * segment_rows // SEGMENTS_WANTED
+        self.segment_rows = max(segment_rows, grown)
+        self.begins = self._new_segment(inserted[0]) if inserted else None
+        self.segment_since = inserted[0].created_at if self.begins else ledger.segment_since
         self.rows = len(inserted) + (0 if self.begins else ledger.rows)
         self.top = max(ledger.top, batch.high_water)
         self.tasks: list[tuple[Any, ...]] = []
@@ -96,12 +105,15 @@ class Plan:
             self.starts += starts
         self.altered = ledger.blocks.altered([*self._new, *self.returned], self._died)
 
-    def _new_segment(self, segment_rows: int) -> tuple[int, int, KeyFilter] | None:
-        segments, batch = self._ledger.segments, self._batch
-        wanted = max(segment_rows, len(segments) * segment_rows // SEGMENTS_WANTED)
-        if not batch.inserted or (segments.newest and self._ledger.rows < wanted):
-            return None
-        return segments.newest + 1, batch.inserted[0].task_id, KeyFilter.for_rows(wanted)
+    def _new_segment(self, first: TaskInserted) -> tuple[int, int, KeyFilter] | None:
+        """Begins a segment if the newest is full, or too old to be dropped in time."""
+        ledger, expected = self._ledger, self.segment_rows
+        if ledger.segments.newest and ledger.rows < expected:
+            is_old = 0 < ledger.segment_span <= first.created_at - ledger.segment_since
+            if not is_old or ledger.rows < expected // _EARLY_ROWS_DIVISOR:
+                return None
+            expected = min(expected, 4 * ledger.rows)
+        return ledger.segments.newest + 1, first.task_id, KeyFilter.for_rows(expected)
 
     def _inserts(self, inserted: Sequence[TaskInserted], changed: dict[int, StatusChanged]) -> None:
         """Plans new tasks and their changes; a row of its own holds that of a live task."""

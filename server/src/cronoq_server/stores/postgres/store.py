@@ -69,8 +69,8 @@ from cronoq_server.stores.postgres.preflight import (
     check_same_database,
     check_writable,
 )
-from cronoq_server.stores.postgres.pruning import Pruned, delete, drop_oldest, prune
-from cronoq_server.stores.postgres.quarantine import quarantine_schedules, quarantine_tasks
+from cronoq_server.stores.postgres.pruning import Pruning
+from cronoq_server.stores.postgres.quarantine import quarantine_tasks
 from cronoq_server.stores.postgres.rows import (
     Plan,
     Setting,
@@ -93,11 +93,15 @@ from cronoq_server.stores.postgres.session import (
     session_name,
     transaction,
 )
-from cronoq_server.stores.recovery import Parents, ended_within, read_ahead, read_overlapped
+from cronoq_server.stores.recovery import (
+    QUARANTINED,
+    Parents,
+    ended_within,
+    read_ahead,
+    read_overlapped,
+)
 
 log = logging.getLogger(__name__)
-
-QUARANTINED = {"action": "row_quarantined"}
 
 T = TypeVar("T")
 
@@ -152,6 +156,7 @@ class PostgresStore:
         self._is_migrated = False
         self._is_indexed = False
         self._has_worked = False
+        self._has_more_to_prune = False
         self._preflight_due: Instant = 0
         self._base = 0
 
@@ -361,7 +366,7 @@ class PostgresStore:
         plan = Plan(batch, self._base, ledger, self._settings.segment_rows)
         if small_batch.fits(plan):
             if await small_batch.write(db, term.epoch, term.holder, batch.position, plan):
-                _advance(ledger, batch.position, plan, [])
+                _advance(ledger, batch.position, plan)
             else:
                 await self._confirm(db, term, batch.position)
             return []
@@ -369,15 +374,17 @@ class PostgresStore:
             await db.execute("ROLLBACK")
             await self._confirm(db, term, batch.position)
             return []
+        pruning = Pruning(db, ledger, plan)
         try:
             await plan.write(db, self._settings.schema)
-            pruned = await self._write_others(db, ledger, batch, plan)
+            await self._write_others(db, batch, pruning)
             await commit(db)
         except StoreError:
             await db.execute("ROLLBACK")
             raise
-        _advance(ledger, batch.position, plan, pruned)
-        return [task_id for part in pruned for task_id in part.gone]
+        _advance(ledger, batch.position, plan)
+        pruning.apply()
+        return pruning.gone
 
     async def _claim(
         self, db: Connection, term: PostgresLeadership, position: int, plan: Plan
@@ -421,28 +428,29 @@ class PostgresStore:
         self._segments = term.ledger.segments
         self._cache.clear()
 
-    async def _write_others(
-        self, db: Connection, ledger: Ledger, batch: Batch, plan: Plan
-    ) -> list[Pruned]:
+    async def _write_others(self, db: Connection, batch: Batch, pruning: Pruning) -> None:
         if batch.journal:
             await write_journals(db, batch.journal, self._base)
-        deleted = [m.task_id for m in batch.others if isinstance(m, TaskDeleted)]
-        done = [await delete(db, ledger, deleted)] if deleted else []
-        mark = ledger.pruned
+        deleted: list[int] = []
+        steps: list[TasksPruned] = []
         for mutation in batch.others:
             if isinstance(mutation, TasksPruned):
-                wanted = replace(mutation, before=mutation.before + self._base)
-                done.append(await prune(db, ledger, mark, wanted))
-                mark = done[-1].mark or mark
+                steps.append(replace(mutation, before=mutation.before + self._base))
+            elif isinstance(mutation, TaskDeleted):
+                deleted.append(mutation.task_id)
             elif isinstance(mutation, Setting):
                 await write_setting(db, mutation, self._base)
-            elif not isinstance(mutation, TaskDeleted):
+            else:
                 raise AssertionError(f"a batch keeps {mutation!r} elsewhere")
-        await drop_journals(db, signed_list(i for part in done for i in part.gone))
-        # The ledger does not know yet that a redriven task lives: it would go with its segment.
-        if not plan.returned and any(isinstance(m, TasksPruned) for m in batch.others):
-            done.append(await drop_oldest(db, ledger, mark))
-        return done
+        await pruning.delete(deleted)
+        if steps:
+            await pruning.prune(steps)
+            self._has_more_to_prune = pruning.is_behind
+        await drop_journals(db, signed_list(pruning.gone))
+
+    def has_more_to_prune(self) -> bool:
+        """See `PruneProgress.has_more_to_prune`."""
+        return self._has_more_to_prune
 
     # --- recovery --------------------------------------------------------------------------------
 
@@ -452,9 +460,7 @@ class PostgresStore:
         """See `Store.recover`."""
         term, base = _term(leadership), self._base
         segments = term.ledger.segments
-        chunk, broken = await self._read(term, partial(reads.settings, base=base))
-        await self._quarantine_schedules(term, broken)
-        yield chunk
+        yield await self._read(term, partial(reads.settings, base=base))
         parents = Parents()
         async for live, unreadable in self._live(term):
             await self._quarantine(term, unreadable)
@@ -514,13 +520,6 @@ class PostgresStore:
             )
             ledger.blocks.apply(altered)
 
-    async def _quarantine_schedules(self, term: PostgresLeadership, names: list[str]) -> None:
-        if names:
-            log.error("schedules that cannot be read were set aside: %s", names, extra=QUARANTINED)
-            await self._writer.run(
-                lambda db: quarantine_schedules(db, term.epoch, term.holder, names)
-            )
-
     # --- look-ups --------------------------------------------------------------------------------
 
     async def load_outputs(self, ids: Sequence[int]) -> dict[int, Output]:
@@ -578,13 +577,12 @@ def _term(leadership: Leadership) -> PostgresLeadership:
     return leadership
 
 
-def _advance(ledger: Ledger, position: int, plan: Plan, pruned: list[Pruned]) -> None:
+def _advance(ledger: Ledger, position: int, plan: Plan) -> None:
     """Applies a committed batch to the ledger."""
     ledger.position = position
     ledger.top = plan.top
     ledger.rows = plan.rows
+    ledger.segment_since = plan.segment_since
     ledger.blocks.apply(plan.altered)
     if plan.begins:
         ledger.segments.begin(*plan.begins)
-    for part in pruned:
-        part.apply(ledger)

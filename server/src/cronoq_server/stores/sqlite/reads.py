@@ -16,12 +16,12 @@ from contextlib import closing
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from cronoq_server.engine.mutations import (
     JournalEntry,
     Output,
     RecoveredChunk,
-    StoredSchedule,
     StoredTask,
 )
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
@@ -29,8 +29,6 @@ from cronoq_server.stores.codec import (
     SLIM,
     WHOLE,
     EndedColumns,
-    decode_resized,
-    decode_schedule,
     read_ended,
     read_live,
     signed,
@@ -39,9 +37,10 @@ from cronoq_server.stores.codec import (
 )
 from cronoq_server.stores.groups import read_live_members, with_payloads
 from cronoq_server.stores.journals import read_journal
-from cronoq_server.stores.pages import Statement, Window
-from cronoq_server.stores.sqlite.sql import IDS, groups, id_list, task_of
-from cronoq_server.stores.timebase import shift_schedule, shift_task
+from cronoq_server.stores.pages import FAILURE, Statement, Window
+from cronoq_server.stores.recovery import read_settings
+from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, groups, id_list, task_of
+from cronoq_server.stores.timebase import shift_task
 
 CHUNK = 1000
 """Tasks read at once."""
@@ -51,6 +50,8 @@ CHUNK_BYTES = 16 * 1024 * 1024
 
 _TASK_OF_END = task_of("e.id")
 _ENDED = f"SELECT {SLIM} FROM cronoq_ends e {_TASK_OF_END}"
+_BY_ID = f"cronoq_ends e {_TASK_OF_END.replace('CROSS', 'LEFT')} WHERE e.id IN {IDS}"
+"""An end whose spec row is missing is found too: its children must learn how it ended."""
 _AS_JSON = (
     "SELECT json_group_array(json_array(id, created_at, CAST(key AS TEXT), CAST(pool AS TEXT), "
     "CAST(kind AS TEXT), CAST(tenant AS TEXT), hex(spec), position, at, status, hex(change), "
@@ -94,8 +95,27 @@ def _ended(
             for row in _slim(text)
         ]
     except msgspec.DecodeError:  # somebody put a text where a number belongs
-        columns = [EndedColumns(*row) for row in db.execute(select, values)]
+        columns = [_typed(EndedColumns(*row)) for row in db.execute(select, values)]
     return _tasks(columns, base)
+
+
+def _typed(row: EndedColumns) -> EndedColumns:
+    """Gives each column its type; SQLite accepts any value in any column."""
+    at = row.at if type(row.at) is int else 0
+    is_dated = type(row.created_at) is int
+    return replace(
+        row,
+        created_at=row.created_at if is_dated else at,
+        spec=_blob(row.spec) if is_dated else b"",
+        payload=None if row.payload is None else _blob(row.payload),
+        at=at,
+        status=row.status if type(row.status) is int else 0,
+        change=_blob(row.change),
+    )
+
+
+def _blob(value: object) -> bytes:
+    return value if isinstance(value, bytes) else str(value).encode()
 
 
 def _tasks(columns: Sequence[EndedColumns], base: int) -> list[StoredTask]:
@@ -109,9 +129,9 @@ def _tasks(columns: Sequence[EndedColumns], base: int) -> list[StoredTask]:
 def outputs(db: sqlite3.Connection, ids: Sequence[int]) -> dict[int, Output]:
     """Outputs of these tasks."""
     rows = db.execute(
-        f"SELECT id, output, content_type FROM cronoq_ends WHERE id IN {IDS} "
-        "AND output IS NOT NULL",
-        (id_list(signed_list(ids)),),
+        f"SELECT id, CAST(output AS BLOB), content_type FROM cronoq_ends WHERE id IN {IDS} "
+        f"AND output IS NOT NULL AND NOT ({FAILURE} AND content_type IS ?)",
+        (id_list(signed_list(ids)), SALVAGED),
     )
     return {unsigned(number): Output(content, kind or "") for number, content, kind in rows}
 
@@ -132,7 +152,7 @@ def named(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPa
     found: dict[int, StoredTask] = {}
     if query.ids:
         wanted = (id_list(signed_list(query.ids)),)
-        ended = _ended(db, f"{_ENDED} WHERE e.id IN {IDS}", wanted, base)
+        ended = _ended(db, f"SELECT {SLIM} FROM {_BY_ID}", wanted, base)
         found = {task.task_id: task for task in ended}
     if query.keys:
         newest: dict[str, StoredTask] = {}
@@ -155,11 +175,11 @@ def by_keys(db: sqlite3.Connection, keys: Sequence[str], base: int) -> list[Stor
 def tasks(db: sqlite3.Connection, ids: Sequence[int], base: int) -> list[StoredTask]:
     """Tasks with their payloads, whether they are live or have ended."""
     numbers = id_list(signed_list(ids))
-    select = f"SELECT {WHOLE} FROM cronoq_ends e {_TASK_OF_END} WHERE e.id IN {IDS}"
-    ended = [EndedColumns(*row) for row in db.execute(select, (numbers,))]
+    select = f"SELECT {WHOLE} FROM {_BY_ID}"
+    ended = [_typed(EndedColumns(*row)) for row in db.execute(select, (numbers,))]
     found = _tasks(ended, base)
     if members := [row.id for row in ended if row.priority is not None]:
-        found = with_payloads(found, groups(db, members))
+        found = with_payloads(found, members, groups(db, members))
     if len(found) == len(ids):
         return found
     rows = db.execute(f"{LIVE} WHERE l.id IN {IDS}", (numbers,)).fetchall()
@@ -169,8 +189,9 @@ def tasks(db: sqlite3.Connection, ids: Sequence[int], base: int) -> list[StoredT
 # --- recovery ------------------------------------------------------------------------------------
 
 LIVE = (
-    "SELECT l.id, t.created_at, t.key, t.spec, t.payload, l.change "
-    "FROM cronoq_live l LEFT JOIN cronoq_tasks t ON t.id = l.id AND t.first_id IS NULL"
+    "SELECT l.id, t.created_at, t.key, CAST(t.spec AS BLOB), CAST(t.payload AS BLOB), "
+    "CAST(l.change AS BLOB) FROM cronoq_live l LEFT JOIN cronoq_tasks t ON t.id = l.id "
+    "AND t.first_id IS NULL AND t.priorities IS NULL AND typeof(t.created_at) = 'integer'"
 )
 """Reads what lives and nothing else; members of groups come without a spec."""
 
@@ -192,26 +213,14 @@ def _live_tasks(
     return found, broken
 
 
-def settings(db: sqlite3.Connection, base: int) -> tuple[RecoveredChunk, list[str]]:
-    """Schedules, paused pools and resized resources; and names of schedules not readable."""
-    schedules: list[StoredSchedule] = []
-    broken: list[str] = []
-    stored = "SELECT name, schedule FROM cronoq_schedules WHERE quarantined IS NULL ORDER BY name"
-    for name, blob in db.execute(stored).fetchall():
-        schedule = decode_schedule(blob)
-        if schedule is None:
-            broken.append(name)
-        else:
-            schedules.append(shift_schedule(schedule, -base) if base else schedule)
-    paused = db.execute("SELECT pool FROM cronoq_paused_pools ORDER BY pool").fetchall()
-    resized = db.execute("SELECT resized FROM cronoq_resized ORDER BY name").fetchall()
-    chunk = RecoveredChunk(
-        schedules=tuple(schedules),
-        paused_pools=tuple(pool for (pool,) in paused),
-        # Where what was set by hand cannot be read, the configured size holds.
-        resized=tuple(size for (blob,) in resized if (size := decode_resized(blob)) is not None),
+def settings(db: sqlite3.Connection, base: int) -> RecoveredChunk:
+    """Schedules, paused pools and resized resources."""
+    return read_settings(
+        db.execute("SELECT name, CAST(schedule AS BLOB) FROM cronoq_schedules ORDER BY name"),
+        db.execute("SELECT pool FROM cronoq_paused_pools ORDER BY pool"),
+        db.execute("SELECT name, CAST(resized AS BLOB) FROM cronoq_resized ORDER BY name"),
+        base,
     )
-    return chunk, broken
 
 
 def live(

@@ -14,7 +14,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from itertools import chain, takewhile
+from itertools import chain
 from operator import itemgetter
 from typing import Any, assert_never
 
@@ -46,7 +46,7 @@ from cronoq_server.stores.codec import (
 )
 from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, duplicate, new_ids, split
 from cronoq_server.stores.journals import begun, journal_rows
-from cronoq_server.stores.sqlite.sql import IDS, IN_SPANS, groups, id_list, span_list, task_of
+from cronoq_server.stores.sqlite.sql import IDS, id_list, task_of
 from cronoq_server.stores.timebase import shift_change, shift_inserted, shift_schedule
 
 ROWS_MAX = 1024
@@ -76,11 +76,8 @@ _INTO_LIKE_ENDS = (
 )
 
 
-def write_batch(db: sqlite3.Connection, batch: Batch, base: int, top: int) -> list[int]:
-    """Writes all of a batch within the transaction that is open; no stored id is above `top`.
-
-    Returns:
-        Ids of tasks that were pruned or deleted.
+def write_batch(db: sqlite3.Connection, batch: Batch, base: int, top: int) -> None:
+    """Writes a batch, except for deletions, in the open transaction; no stored id is above `top`.
 
     Raises:
         Rejected: A task of it is there already, or one that it changes is not.
@@ -106,12 +103,8 @@ def write_batch(db: sqlite3.Connection, batch: Batch, base: int, top: int) -> li
         if first := begun(batch.journal):
             db.execute(_DROP_JOURNALS, (id_list(first),))
         _insert(db, _INTO_JOURNALS, journal_rows(batch.journal, base))
-    deleted = [m.task_id for m in batch.others if isinstance(m, TaskDeleted)]
-    gone = _delete(db, deleted) if deleted else []
     for mutation in batch.others:
-        if not isinstance(mutation, TaskDeleted):
-            gone += _write_other(db, mutation, base)
-    return gone
+        _write_other(db, mutation, base)
 
 
 def _write_specs(db: sqlite3.Connection, inserted: Sequence[TaskInserted]) -> None:
@@ -264,11 +257,11 @@ def _size(count: int) -> int:
 # What happens seldom.
 
 
-def _write_other(db: sqlite3.Connection, mutation: Mutation, base: int) -> list[int]:
-    """Writes what is no task's change; returns ids of tasks that are gone."""
+def _write_other(db: sqlite3.Connection, mutation: Mutation, base: int) -> None:
+    """Writes what is no task's change."""
     match mutation:
-        case TasksPruned(before, limit, keep):
-            return _prune(db, before + base, limit, keep)
+        case TasksPruned() | TaskDeleted():
+            pass  # see `pruning`
         case ScheduleSaved(schedule):
             blob = encode_schedule(shift_schedule(schedule, base) if base else schedule)
             db.execute(
@@ -286,54 +279,7 @@ def _write_other(db: sqlite3.Connection, mutation: Mutation, base: int) -> list[
                 "INSERT OR REPLACE INTO cronoq_resized (name, resized) VALUES (?, ?)",
                 (mutation.name, msgspec.msgpack.encode(mutation)),
             )
-        case TaskInserted() | StatusChanged() | OutputStored() | JournalAppended() | TaskDeleted():
+        case TaskInserted() | StatusChanged() | OutputStored() | JournalAppended():
             raise AssertionError(f"{mutation!r} is written elsewhere")
         case _:
             assert_never(mutation)
-    return []
-
-
-def _prune(db: sqlite3.Connection, before: Instant, limit: int, keep: Sequence[int]) -> list[int]:
-    # The whole list of ends is never looked through: those that stay are few, and at its front.
-    (text,) = db.execute(
-        "SELECT json_group_array(json_array(id, position, at)) FROM (SELECT id, position, at "
-        f"FROM cronoq_ends WHERE id NOT IN {IDS} ORDER BY position, id LIMIT ?)",
-        (id_list(map(signed, keep)), limit),
-    ).fetchone()
-    oldest = sorted(msgspec.json.decode(text), key=itemgetter(1, 0))
-    victims = list(takewhile(lambda end: end[2] < before, oldest))
-    if not victims:
-        return []
-    db.execute(
-        "UPDATE cronoq_leader SET forgotten = max(forgotten, ?) WHERE one = 1", (victims[-1][1],)
-    )
-    return _forget(db, [number for number, _, _ in victims])
-
-
-def _delete(db: sqlite3.Connection, ids: list[int]) -> list[int]:
-    """Removes those that have ended, and erases their payloads from groups that remain."""
-    ended = f"SELECT json_group_array(id) FROM cronoq_ends WHERE id IN {IDS}"
-    (text,) = db.execute(ended, (id_list(signed_list(ids)),)).fetchone()
-    numbers = msgspec.json.decode(text, type=set[int])
-    gone = _forget(db, list(numbers))
-    for group in groups(db, numbers):
-        payloads = group.payloads_without(numbers)
-        if payloads != group.payloads:
-            db.execute("UPDATE cronoq_tasks SET payloads = ? WHERE id = ?", (payloads, group.id))
-    return gone
-
-
-def _forget(db: sqlite3.Connection, numbers: list[int]) -> list[int]:
-    """Removes ended tasks; a group's row goes with its last member."""
-    ids = id_list(numbers)
-    db.execute(f"DELETE FROM cronoq_ends WHERE id IN {IDS}", (ids,))
-    db.execute(_DROP_JOURNALS, (ids,))
-    singles = db.execute(f"DELETE FROM cronoq_tasks WHERE id IN {IDS} AND first_id IS NULL", (ids,))
-    if singles.rowcount < len(numbers):
-        db.execute(
-            f"DELETE FROM cronoq_tasks WHERE id IN (SELECT t.id FROM {IN_SPANS} "
-            "WHERE NOT EXISTS (SELECT 1 FROM cronoq_ends e WHERE e.id BETWEEN t.first_id AND t.id) "
-            "AND NOT EXISTS (SELECT 1 FROM cronoq_live l WHERE l.id BETWEEN t.first_id AND t.id))",
-            (span_list(numbers),),
-        )
-    return [unsigned(number) for number in numbers]

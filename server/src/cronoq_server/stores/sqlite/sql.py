@@ -27,6 +27,9 @@ def task_of(number: str) -> str:
     )
 
 
+SALVAGED = "application/x.cronoq.quarantined-change"
+"""Content type of an end whose `output` holds the last change of a quarantined task."""
+
 IN_SPANS = (
     "json_each(?) s CROSS JOIN cronoq_tasks t ON t.id BETWEEN json_extract(s.value, '$[0]') "
     f"AND (json_extract(s.value, '$[1]') | {BLOCK_MASK}) "
@@ -42,6 +45,9 @@ def span_list(numbers: Iterable[int]) -> str:
 
 def groups(db: sqlite3.Connection, numbers: Iterable[int]) -> list[Group]:
     """At least the groups of these (signed) ids."""
-    columns = ", ".join(f"t.{column}" for column in Group._fields)
-    rows = db.execute(f"SELECT {columns} FROM {IN_SPANS}", (span_list(numbers),))
+    rows = db.execute(
+        "SELECT t.id, t.first_id, t.created_at, CAST(t.spec AS BLOB), t.priorities, t.payloads "
+        f"FROM {IN_SPANS}",
+        (span_list(numbers),),
+    )
     return [Group(*row) for row in rows]

@@ -10,7 +10,7 @@ Rules a change must keep:
 3. A lease that ran out and that nobody took goes on under the same epoch.
 4. Nothing is committed to a file that is no longer at its path.
 
-What may take a lease, how rows look, how a file is opened: `lease`, `rows`,
+What may take a lease, how rows look, how a file is opened: `lease`, `rows`, `pruning`,
 `reads`, `file`.
 """
 
@@ -30,6 +30,7 @@ from cronoq_server.engine.mutations import (
     Output,
     RecoveredChunk,
     StoredTask,
+    TasksPruned,
 )
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import (
@@ -49,7 +50,7 @@ from cronoq_server.stores.base import (
 from cronoq_server.stores.codec import encode_change, id_spans, quarantined, signed, unsigned
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
-from cronoq_server.stores.recovery import Parents, ended_within
+from cronoq_server.stores.recovery import QUARANTINED, Parents, ended_within
 from cronoq_server.stores.sqlite import reads
 from cronoq_server.stores.sqlite.file import (
     SqliteSettings,
@@ -64,14 +65,13 @@ from cronoq_server.stores.sqlite.lease import (
     decode_holder,
     encode_holder,
 )
+from cronoq_server.stores.sqlite.pruning import Pruning
 from cronoq_server.stores.sqlite.rows import write_batch
 from cronoq_server.stores.sqlite.servers import report_server
-from cronoq_server.stores.sqlite.sql import IDS, id_list
+from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, id_list
 from cronoq_server.stores.sqlite.thread import DbThread, transaction
 
 log = logging.getLogger(__name__)
-
-QUARANTINED = {"action": "row_quarantined"}
 
 T = TypeVar("T")
 Q = TypeVar("Q")
@@ -85,6 +85,7 @@ class SqliteLeadership:
         self.high_water = 0 if highest is None else unsigned(highest)
         self.holder = holder
         self.top = self.high_water
+        self.unchecked = range(0) if highest is None else range(-(1 << 63), highest + 1)
         self.renewed_at: Instant = 0
         self._store = store
 
@@ -127,6 +128,7 @@ class SqliteStore:
         self._reader = DbThread("cronoq-sqlite-reader", self._guard.connect_reader)
         self._observer = LeaseObserver(settings.lease_ttl, settings.lock_poll)
         self._cache = OutputCache(cache_bytes)
+        self._has_more_to_prune = False
         self._base = 0
 
     @property
@@ -269,14 +271,23 @@ class SqliteStore:
                 if not self._claim(db, term, batch.position, top):
                     term.top = top
                     return None
-                gone = write_batch(db, batch, self._base, term.top)
+                write_batch(db, batch, self._base, term.top)
+                pruning = Pruning(db, term.unchecked)
+                pruning.run(batch.others, self._base)
         except sqlite3.IntegrityError as error:
             raise Rejected(f"a constraint of the file forbids it: {error}", "Batch") from error
         except (sqlite3.DataError, OverflowError, UnicodeError) as error:
             raise Rejected(f"a value does not fit: {error}", "Batch") from error
         term.top = top
         term.renewed_at = began
-        return gone
+        term.unchecked = pruning.unchecked
+        if any(isinstance(mutation, TasksPruned) for mutation in batch.others):
+            self._has_more_to_prune = pruning.is_behind
+        return pruning.gone
+
+    def has_more_to_prune(self) -> bool:
+        """See `PruneProgress.has_more_to_prune`."""
+        return self._has_more_to_prune
 
     def _claim(
         self, db: sqlite3.Connection, term: SqliteLeadership, position: int, top: int
@@ -314,9 +325,7 @@ class SqliteStore:
     ) -> AsyncIterator[RecoveredChunk]:
         """See `Store.recover`."""
         term, base = _term(leadership), self._base
-        chunk, broken_names = await self._read(term, lambda db: reads.settings(db, base))
-        await self._quarantine_schedules(term, broken_names)
-        yield chunk
+        yield await self._read(term, lambda db: reads.settings(db, base))
         parents = Parents()
         async for live in self._live(term):
             parents.note(live)
@@ -354,7 +363,7 @@ class SqliteStore:
         return await self._reader.run(checked)
 
     async def _quarantine(self, term: SqliteLeadership, ids: list[int]) -> None:
-        """Quarantines live tasks that cannot be read: they end as failed."""
+        """Quarantines live tasks that cannot be read: they end as failed, and keep their data."""
         if not ids:
             return
         log.error("tasks that cannot be read were set aside: %s", ids, extra=QUARANTINED)
@@ -364,35 +373,21 @@ class SqliteStore:
             with self._guarded_transaction(db, term):
                 self._fence(db, term)
                 (position,) = db.execute("SELECT position FROM cronoq_leader").fetchone()
+                for task_id in ids:
+                    change = quarantined(task_id, at)
+                    blob = encode_change(change)
+                    db.execute(
+                        "INSERT OR REPLACE INTO cronoq_ends "
+                        "(id, position, at, status, change, content_type, output) "
+                        "SELECT id, ?, ?, ?, ?, ?, change FROM cronoq_live WHERE id = ?",
+                        # It belongs to the next batch: nobody can have read beyond that yet.
+                        (position + 1, at, change.status, blob, SALVAGED, signed(task_id)),
+                    )
                 db.execute(
                     f"DELETE FROM cronoq_live WHERE id IN {IDS}", (id_list(map(signed, ids)),)
                 )
-                for task_id in ids:
-                    change = quarantined(task_id, at)
-                    db.execute(
-                        "INSERT OR REPLACE INTO cronoq_ends (id, position, at, status, change) "
-                        "VALUES (?, ?, ?, ?, ?)",
-                        # It belongs to the next batch: nobody can have read beyond that yet.
-                        (signed(task_id), position + 1, at, change.status, encode_change(change)),
-                    )
 
         await self._writer.run(end)
-
-    async def _quarantine_schedules(self, term: SqliteLeadership, names: list[str]) -> None:
-        if not names:
-            return
-        log.error("schedules that cannot be read were set aside: %s", names, extra=QUARANTINED)
-
-        def mark(db: sqlite3.Connection) -> None:
-            with self._guarded_transaction(db, term):
-                self._fence(db, term)
-                for name in names:
-                    db.execute(
-                        "UPDATE cronoq_schedules SET quarantined = ? WHERE name = ?",
-                        ("it cannot be read", name),
-                    )
-
-        await self._writer.run(mark)
 
     # --- look-ups --------------------------------------------------------------------------------
 
