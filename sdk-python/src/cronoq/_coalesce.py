@@ -25,6 +25,7 @@ from google.rpc import status_pb2
 from ._calls import (
     SUBMIT,
     SUBMIT_COLUMNS,
+    SUBMIT_MANY,
     BackoffSeries,
     Caller,
     may_repeat,
@@ -33,7 +34,6 @@ from ._calls import (
 from ._columns import EncodedTask, SpecEncoder, as_columns, as_rows
 from ._proto import task_pb2, tasks_pb2
 from ._status import status_error
-from ._submit_stream import StreamedSubmits
 from ._transport import client_closed
 from .errors import (
     BatchTooLargeError,
@@ -110,11 +110,8 @@ class _Batch:
 class _PoolBatcher:
     """Joins the submits of one event loop to one pool into requests."""
 
-    def __init__(
-        self, caller: Caller, loop: asyncio.AbstractEventLoop, streamed: StreamedSubmits
-    ) -> None:
+    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
         options = caller.options
-        self._streamed = streamed
         self._caller = caller
         self._loop = loop
         self._count_max = options.max_tasks_per_batch
@@ -276,7 +273,7 @@ class _PoolBatcher:
         channel = self._caller.connection.channel()
         columns = as_columns(members) if self._knows_columns else None
         if columns is None:
-            response = await self._streamed.submit(channel, as_rows(members), timeout)
+            response = await channel.unary(SUBMIT_MANY, as_rows(members), timeout)
             return _settle_rows(members, response)
         try:
             return _settle_columns(members, await channel.unary(SUBMIT_COLUMNS, columns, timeout))
@@ -423,7 +420,6 @@ class SubmitCoalescer:
         self._caller = caller
         self._loop = loop
         self._batchers: dict[str, _PoolBatcher] = {}
-        self._streamed = StreamedSubmits()
         self._encoder = SpecEncoder(caller.options.codec)
 
     async def submit_all(
@@ -472,7 +468,7 @@ class SubmitCoalescer:
     def _add_batcher(self, pool: str) -> _PoolBatcher:
         if len(self._batchers) >= BATCHERS_KEPT:
             self._batchers = {name: one for name, one in self._batchers.items() if not one.is_idle}
-        batcher = self._batchers[pool] = _PoolBatcher(self._caller, self._loop, self._streamed)
+        batcher = self._batchers[pool] = _PoolBatcher(self._caller, self._loop)
         return batcher
 
     def _expire(self, places: list[Member | CronoqError]) -> None:

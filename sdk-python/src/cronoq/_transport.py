@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import collections
-import contextlib
 import functools
 import logging
 import os
@@ -250,22 +249,6 @@ class Channel:
     def exchange(self, method: Method[Response], requests: Iterator[_Message]) -> Any:
         """Opens a stream in both directions; the caller iterates over it on its own thread."""
         return self._callable("stream_stream", method)(requests, metadata=self._metadata)
-
-    def open_exchange(self, method: Method[Response], requests: Iterator[_Message]) -> Any:
-        """An `exchange` that counts as a call under way."""
-        call = self.exchange(method, requests)
-        self._count(call)
-        return call
-
-    @staticmethod
-    def responses(call: Any) -> Iterator[Any]:
-        """The messages of a stream until it ends; `error_of` says how."""
-        with contextlib.suppress(grpc.RpcError):
-            yield from call
-
-    def error_of(self, call: Any) -> CronoqError | None:
-        """Why a call that has ended failed, if it did."""
-        return None if call.code() is grpc.StatusCode.OK else self._failed(call)
 
     def _observe(self, call: Any) -> None:
         """An open call alone does not tell a silent network from a server with nothing to say."""
