@@ -171,6 +171,7 @@ class FeedSender:
         self._number = self._read = self._added_bytes = 0
         # Must be read before more is sent. Not those that precede reports, which may never pause.
         self._awaited = 0
+        self._last_resent = 0
         self._has_thread = False
 
     @property
@@ -178,18 +179,29 @@ class FeedSender:
         """True when no receipt is worth waiting for."""
         return self._write is None or not self._unconfirmed.items
 
-    def connected(self, write: Callable[[workers_pb2.WorkerMessage], None], enabled: bool) -> None:
-        """A new stream: sends again what its server may lack."""
+    @property
+    def has_unread_resend(self) -> bool:
+        """Whether the server has yet to read what was resent on the latest stream."""
+        return self._read < self._last_resent
+
+    def connected(
+        self,
+        write: Callable[[workers_pb2.WorkerMessage], None],
+        enabled: bool,
+        *,
+        resend: bool = True,
+    ) -> None:
+        """A new stream: sends again what its server may lack, or else drops it."""
         with self._changed:
             self.is_enabled = enabled
             self._write = write if enabled else None
             kept = (self._unconfirmed, *(feed.recent for feed in self._live))
-            again = {block for blocks in kept for _, block in blocks.items}
+            again = {block for blocks in kept for _, block in blocks.items if resend}
             self._unconfirmed.forget_up_to(self._number)
             self._read = self._number
             if enabled:
                 self._send(sorted(again, key=lambda block: (block.attempt, block.first)))
-                self._awaited = self._number
+                self._awaited = self._last_resent = self._number
                 self._wake()
 
     def broken(self) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, assert_never
 
 from ._outcome import (
+    MESSAGE_BYTES_MAX,
     Cancelled,
     Completed,
     Failed,
@@ -32,7 +33,7 @@ def split(reports: list[Report], room: int) -> Iterator[list[Report]]:
         if isinstance(outcome, Completed):
             size = REPORT_ROOM + len(outcome.output) + len(outcome.content_type)
         else:
-            size = REPORT_ROOM + _size(outcome)
+            size = REPORT_ROOM + size_of(outcome)
         if (size > left and index > first) or index - first >= REPORTS_PER_MESSAGE:
             yield reports[first:index]
             first, left = index, room
@@ -41,10 +42,13 @@ def split(reports: list[Report], room: int) -> Iterator[list[Report]]:
         yield reports[first:]
 
 
-def _size(outcome: Failed | Nacked | Cancelled | Suspension | StepRecord) -> int:
+def size_of(outcome: Outcome | StepRecord) -> int:
+    """An upper bound on the bytes of a report's contents."""
     match outcome:
+        case Completed(output, content_type):
+            return len(output) + len(content_type)
         case Failed(text) | Nacked(text) | Cancelled(text):
-            return 4 * len(text)
+            return min(4 * len(text), MESSAGE_BYTES_MAX)
         case Suspension(waits):
             return sum(wait.ByteSize() + REPORT_ROOM for wait in waits)
         case StepRecord(name, output, content_type, failure):

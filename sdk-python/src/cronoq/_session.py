@@ -11,16 +11,26 @@ method takes the lock; none waits for anything else.
 from __future__ import annotations
 
 import collections
+import logging
 import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
 
+from ._cuts import (
+    SMALL_REPORT_BYTES,
+    STALLS_BEFORE_FAILING,
+    STALLS_BEFORE_REPACKING,
+    Stalls,
+    undelivered_message,
+)
 from ._feed_writer import FeedSender
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord
 from ._proto import workers_pb2
-from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, split
+from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, size_of, split
 from ._running import PROGRESS_BYTES_MAX, RunningAttempt, Stop, from_columns
 from .options import MESSAGE_ROOM
+
+logger = logging.getLogger("cronoq.worker")
 
 PROTOCOL_VERSION = 5
 JOURNALS_SINCE = 5
@@ -83,7 +93,8 @@ class Session:
         self.granted = 0
         self.is_registered = False
         self.is_serving = False
-        self.saw_not_leader = False
+        self.saw_not_leader = self.saw_shutdown = False
+        self._stalls = Stalls()
         self.has_progress = False
 
     @property
@@ -112,7 +123,7 @@ class Session:
                 resume.leases.extend(self._runs)
                 resume.leases.extend(lease for lease, _, _ in self._unconfirmed_ends())
             self._opened_at = now
-            self.saw_not_leader = False
+            self.saw_not_leader = self.saw_shutdown = False
             return message
 
     def registered(
@@ -133,10 +144,15 @@ class Session:
             self._beats.clear()
             self.is_registered = True
             self.is_serving = not self._is_draining
-            self.feeds.connected(write, answer.feeds)
+            head = next((number for number in self._sent if number > answer.reports_seen), None)
+            self._stalls.note(head, has_unread_feeds=self.feeds.has_unread_resend)
+            is_stalled = self._stalls.count >= STALLS_BEFORE_REPACKING
+            self.feeds.connected(write, answer.feeds, resend=not is_stalled)
             lost = self._lose_unadopted(set(answer.adopted))
             if not answer.adopted and not answer.reports_seen:
                 self._begin_anew()
+            if is_stalled and head is not None and head in self._sent:
+                lost += self._shrink_unread(head)
             self._send_again(answer.reports_seen)
             if self._is_draining:
                 self._put_slots(0)
@@ -167,6 +183,34 @@ class Session:
         self._recent.clear()
         self._last_lease = 0
 
+    def _shrink_unread(self, head: int) -> list[RunningAttempt]:
+        """WP-36: makes the unread messages small; returns the runs whose step was given up."""
+        unread = [self._sent.pop(number) for number in list(self._sent) if number >= head]
+        lost: list[RunningAttempt] = []
+        size = size_of(unread[0][0][2])
+        is_oversized = len(unread[0]) == 1 and size > SMALL_REPORT_BYTES
+        if is_oversized and self._stalls.count >= STALLS_BEFORE_FAILING:
+            self._stalls.reset()
+            for reports in unread:
+                reports[:] = [
+                    one if size_of(one[2]) < size else self._give_up(one, lost) for one in reports
+                ]
+        parts = (part for reports in unread for part in split(reports, SMALL_REPORT_BYTES))
+        self._sent.update(enumerate(parts, head))
+        self._report_number = max(self._sent)
+        return lost
+
+    def _give_up(self, report: Report, lost: list[RunningAttempt]) -> Report:
+        lease, task_id, outcome = report
+        message = undelivered_message(size_of(outcome))
+        logger.error("task %d failed: %s", task_id, message)
+        if (run := self._runs.pop(lease, None)) is not None:
+            run.tell(Stop.LOST, message)
+            if run.feeds is not None:
+                run.feeds.close()
+            lost.append(run)
+        return lease, task_id, Failed(message, permanent=True)
+
     def _send_again(self, seen: int) -> None:
         """WP-33: resends what the server has not read; the server detects stale reports."""
         assert self._write is not None
@@ -182,6 +226,8 @@ class Session:
         with self._lock:
             self._write = None
             self.feeds.broken()
+            if self.saw_shutdown:
+                self._stalls.reset()
             self._flush()
             self.is_registered = False
             self.is_serving = False
@@ -208,6 +254,7 @@ class Session:
                 case "shutdown":
                     received.shutdown = message.shutdown
                     self.saw_not_leader = message.shutdown.not_leader
+                    self.saw_shutdown = True
                     self.is_serving = False
                 case _:
                     pass  # A newer server's message: not for us.
@@ -323,6 +370,7 @@ class Session:
                 outcome = Cancelled()  # WP-16: whatever it came to, the task is cancelled.
             elif type(outcome) is Completed and len(outcome.output) > limit:  # WP-18
                 text = f"output too large ({len(outcome.output)} > {limit})"
+                logger.error("task %d failed: %s", run.task_id, text)
                 outcome = Failed(text, permanent=True)
             reports.append((lease, run.task_id, outcome))
         self.feeds.flush()

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import grpc
 
 from ._calls import GET_OUTPUT
+from ._cuts import CutWarning
 from ._endpoint import Endpoint
 from ._outcome import StepRecord
 from ._proto import workers_pb2
@@ -105,6 +106,7 @@ class WorkerConnection:
         self._listener = listener
         self._clock = clock
         self._reachability = Reachability(logger)
+        self._cuts = CutWarning()
         self._wake = threading.Event()
         self._timer_wake = threading.Event()
         self._is_closing = False
@@ -234,6 +236,8 @@ class WorkerConnection:
         if is_registered:
             self._session.broken()
             self._listener.disconnected(endpoint, reason)
+            if not (self._session.saw_shutdown or self._is_closing or self._is_over):
+                self._cuts.note(endpoint, reason, self._clock())
         else:
             logger.debug("no session at %s: %s", endpoint, reason)
             if isinstance(event, Ended) and event.code not in FATAL_CODES and not self._is_over:
