@@ -96,6 +96,44 @@ def spawn() -> int:
 worker.run_forever()
 """
 
+POOL_WORKER = """
+import multiprocessing, signal, sys
+from cronoq import Worker
+
+worker = Worker(endpoint=sys.argv[1])
+forking = multiprocessing.get_context("fork")
+
+@worker.handler("echo")
+def terminate() -> list:
+    with forking.Pool(1) as pool:
+        found = pool.map(abs, [-1])
+    child = forking.Process(target=signal.pause)
+    child.start()
+    child.terminate()
+    child.join()
+    return [found, child.exitcode]
+
+worker.run_forever()
+"""
+
+LOGGING_WORKER = """
+import logging, sys
+from cronoq import LogHandler, Permanent
+from cronoq.testing import run_handler_blocking
+
+sys.stderr = sys.stdout
+if sys.argv[1] == "configured":
+    logging.basicConfig(format="%(levelname)s %(message)s")
+logging.getLogger().addHandler(LogHandler(logging.CRITICAL))
+
+def handler():
+    logging.getLogger("app").warning("inside")
+    raise Permanent("declined")
+
+logging.getLogger("app").error("outside")
+assert len(run_handler_blocking(handler).log) == 1
+"""
+
 
 async def _program(text: str, *arguments: str) -> asyncio.subprocess.Process:
     return await asyncio.create_subprocess_exec(
@@ -197,3 +235,35 @@ async def test_a_second_signal_ends_the_drain(server: ScriptedServer) -> None:
     await stream.end_of_worker()
     stream.end()
     assert await _exit_code(program) == 0
+
+
+async def test_terminating_a_forked_child_ends_it_and_not_the_worker(server) -> None:
+    """Even if the signal comes right after the fork."""
+    program = await _program(POOL_WORKER, server.endpoint)
+    try:
+        stream = await server.stream()
+        await stream.accept()
+        await stream.lease(make_lease(1))
+        (report,) = await stream.reports(1)
+        assert report.complete.output == b"[[1],-15]"
+        program.terminate()
+        await stream.expect("set_slots")
+        await stream.end_of_worker()
+        stream.end()
+        assert await _exit_code(program) == 0
+    finally:
+        if program.returncode is None:
+            program.kill()
+
+
+@pytest.mark.parametrize(
+    ("setup", "lines"),
+    [
+        ("bare", ["outside", "inside", "task 1 failed"]),
+        ("configured", ["ERROR outside", "WARNING inside", "ERROR task 1 failed"]),
+    ],
+)
+async def test_the_log_handler_neither_silences_nor_doubles_the_process(setup, lines) -> None:
+    """A final failure is an error."""
+    output, _ = await (program := await _program(LOGGING_WORKER, setup)).communicate()
+    assert (output.decode().splitlines()[:3], program.returncode) == (lines, 0)

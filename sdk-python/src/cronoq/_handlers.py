@@ -63,7 +63,7 @@ class Handler:
         try:
             payload = self._codec.decode(run.payload, run.content_type, self._payload_type)
         except PayloadError as error:
-            logger.warning("task %d: %s", attempt.task_id, error)
+            logger.error("task %d failed: %s", attempt.task_id, error)
             return Failed(str(error), permanent=True)
         # A codec is the user's, and so are the types that it makes.
         except Exception as error:
@@ -76,7 +76,7 @@ class Handler:
         try:
             output, content_type = self._codec.encode(value)
         except PayloadError as error:
-            logger.warning("task %d: output not encodable: %s", task_id, error)
+            logger.error("task %d failed: output not encodable: %s", task_id, error)
             return Failed(f"output not encodable: {error}", permanent=True)
         # A codec is the user's: to run the handler again would do its work twice for no other end.
         except Exception as error:
@@ -217,7 +217,9 @@ def _meant(error: BaseException, run: RunningAttempt) -> Outcome:
     if run.stop is Stop.STOPPED and not isinstance(error, Permanent | Cancel | Reject):
         # WP-42: libraries turn the cancellation into exceptions of their own.
         return run.stop.failure
-    if isinstance(error, Retryable | Permanent) and error.__cause__ is not None:
+    if isinstance(error, Permanent):
+        logger.error("task %d failed", run.task_id, exc_info=error)
+    elif isinstance(error, Retryable) and error.__cause__ is not None:
         # The task gets the handler's own message, so the log has to keep the cause.
         logger.warning("handler of task %d failed", run.task_id, exc_info=error)
     match error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import threading
 from collections.abc import Callable, Coroutine
@@ -13,6 +14,41 @@ _SIGNALS = [each for each in signal.Signals if each.name in ("SIGTERM", "SIGINT"
 
 Serve = Callable[[], Coroutine[Any, Any, None]]
 Stop = Callable[[bool], Coroutine[Any, Any, None]]
+
+
+class _ForkGuard(threading.local):
+    """Gives forked children the default signal handling back.
+
+    A child inherits the loop's handlers and its wake-up socket. It would ignore SIGTERM, and pass
+    it on to the worker. Signals are blocked during the fork, since one may come at once.
+    """
+
+    is_active = False  # Set on the class; only the saved mask belongs to the forking thread.
+    _mask: set[int | signal.Signals] | None = None
+
+    def before(self) -> None:
+        if self.is_active:
+            self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+
+    def unblock(self) -> None:
+        mask, self._mask = self._mask, None
+        if mask is not None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def in_child(self) -> None:
+        if self._mask is not None:
+            _ForkGuard.is_active = False
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            self.unblock()
+
+
+if hasattr(os, "register_at_fork"):
+    _guard = _ForkGuard()
+    os.register_at_fork(
+        before=_guard.before, after_in_parent=_guard.unblock, after_in_child=_guard.in_child
+    )
 
 
 async def run_with_signals(run: Serve, stop: Stop) -> None:
@@ -32,6 +68,9 @@ async def run_with_signals(run: Serve, stop: Stop) -> None:
     with contextlib.ExitStack() as restore:
         # Only the main thread gets signals; elsewhere the program calls stop() itself.
         is_main = threading.current_thread() is threading.main_thread()
+        if is_main:
+            _ForkGuard.is_active = True
+            restore.callback(setattr, _ForkGuard, "is_active", False)
         for number in _SIGNALS if is_main else ():
             if (previous := signal.getsignal(number)) is not None:
                 restore.callback(signal.signal, number, previous)

@@ -276,6 +276,7 @@ class WorkerRun:
         """Nacked the first time, since another worker may know it; permanent the second."""
         text = f"no handler for kind {run.message.kind!r}"
         if run.task_id in self._unknown:
+            logger.error("task %d failed: %s", run.task_id, text)
             return Failed(text, permanent=True)
         self._unknown[run.task_id] = None
         if len(self._unknown) > UNKNOWN_MAX:
