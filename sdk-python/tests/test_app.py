@@ -7,6 +7,7 @@ import dataclasses
 import datetime
 import inspect
 import json
+from datetime import timedelta
 from typing import Any, assert_type
 
 import pydantic
@@ -294,3 +295,21 @@ async def test_a_stop_does_not_wait_for_a_server_to_take_the_schedules(
     await asyncio.wait_for(asked.wait(), PATIENCE_S)
     await app.stop()
     await asyncio.wait_for(running, PATIENCE_S)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "cron"),
+    [(10, "*/10 * * * * *"), (300, "*/5 * * * *"), (3600, "0 */1 * * *"), (86400, "0 0 * * *")],
+)
+def test_an_interval_becomes_a_cron_expression(seconds: int, cron: str) -> None:
+    """If one has exactly that interval."""
+    app = App()
+    app.task(kind="tick", schedule=timedelta(seconds=seconds))(lambda: None)
+    assert app.schedules()[0].cron == cron
+
+
+@pytest.mark.parametrize("schedule", [timedelta(minutes=7), timedelta(0), timedelta(days=2), 60])
+def test_another_schedule_is_refused_where_it_is_declared(schedule) -> None:
+    """The message says what to give instead."""
+    with pytest.raises((ValueError, TypeError), match="cron expression"):
+        App().task(kind="tick", schedule=schedule)(lambda: None)

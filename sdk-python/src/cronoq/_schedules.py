@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -18,6 +19,14 @@ from ._proto import task_pb2
 from .client import Client
 from .errors import ScheduleUnknownError
 from .spec import CatchUp, Fold, Gap, Overlap, Priority, ScheduleSpec, TaskSpec
+
+# The largest unit first, so that 60 minutes are an hour.
+_INTERVALS = (
+    (86400, 1, "0 0 * * *"),
+    (3600, 24, "0 */{} * * *"),
+    (60, 60, "*/{} * * * *"),
+    (1, 60, "*/{} * * * * *"),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +69,32 @@ class Cron:
             fold=self.fold,
             catch_up=self.catch_up,
         )
+
+
+def as_cron(schedule: object, kind: str) -> Cron:
+    """Converts the `schedule` option of a task function.
+
+    Raises:
+        TypeError: It is no expression, `Cron` or interval.
+        ValueError: No cron expression has that interval.
+    """
+    if isinstance(schedule, Cron):
+        return schedule
+    if isinstance(schedule, str):
+        return Cron(cron=schedule)
+    if not isinstance(schedule, timedelta):
+        raise TypeError(
+            f"task {kind!r}: schedule: expected a cron expression, a Cron or a timedelta, "
+            f"got {schedule!r}"
+        )
+    for unit_s, units_per_cycle, pattern in _INTERVALS:
+        count, rest = divmod(schedule, timedelta(seconds=unit_s))
+        if count > 0 and not rest and units_per_cycle % count == 0:
+            return Cron(cron=pattern.format(count))
+    raise ValueError(
+        f"task {kind!r}: schedule: the interval {schedule} does not divide a minute, an hour or a "
+        "day into whole seconds, minutes or hours; give a cron expression"
+    )
 
 
 async def put_if_new(client: Client, spec: ScheduleSpec) -> bool:

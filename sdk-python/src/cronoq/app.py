@@ -16,13 +16,14 @@ import contextlib
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack, overload
 
 from ._app_blocking import BlockingApp
 from ._app_handles import AppHandle
 from ._payload import Codec, JsonCodec, Transform, TransformingCodec
-from ._schedules import Cron, put_if_new
+from ._schedules import Cron, as_cron, put_if_new
 from ._shutdown import run_with_signals
 from ._task_function import Async, TaskFunction, task_function
 from ._transport import post
@@ -119,7 +120,7 @@ class App:
         *,
         kind: str = "",
         retries: int | None = None,
-        schedule: str | Cron | None = None,
+        schedule: str | Cron | timedelta | None = None,
         **options: Unpack[TaskOptions],
     ) -> Callable[[Callable[P, R]], TaskFunction[P, R]]: ...
     def task(
@@ -129,7 +130,7 @@ class App:
         *,
         kind: str = "",
         retries: int | None = None,
-        schedule: str | Cron | None = None,
+        schedule: str | Cron | timedelta | None = None,
         **options: Unpack[TaskOptions],
     ) -> Any:
         """Makes a function a task function, with or without options: `@app.task` or `@app.task(…)`.
@@ -138,7 +139,8 @@ class App:
             function: Async or not; a parameter annotated `Attempt` is filled by the worker.
             kind: The task kind; the function's name when empty.
             retries: Attempts after the first one; the pool's when None.
-            schedule: A cron expression, or a `Cron` for more options.
+            schedule: A cron expression, a `Cron` for more options, or an interval that divides a
+                minute, an hour or a day.
             options: Default options for its tasks, see `TaskSpec`.
 
         Raises:
@@ -152,7 +154,7 @@ class App:
                 raise TypeError(f"app.task: {function!r} is no function with a name")
             if name in self._tasks:
                 raise ValueError(f"app.task: kind {name!r} has a function already; give it a kind")
-            cron = Cron(cron=schedule) if isinstance(schedule, str) else schedule
+            cron = None if schedule is None else as_cron(schedule, name)
             whole = _with_retries(name, retries, {"pool": self._pool, **options})
             task = self._tasks[name] = TaskFunction(self, function, name, whole, cron)
             return task
