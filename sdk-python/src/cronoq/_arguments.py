@@ -19,7 +19,8 @@ from typing import Any
 import msgspec
 
 from ._handlers import type_hints
-from ._payload import JSON_TYPE, MSGPACK_TYPE, Codec, plain_type, reader
+from ._payload import JSON_TYPE, MSGPACK_TYPE, Codec, plain_type
+from ._readers import DECODE_ERRORS, reader
 from .attempt import Attempt
 from .errors import PayloadError
 
@@ -139,7 +140,7 @@ class Arguments:
                 raise PayloadError(f"task {self._kind!r}: there is no argument {name!r}")
             try:
                 values[name] = reader(media, types_[name])(bytes(part))
-            except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
+            except DECODE_ERRORS as error:
                 raise PayloadError(f"task {self._kind!r}: argument {name!r}: {error}") from error
         return values
 

@@ -5,9 +5,10 @@ Only fields that the caller set are filled, since building protobuf dominates a 
 
 from __future__ import annotations
 
+import enum
 import operator
 import reprlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -99,6 +100,13 @@ def task_id_of(target: Any) -> int:
     return task_id
 
 
+def enum_values(value: Any) -> Any:
+    """Replaces an enum member, or those in a mapping, by its value: protobuf takes no others."""
+    if isinstance(value, Mapping):
+        return {enum_values(key): enum_values(item) for key, item in value.items()}
+    return value.value if isinstance(value, enum.Enum) else value
+
+
 def one_or_many(given: Any) -> Iterable[Any]:
     """Takes a single value where several may stand: a string is never its letters."""
     return (given,) if isinstance(given, str | bytes) or not isinstance(given, Iterable) else given
@@ -106,6 +114,7 @@ def one_or_many(given: Any) -> Iterable[Any]:
 
 def fill_ref(ref: task_pb2.TaskRef, target: Target) -> None:
     """Says which task, by id, key or handle."""
+    target = enum_values(target)
     if isinstance(target, str):
         ref.key = target
     else:
@@ -147,6 +156,17 @@ def fill_spec(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:
     _require_type(spec, TaskSpec)
     if spec.payload is not NO_PAYLOAD:
         message.payload, message.content_type = encode_payload(spec.payload, codec)
+    try:
+        _fill_fields(message, spec)
+    except Exception:  # noqa: BLE001 - the second try names the field
+        _fill_with_enum_values(message, spec)
+
+
+def _fill_with_enum_values(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
+    """Tried second, so that specs without plain enums pay nothing for them."""
+    plain = {name: enum_values(getattr(spec, name)) for name in _EXPECTED}
+    spec = msgspec.structs.replace(spec, **plain)
+    message.ClearField("deps")
     try:
         _fill_fields(message, spec)
     except Exception as error:
@@ -262,9 +282,9 @@ def fill_filter(
                 if value is not None:
                     setattr(message, f"{name}_unix_ns", unix_ns(value))
             elif name == "tags":
-                message.tags.update(value or {})
+                message.tags.update(enum_values(value or {}))
             else:
-                getattr(message, name).extend(one_or_many(value))
+                getattr(message, name).extend(map(enum_values, one_or_many(value)))
         except (TypeError, ValueError, InvalidFieldError) as error:
             text = f"filter: {name}: {_EXPECTED.get(name, error)}"
             raise InvalidFieldError(text, details={"field": name}) from error

@@ -9,19 +9,18 @@ PayloadError; a worker fails such an attempt permanently, since no retry can cha
 
 from __future__ import annotations
 
-import dataclasses
-import functools
 import math
 import re
 import sys
-import typing
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import msgspec
 
-from ._pydantic import dump_model, model_base, validator
+from ._pydantic import dump_model, model_base
+from ._readers import DECODE_ERRORS, allows_bytes, reader, require_readable
+from ._subclasses import base_of, to_base
 from .errors import PayloadError
 
 BYTES_TYPE = "application/octet-stream"
@@ -173,6 +172,18 @@ class ZlibTransform:
         return plain
 
 
+def require_decodable(codec: Codec, wanted: Any) -> None:
+    """Raises TypeError if a built-in codec cannot decode a type; other codecs are not asked."""
+    while isinstance(codec, TransformingCodec):
+        codec = codec._inner
+    # By package, since the embedded scheduler derives a codec of its own.
+    if type(codec).decode.__module__.partition(".")[0] in ("cronoq", "cronoq_server"):
+        try:
+            require_readable(wanted)
+        except Exception as error:  # pydantic and unresolved hints raise other classes
+            raise TypeError(str(error)) from error
+
+
 def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str) -> Any:
     if _TRANSFORM_MARK in content_type:
         name = content_type.partition(_TRANSFORM_MARK)[2]
@@ -183,22 +194,24 @@ def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str) -> An
         return _nothing(wanted)
     media = JSON_TYPE if content_type == JSON_TYPE else plain_type(content_type or own_type)
     if media == BYTES_TYPE:
-        if wanted in (Any, object, memoryview, bytearray):
-            return payload if wanted in (Any, object) else wanted(payload)
+        if wanted in (Any, object) or allows_bytes(wanted):
+            return payload
+        if wanted is memoryview or base_of(wanted) in (bytes, bytearray):
+            return wanted(payload)
         raise PayloadError(f"payload is bytes, but {_name(wanted)} is wanted")
     if media not in (JSON_TYPE, MSGPACK_TYPE):
         raise PayloadError(f"unknown content type {content_type!r}")
     try:
         return reader(media, wanted)(payload)
-    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
+    except DECODE_ERRORS as error:
         raise PayloadError(f"payload is no {_name(wanted)} in {media}: {error}") from error
 
 
 def _nothing(wanted: Any) -> Any:
     """A task without payload: None where that is allowed, else an empty value of the type."""
     try:
-        return msgspec.convert(None, wanted)
-    except msgspec.ValidationError as error:
+        return reader(JSON_TYPE, wanted)(b"null")
+    except DECODE_ERRORS as error:
         raise PayloadError(f"the task has no payload, but {_name(wanted)} is wanted") from error
 
 
@@ -216,33 +229,8 @@ def plain_type(content_type: str) -> str:
     return media.lower() if media.isascii() else media
 
 
-@functools.lru_cache(maxsize=1024)
-def reader(media: str, wanted: Any) -> Any:
-    """Returns the decoder for one type; cached, since building it is expensive."""
-    module = msgspec.json if media == JSON_TYPE else msgspec.msgpack
-    model = model_base()
-    if model is None or not _mentions(wanted, model):
-        return module.Decoder(wanted).decode
-    validate = validator(wanted, from_json=media == JSON_TYPE)
-    if media == JSON_TYPE:
-        return validate
-    loads = msgspec.msgpack.Decoder().decode
-    return lambda payload: validate(loads(payload))
-
-
-def _mentions(wanted: Any, model: type, seen: frozenset[Any] = frozenset()) -> bool:
-    """Whether a type is a model or has one inside, be it in a field of a dataclass."""
-    if isinstance(wanted, type) and issubclass(wanted, model):
-        return True
-    parts = list(getattr(wanted, "__args__", ()))
-    if isinstance(wanted, type) and dataclasses.is_dataclass(wanted) and wanted not in seen:
-        seen |= {wanted}
-        parts += typing.get_type_hints(wanted).values()
-    return any(_mentions(part, model, seen) for part in parts)
-
-
 def _to_plain(value: Any) -> Any:
-    """Converts what msgspec does not know: pydantic models, NumPy scalars and arrays."""
+    """Converts what msgspec does not know: pydantic models, NumPy values, subclasses."""
     base = model_base()
     if base is not None and isinstance(value, base):
         return dump_model(value)
@@ -252,7 +240,7 @@ def _to_plain(value: Any) -> Any:
         if value.dtype.kind not in "biufUSTO" or value.dtype.char == "g":
             raise TypeError(f"NumPy's {value.dtype} has no JSON form")
         return value.tolist()
-    raise TypeError(f"{type(value).__name__} has no JSON form")
+    return to_base(value)
 
 
 _write_json = msgspec.json.Encoder(enc_hook=_to_plain).encode

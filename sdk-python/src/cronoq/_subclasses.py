@@ -1,0 +1,54 @@
+"""Converts subclasses of built-in types, which msgspec refuses, to and from their base."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+
+# Through the base's own methods: a subclass may override `__str__`, or return itself from it.
+# `datetime` precedes `date`, its base.
+_TO_BASE: Mapping[type, Callable[[Any], Any]] = {
+    str: str.__str__,
+    int: int.__int__,
+    float: float.__float__,
+    bytes: lambda value: bytes(memoryview(value)),
+    bytearray: lambda value: bytes(memoryview(value)),
+    datetime: lambda value: datetime.combine(datetime.date(value), datetime.timetz(value)),
+    date: lambda value: date(value.year, value.month, value.day),
+    time: lambda value: time.fromisoformat(time.isoformat(value)),
+    timedelta: lambda value: timedelta.__pos__(value),
+    Decimal: Decimal,
+}
+_BASES = (*_TO_BASE, dict, list, tuple, set, frozenset)
+
+
+def to_base(value: object) -> Any:
+    """Returns a value as an instance of its built-in base; raises TypeError if it has none."""
+    for base, convert in _TO_BASE.items():
+        if isinstance(value, base):
+            return convert(value)
+    raise TypeError(f"{type(value).__name__} has no JSON form")
+
+
+def base_of(wanted: object) -> type | None:
+    """Returns the built-in base of a class, if it has one."""
+    if not isinstance(wanted, type):
+        return None
+    return next((base for base in _BASES if issubclass(wanted, base)), None)
+
+
+def from_base(wanted: Any, value: Any) -> Any:
+    """The `dec_hook` of msgspec, which refuses what is not of the wanted type afterwards."""
+    base = base_of(wanted)
+    if base is None:
+        return value
+    value = msgspec.convert(value, base)
+    if isinstance(value, date | time):
+        return wanted.fromisoformat(value.isoformat())
+    if isinstance(value, timedelta):
+        return wanted(value.days, value.seconds, value.microseconds)
+    return wanted(value)

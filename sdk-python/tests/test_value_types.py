@@ -1,0 +1,144 @@
+"""Subclasses of built-in types, enums, unions and defaults in payloads and options."""
+
+import dataclasses
+import enum
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from typing import Literal
+
+import pytest
+
+from cronoq import App, JsonCodec, MsgpackCodec, PayloadError, outbox_text
+from cronoq.testing import run_handler
+
+each_codec = pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "pack"])
+PLAIN = [
+    "<b>",
+    7,
+    1.5,
+    b"\0\xff",
+    {"a": 1},
+    [1],
+    datetime(2030, 1, 2, 3, tzinfo=UTC),
+    date(2030, 1, 2),
+    timedelta(seconds=90),
+    Decimal("1.50"),
+]
+
+
+def derived(value):
+    """The same value in a subclass whose `__str__` returns itself, as Django's SafeString does."""
+    cls = type("Derived", (type(value),), {"__str__": lambda self: self})
+    if isinstance(value, date):
+        return cls.fromisoformat(value.isoformat())
+    return cls(seconds=value.seconds) if isinstance(value, timedelta) else cls(value)
+
+
+@each_codec
+@pytest.mark.parametrize("plain", PLAIN, ids=lambda value: type(value).__name__)
+def test_a_subclass_is_encoded_as_its_base_and_decoded_by_its_hint(codec, plain):
+    """Alone and inside other values."""
+    value = derived(plain)
+    assert codec.encode({"v": [value, None]}) == codec.encode({"v": [plain, None]})
+    decoded = codec.decode(*codec.encode(value), type(value))
+    assert (decoded, type(decoded)) == (plain, type(value))
+
+
+def test_subclasses_as_keys_and_the_refusal_of_nan():
+    """A float's subclass is checked like a float."""
+    assert JsonCodec().encode({derived(1): 0, derived("a"): 0})[0] == b'{"1":0,"a":0}'
+    with pytest.raises(PayloadError, match="nan"):
+        JsonCodec().encode([derived(float("nan"))])
+
+
+async def test_a_task_function_takes_and_returns_a_subclass_of_str():
+    """As a rendered template is."""
+
+    @App().task
+    def render(body: str) -> str:
+        return derived(body + "!")
+
+    assert (await run_handler(render, render.spec(derived("hi")))).value() == "hi!"
+
+
+@pytest.mark.parametrize("base", [enum.Enum, enum.StrEnum])
+def test_enums_stand_for_their_values_in_options(base):
+    """Kind, key, pool, tags and resources."""
+    name = base("Name", {"A": "a"}).A
+
+    def text(one):
+        options = {"tags": {one: one}, "resources": {one: derived(1)}, "deps": [one]}
+        return outbox_text(one, key=one, pool=one, **options)
+
+    assert text(name) == text(derived("a")) == text("a")
+
+
+@dataclasses.dataclass
+class Paid:
+    """A member of a union."""
+
+    receipt: bytes
+    cents: int = 100
+
+
+@dataclasses.dataclass
+class Refunded:
+    """Has the fields of `Paid` and one more."""
+
+    receipt: bytes
+    cents: int = 100
+    reason: str = ""
+
+
+@dataclasses.dataclass
+class Held:
+    """Differs from `Freed` only in a literal."""
+
+    state: Literal["held"] = "held"
+
+
+@dataclasses.dataclass
+class Freed:
+    """See `Held`."""
+
+    state: Literal["freed"] = "freed"
+
+
+@dataclasses.dataclass
+class Ledger:
+    """Holds unions at several depths."""
+
+    last: Paid | Refunded | None
+    by_id: dict[int, list[Held | Freed]]
+    pair: tuple[Refunded | Paid, int] | None = None
+
+
+@each_codec
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Paid | Refunded, Refunded(b"r")),
+        (Refunded | Paid, Paid(b"p")),
+        (Paid | Refunded | str, "none"),
+        (Ledger, Ledger(None, {1: [Freed(), Held()]}, (Paid(b"p"), 2))),
+        (bytes | None, b"\xff"),
+        (bytes | None, None),
+    ],
+)
+def test_unions_are_decoded_into_the_right_member(codec, hint, value):
+    """Dataclasses are told apart by their fields."""
+    assert codec.decode(*codec.encode(value), hint) == value
+
+
+@each_codec
+def test_a_value_that_fits_no_member_is_refused(codec):
+    """With the usual error."""
+    with pytest.raises(PayloadError, match="no member"):
+        codec.decode(*codec.encode({"cents": 1}), Paid | Refunded)
+
+
+@each_codec
+def test_a_field_that_took_its_default_is_encoded_again(codec):
+    """So that a reader without the class still gets it."""
+    decoded = codec.decode(*codec.encode({"a": [{}]}), dict[str, list[Held]])
+    assert codec.encode(decoded) == codec.encode({"a": [{"state": "held"}]})
