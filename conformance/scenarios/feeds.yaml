@@ -23,7 +23,11 @@
         - {number: 1, content: '"token"', content_type: application/json, continues: false}
         - {number: 2, content: {zeros: 65536}, content_type: application/octet-stream}
     - script: 2
-      calls: [{op: log, text: before}, {op: emit, value: 1}, {op: do, does: {act: throw, message: boom}}]
+      calls:
+        - {op: sleep, name: nap, seconds: 1}
+        - {op: log, text: before}
+        - {op: emit, value: 1}
+        - {op: do, does: {act: throw, message: boom}}
       journal: [{name: nap, kind: sleep}]
     - feeds: s
       report: {fail: {lease: 2}}

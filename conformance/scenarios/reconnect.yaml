@@ -615,3 +615,28 @@
       like: {heartbeats: {leases: [1]}}
       as: third
     - rises: ["{second.heartbeats.number}", "{third.heartbeats.number}"]
+
+- name: proxy-limits-the-stream
+  title: A large report that is cut on every stream fails its task, and the worker warns of a proxy
+  rules: [WP-35, WP-36]
+  steps:
+    - worker: {}
+      handlers: {work: {act: complete, output_bytes: 100000}}
+    - stream: a
+      accept: {}
+    - lease: s
+      leases: [{lease: 1}]
+    - for_each: [{}, {}, {}, {}]
+      steps:
+        - reports: s
+          expect: [{complete: {lease: 1}}]
+          confirm: false
+        - end: s
+          code: INTERNAL
+        - stream: a
+          accept: {adopted: [1]}
+    - reports: s
+      expect: [{fail: {lease: 1, permanent: true, message: {contains: proxy}}}]
+      numbers: [1]
+    - logged: was cut 3 times
+      times: 1

@@ -12,7 +12,7 @@ from time import monotonic
 
 import grpc
 
-from . import steps_participant, steps_peers, steps_scripts, steps_server
+from . import steps_participant, steps_peers, steps_scripts, steps_server, steps_workflows
 from .certificates import make_certificates
 from .fork_server import ForkServer
 from .languages import ROOT, Language, build
@@ -26,6 +26,7 @@ VERBS: Mapping[str, Step] = {
     **steps_server.STEPS,
     **steps_peers.STEPS,
     **steps_scripts.STEPS,
+    **steps_workflows.STEPS,
 }
 
 # What a scenario that is written wrongly, or a server that does not start, comes to.

@@ -25,10 +25,12 @@ async def script_worker(stage: Stage, accept: Any, fields: Fields) -> None:
 
 
 async def script(stage: Stage, number: Any, fields: Fields) -> None:
-    """Sends a lease that makes these `calls`, serves its `journal`, and reads its `reports`."""
+    """Sends a `lease` that makes these `calls`, serves its `journal`, and reads its `reports`."""
     journal = fields.get("journal", ())
-    said = make_lease({"lease": number, "journal": len(journal)})
+    said = make_lease({"lease": number, "journal": len(journal), **fields.get("lease", {})})
     behaviour = {"act": "script", **{k: fields[k] for k in ("calls", "cleanup") if k in fields}}
+    if fields.get("wrapped"):
+        behaviour = {"act": "wrapped", "does": behaviour}
     command = {"task_id": str(said["task_id"]), "behaviour": behaviour}
     await ask(stage, "finish_attempt", {"with": command})
     await lease(stage, "s", {"leases": [said]})
@@ -43,6 +45,11 @@ async def script(stage: Stage, number: Any, fields: Fields) -> None:
         exchange.end({})
     if "reports" in fields:
         await reports(stage, "s", {"expect": fields["reports"]})
+
+
+async def barrier(stage: Stage, number: Any, _: Fields) -> None:
+    """Runs an empty script as this lease, which shows that the worker has read all before it."""
+    await script(stage, number, {"calls": [], "reports": [{"complete": {"lease": number}}]})
 
 
 async def feeds(stage: Stage, name: Any, fields: Fields) -> None:
@@ -98,6 +105,7 @@ async def submit_columns(stage: Stage, peer: Any, fields: Fields) -> None:
 STEPS: dict[str, Step] = {
     "script_worker": script_worker,
     "script": script,
+    "barrier": barrier,
     "feeds": feeds,
     "submit_columns": submit_columns,
 }
