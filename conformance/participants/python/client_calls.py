@@ -129,15 +129,32 @@ class ClientCalls:
             to_filter(fields["filter"]),
             limit=fields.get("limit", 0),
             dry_run=fields.get("dry_run", False),
+            force=fields.get("force", False),
         )
-        told_counts = {"matched": outcome.matched, "changed": outcome.changed}
-        return {**told_counts, "next_after": str(outcome.next_after)}
+        return {**told(outcome), "next_after": str(outcome.next_after)}
+
+    async def _do_cancel_with(self, fields: JsonObject) -> JsonObject:
+        target, force = to_target(fields["target"]), fields.get("force", False)
+        return {**told(await self.client.request_cancel(target, force=force, **deadline(fields)))}
+
+    async def _do_redrive(self, fields: JsonObject) -> JsonObject:
+        outcome = await self.client.redrive(to_target(fields.pop("target")), **fields)
+        return {
+            **told(outcome),
+            "redriven_subtasks": list(map(str, outcome.redriven_subtasks)),
+            "cancelled_subtasks": list(map(str, outcome.cancelled_subtasks)),
+        }
+
+    async def _do_redrive_many(self, fields: JsonObject) -> JsonObject:
+        outcome = await self.client.redrive_many(to_filter(fields.pop("filter")), **fields)
+        return {**told(outcome), "next_after": str(outcome.next_after)}
 
     async def _do_list(self, fields: JsonObject) -> JsonObject:
         pages = self.client.list(
             to_filter(fields.get("filter", {})),
             page_size=fields.get("page_size", 0),
             newest_first=fields.get("newest_first", False),
+            starter=int(fields.get("starter", 0)),
         )
         tasks = [told(task) async for task in pages]
         return {"tasks": tasks, "unavailable_shards": sorted(pages.unavailable_shards)}

@@ -142,6 +142,8 @@ def told_struct(value: Any) -> JsonObject:
             continue
         if name == "id":
             found["task_id"] = str(field)
+        elif name in ("task_id", "starter"):
+            found[name] = str(field)
         elif name in ("payload", "output") and isinstance(field, bytes):
             found |= sized(name, field)
         elif name == "cursor":

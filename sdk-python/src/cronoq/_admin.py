@@ -36,6 +36,9 @@ ADD_RECURRING = Method("Admin", "AddRecurring", task_pb2.Empty)
 REMOVE_RECURRING = Method("Admin", "RemoveRecurring", admin_pb2.RemoveRecurringResponse)
 LIST_WORKERS = Method("Admin", "ListWorkers", admin_pb2.ListWorkersResponse)
 LIST_RECURRING = Method("Admin", "ListRecurring", admin_pb2.ListRecurringResponse)
+LIST_WORKERS_PAGE = Method("Admin", "ListWorkersPage", admin_pb2.ListWorkersResponse)
+LIST_RECURRING_PAGE = Method("Admin", "ListRecurringPage", admin_pb2.ListRecurringResponse)
+GET_LOAD = Method("Admin", "GetLoad", admin_pb2.GetLoadResponse)
 GET_RECURRING = Method("Admin", "GetRecurring", admin_pb2.RecurringDetail)
 PAUSE_RECURRING = Method("Admin", "PauseRecurring", task_pb2.Empty)
 TRIGGER_RECURRING = Method("Admin", "TriggerRecurring", admin_pb2.TriggerRecurringResponse)
@@ -50,8 +53,10 @@ LIST_OUTBOXES = Method("Admin", "ListOutboxes", admin_pb2.ListOutboxesResponse)
 RETRY_OUTBOX = Method("Admin", "RetryOutbox", admin_pb2.RefusedRowsResponse)
 DROP_OUTBOX = Method("Admin", "DropOutbox", admin_pb2.RefusedRowsResponse)
 
+LOAD_ENTRIES_MAX = 1000
 
 S = TypeVar("S", bound=msgspec.Struct)
+Page = TypeVar("Page", admin_pb2.ListWorkersResponse, admin_pb2.ListRecurringResponse)
 
 
 class AdminCalls:
@@ -68,6 +73,22 @@ class AdminCalls:
         length = self._deadline if deadline is None else checked_seconds("call_deadline", deadline)
         return asyncio.get_running_loop().time() + length
 
+    async def _all_pages(
+        self, first: Method[Page], further: Method[Page], call_deadline: Seconds | None
+    ) -> Page:
+        """Merges the pages of a listing; the deadline applies to each."""
+        whole = await self._caller.call(
+            first, task_pb2.Empty(), idempotent=True, ends_at=self._ends_at(call_deadline)
+        )
+        while whole.next_after:
+            request, whole.next_after = admin_pb2.PageRequest(after=whole.next_after), ""
+            ends_at = self._ends_at(call_deadline)
+            whole.MergeFrom(
+                await self._caller.call(further, request, idempotent=True, ends_at=ends_at)
+            )
+        whole.unavailable_shards[:] = dict.fromkeys(whole.unavailable_shards)
+        return whole
+
     async def snapshot(self, *, call_deadline: Seconds | None = None) -> Snapshot:
         """Returns pools, totals and resources at a point in time."""
         ends_at = self._ends_at(call_deadline)
@@ -83,14 +104,12 @@ class AdminCalls:
             workers_connected=answer.workers_connected,
             unavailable_shards=tuple(answer.unavailable_shards),
             resources=[_copied(ResourceInfo, resource) for resource in answer.resources],
+            values_omitted=answer.values_omitted,
         )
 
     async def workers(self, *, call_deadline: Seconds | None = None) -> Gathered[WorkerInfo]:
         """Returns the connected workers."""
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            LIST_WORKERS, task_pb2.Empty(), idempotent=True, ends_at=ends_at
-        )
+        answer = await self._all_pages(LIST_WORKERS, LIST_WORKERS_PAGE, call_deadline)
         workers = [
             WorkerInfo(
                 id=worker.id,
@@ -146,10 +165,7 @@ class AdminCalls:
 
     async def schedules(self, *, call_deadline: Seconds | None = None) -> Gathered[ScheduleInfo]:
         """Returns all schedules."""
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            LIST_RECURRING, task_pb2.Empty(), idempotent=True, ends_at=ends_at
-        )
+        answer = await self._all_pages(LIST_RECURRING, LIST_RECURRING_PAGE, call_deadline)
         return Gathered(map(_read_schedule, answer.schedules), answer.unavailable_shards)
 
     async def schedule(
@@ -279,14 +295,21 @@ class AdminCalls:
         ends_at = self._ends_at(call_deadline)
         await self._caller.call(RESUME_POOL, request, idempotent=True, ends_at=ends_at)
 
-    async def resources(self, *, call_deadline: Seconds | None = None) -> Gathered[ResourceInfo]:
-        """Returns the resources at a point in time."""
+    async def resources(
+        self, text: str = "", *, call_deadline: Seconds | None = None
+    ) -> Gathered[ResourceInfo]:
+        """Returns the resources with their busiest values; `text` finds others by their name."""
         ends_at = self._ends_at(call_deadline)
+        if text:
+            request = admin_pb2.GetLoadRequest(text=text, limit=LOAD_ENTRIES_MAX)
+            load = await self._caller.call(GET_LOAD, request, idempotent=True, ends_at=ends_at)
+            found = [_copied(ResourceInfo, resource) for resource in load.resources]
+            return Gathered(found, load.unavailable_shards)
         answer = await self._caller.call(
             LIST_RESOURCES, task_pb2.Empty(), idempotent=True, ends_at=ends_at
         )
         resources = [_copied(ResourceInfo, resource) for resource in answer.resources]
-        return Gathered(resources, answer.unavailable_shards)
+        return Gathered(resources, answer.unavailable_shards, answer.values_omitted)
 
     async def set_resource(
         self,
@@ -381,6 +404,7 @@ def _read_schedule(message: admin_pb2.RecurringInfo) -> ScheduleInfo:
         catch_up=CatchUp(message.catch_up or CatchUp.LATEST),
         skipped_at=instant_of(message.skipped_unix_ns) if message.skipped_unix_ns else None,
         skip_reason=message.skip_reason,
+        quarantined=message.quarantined,
     )
 
 

@@ -40,6 +40,7 @@ from .views import (
     ParentRecord,
     Progress,
     QueuePosition,
+    RedriveOutcome,
     StatusEvent,
     TaskDetail,
     TaskInfo,
@@ -102,6 +103,8 @@ def task_id_of(target: Any) -> int:
 
 def enum_values(value: Any) -> Any:
     """Replaces an enum member, or those in a mapping, by its value: protobuf takes no others."""
+    if type(value) is int:
+        return value  # An id; the checks below are slow for a long list of them.
     if isinstance(value, Mapping):
         return {enum_values(key): enum_values(item) for key, item in value.items()}
     return value.value if isinstance(value, enum.Enum) else value
@@ -359,6 +362,7 @@ def read_info(message: task_pb2.TaskInfo) -> TaskInfo:
         starter=message.starter,
         journal=message.journal,
         worker=message.worker,
+        compensating=message.compensating,
     )
 
 
@@ -443,6 +447,26 @@ def read_entry(message: task_pb2.JournalEntry) -> JournalEntry:
         status=STATUSES.get(message.status),
         message=message.message,
         signal=message.signal,
+        began_at=instant_of(message.began_unix_ns) if message.HasField("began_unix_ns") else None,
+        first=message.first,
+        tries=message.tries,
+        error_type=message.error_type,
+        generation=message.generation,
+    )
+
+
+def read_redrive(message: tasks_pb2.RedriveResponse) -> RedriveOutcome:
+    """Returns what a redrive did."""
+    return RedriveOutcome(
+        redriven=message.redriven,
+        forgotten=[read_entry(entry) for entry in message.forgotten],
+        forgotten_count=message.forgotten_count,
+        repeated_steps=tuple(message.repeated_steps),
+        dropped_signals=tuple(message.dropped_signals),
+        unread_signals=tuple(message.unread_signals),
+        redriven_subtasks=tuple(message.redriven_subtasks),
+        cancelled_subtasks=tuple(message.cancelled_subtasks),
+        repeats_failure=message.repeats_failure,
     )
 
 

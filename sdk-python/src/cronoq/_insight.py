@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ._admin import AdminCalls, _copied
+from ._admin import GET_LOAD, AdminCalls, _copied
 from ._convert import fill_filter, instant_of
 from ._proto import admin_pb2, task_pb2, tasks_pb2
 from ._transport import Method
@@ -13,7 +13,6 @@ from .options import Seconds
 from .spec import TaskFilter
 
 LIST_FAILURES = Method("Tasks", "ListFailures", tasks_pb2.ListFailuresResponse)
-GET_LOAD = Method("Admin", "GetLoad", admin_pb2.GetLoadResponse)
 LIST_SERVERS = Method("Admin", "ListServers", admin_pb2.ListServersResponse)
 TENANTS_MAX = 1000
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 
-from ._calls import BULK, LIST_TASKS, Caller
+from ._calls import BULK, LIST_TASKS, REDRIVE_MANY, Caller
 from ._convert import is_search, read_info
 from ._proto import tasks_pb2
 from .errors import CronoqError, UnsupportedError
@@ -46,6 +46,9 @@ class TaskPages:
         page = await self._caller.call(LIST_TASKS, request, idempotent=True, ends_at=ends_at)
         if is_search(request) and not page.searched:
             raise UnsupportedError(_CANNOT_SEARCH)
+        if request.starter:  # Older servers ignore it.
+            page.tasks.sort(key=lambda task: task.starter != request.starter)
+            del page.tasks[sum(task.starter == request.starter for task in page.tasks) :]
         self.unavailable_shards.update(page.unavailable_shards)
         return page
 
@@ -65,19 +68,22 @@ class TaskPages:
 
 
 async def run_bulk(
-    caller: Caller, request: tasks_pb2.BulkRequest, ends_at: Callable[[], float]
+    caller: Caller,
+    request: tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest,
+    ends_at: Callable[[], float],
 ) -> BulkOutcome:
     """Makes one request if it has a limit, else as many as it takes, each with its own deadline."""
-    if is_search(request.filter):
+    method = BULK if isinstance(request, tasks_pb2.BulkRequest) else REDRIVE_MANY
+    if isinstance(request, tasks_pb2.BulkRequest) and is_search(request.filter):
         # An older server then refuses the call, instead of changing too many tasks.
         request.search_action, request.action = request.action, tasks_pb2.BULK_ACTION_UNSPECIFIED
-    matched = changed = 0
+    matched = changed = skipped = refused = 0
     unavailable: set[str] = set()
     while True:
         try:
-            page = await caller.call(BULK, request, idempotent=request.dry_run, ends_at=ends_at())
+            page = await caller.call(method, request, idempotent=request.dry_run, ends_at=ends_at())
         except CronoqError as error:
-            if request.search_action and not changed and "action: has no value 0" in str(error):
+            if is_search(request.filter) and not changed and "action: has no value 0" in str(error):
                 raise UnsupportedError(_CANNOT_SEARCH) from error
             if changed:
                 error.executed = None
@@ -85,6 +91,8 @@ async def run_bulk(
             raise
         matched += page.matched
         changed += page.changed
+        skipped += page.skipped_subtasks
+        refused += page.refused
         unavailable.update(page.unavailable_shards)
         if request.limit or not page.next_after:
             return BulkOutcome(
@@ -92,5 +100,7 @@ async def run_bulk(
                 changed=changed,
                 next_after=page.next_after,
                 unavailable_shards=tuple(sorted(unavailable)),
+                skipped_subtasks=skipped,
+                refused=refused,
             )
         request.after = page.next_after

@@ -12,6 +12,7 @@ from ._convert import (
     one_or_many,
     read_detail,
     read_info,
+    read_redrive,
     task_id_of,
 )
 from ._feed_reader import Chunk, LogLine, read_chunks, read_logs
@@ -28,11 +29,12 @@ from .options import (
 from .spec import (
     NO_PAYLOAD,
     BulkAction,
+    HasId,
     Target,
     TaskFilter,
     new_key,
 )
-from .views import BulkOutcome, StatusEvent, TaskDetail, TaskInfo
+from .views import BulkOutcome, CancelOutcome, RedriveOutcome, StatusEvent, TaskDetail, TaskInfo
 
 
 class TaskCalls(InsightCalls):
@@ -60,13 +62,28 @@ class TaskCalls(InsightCalls):
             await self._caller.call(_calls.DESCRIBE, request, idempotent=True, ends_at=ends_at)
         )
 
-    async def cancel(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
-        """Cancels a task; True if it is cancelled, by whichever call."""
-        request = tasks_pb2.CancelRequest()
+    async def cancel(
+        self, target: Target, *, force: bool = False, call_deadline: Seconds | None = None
+    ) -> bool:
+        """Cancels a task; True if it is cancelled, by whichever call. See `request_cancel`."""
+        outcome = await self.request_cancel(target, force=force, call_deadline=call_deadline)
+        return outcome.cancelled
+
+    async def request_cancel(
+        self, target: Target, *, force: bool = False, call_deadline: Seconds | None = None
+    ) -> CancelOutcome:
+        """Cancels a task, and says whether its compensations are still pending.
+
+        Args:
+            target: Id, key or handle.
+            force: End it at once, skipping its compensations and those of its subtasks.
+            call_deadline: Deadline for this call, seconds.
+        """
+        request = tasks_pb2.CancelRequest(force=force)
         fill_ref(request.task, target)
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(_calls.CANCEL, request, idempotent=True, ends_at=ends_at)
-        return answer.cancelled
+        return CancelOutcome(cancelled=answer.cancelled, compensating=answer.compensating)
 
     async def signal(
         self,
@@ -115,12 +132,63 @@ class TaskCalls(InsightCalls):
             KeyInUseError: Another live task has its key.
             DependencyImpossibleError: A dependency cannot be met any more.
             NotTerminalError: The task has not ended.
+            NotRedrivableError: It was compensated, or a subtask that it needs is gone.
         """
         request = tasks_pb2.RetryRequest()
         fill_ref(request.task, target)
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(_calls.RETRY, request, idempotent=False, ends_at=ends_at)
         return answer.retried
+
+    async def redrive(
+        self,
+        target: Target,
+        *,
+        from_entry: str = "",
+        from_start: bool = False,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> RedriveOutcome:
+        """`retry`, with a choice of where the handler continues and a list of what is forgotten.
+
+        Args:
+            target: Id, key or handle.
+            from_entry: Also forget this step or wait, and all that began after it. Their effects
+                are not undone.
+            from_start: Forget every entry since the last restart.
+            dry_run: Answer, but change nothing.
+            call_deadline: Deadline for this call, seconds.
+
+        Raises:
+            ConflictError: As `retry`.
+            UnsupportedError: The server is too old for it.
+        """
+        request = tasks_pb2.RedriveRequest(
+            from_entry=from_entry, from_start=from_start, dry_run=dry_run
+        )
+        fill_ref(request.task, target)
+        ends_at = self._ends_at(call_deadline)
+        return read_redrive(
+            await self._caller.call(_calls.REDRIVE, request, idempotent=dry_run, ends_at=ends_at)
+        )
+
+    async def redrive_many(
+        self,
+        wanted: TaskFilter,
+        *,
+        from_entry: str = "",
+        from_start: bool = False,
+        limit: int = 0,
+        after: int = 0,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> BulkOutcome:
+        """Redrives all tasks that a filter finds, except subtasks; see `redrive` and `bulk`."""
+        request = tasks_pb2.RedriveManyRequest(
+            from_entry=from_entry, from_start=from_start, limit=limit, after=after, dry_run=dry_run
+        )
+        fill_filter(request.filter, wanted)
+        return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
 
     async def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Deletes a finished task; True if it existed.
@@ -142,6 +210,7 @@ class TaskCalls(InsightCalls):
         limit: int = 0,
         after: int = 0,
         dry_run: bool = False,
+        force: bool = False,
         call_deadline: Seconds | None = None,
     ) -> BulkOutcome:
         """Cancels, retries or deletes all tasks that a filter finds.
@@ -153,9 +222,10 @@ class TaskCalls(InsightCalls):
                 limit, and `next_after` says where to continue.
             after: Only tasks with a higher id.
             dry_run: Count, but change nothing.
+            force: A cancel skips compensations.
             call_deadline: Time for each request, seconds.
         """
-        request = tasks_pb2.BulkRequest(limit=limit, after=after, dry_run=dry_run)
+        request = tasks_pb2.BulkRequest(limit=limit, after=after, dry_run=dry_run, force=force)
         request.action = action  # type: ignore[assignment]
         fill_filter(request.filter, wanted)
         return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
@@ -167,6 +237,7 @@ class TaskCalls(InsightCalls):
         after: int = 0,
         page_size: int = 0,
         newest_first: bool = False,
+        starter: int | HasId = 0,
     ) -> TaskPages:
         """Lists tasks in id order; iterate over it with `async for`.
 
@@ -175,10 +246,13 @@ class TaskCalls(InsightCalls):
             after: Only tasks beyond this id.
             page_size: Tasks per request; 0 is the server's choice.
             newest_first: Highest ids first.
+            starter: Only the subtasks and compensations of this task.
         """
         request = tasks_pb2.ListTasksRequest(
             after=after, limit=page_size, newest_first=newest_first
         )
+        if starter:
+            request.starter = task_id_of(starter)
         fill_filter(request, wanted or TaskFilter())
         return TaskPages(self._caller, request, self._deadline)
 

@@ -30,8 +30,25 @@ from .operations import (
     WorkerInfo,
 )
 from .options import Backoff, Keepalive, OnSubmit, Seconds, TlsOptions
-from .spec import NO_PAYLOAD, BulkAction, ScheduleSpec, Target, TaskFilter, TaskOptions, TaskSpec
-from .views import BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult
+from .spec import (
+    NO_PAYLOAD,
+    BulkAction,
+    HasId,
+    ScheduleSpec,
+    Target,
+    TaskFilter,
+    TaskOptions,
+    TaskSpec,
+)
+from .views import (
+    BulkOutcome,
+    CancelOutcome,
+    RedriveOutcome,
+    StatusEvent,
+    TaskDetail,
+    TaskInfo,
+    TaskResult,
+)
 
 T = TypeVar("T")
 
@@ -61,9 +78,9 @@ class TaskHandle:
         """Waits until the task has ended with any status; see `Client.wait`."""
         return self._thread.run(self._handle.wait(timeout=timeout))
 
-    def cancel(self) -> bool:
-        """Cancels the task; True if it is cancelled now."""
-        return self._thread.run(self._handle.cancel())
+    def cancel(self, *, force: bool = False) -> bool:
+        """Cancels the task; see `Client.cancel`."""
+        return self._thread.run(self._handle.cancel(force=force))
 
     def signal(self, name: str, payload: Any = NO_PAYLOAD, *, id: str = "") -> bool:
         """Sends the task a signal; see `Client.signal`."""
@@ -255,9 +272,27 @@ class Client:
         """
         return self._thread.run(self._client.detail(target, call_deadline=call_deadline))
 
-    def cancel(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
-        """Cancels a task; True if it is cancelled, by whichever call."""
-        return self._thread.run(self._client.cancel(target, call_deadline=call_deadline))
+    def cancel(
+        self, target: Target, *, force: bool = False, call_deadline: Seconds | None = None
+    ) -> bool:
+        """Cancels a task; True if it is cancelled, by whichever call. See `request_cancel`."""
+        return self._thread.run(
+            self._client.cancel(target, force=force, call_deadline=call_deadline)
+        )
+
+    def request_cancel(
+        self, target: Target, *, force: bool = False, call_deadline: Seconds | None = None
+    ) -> CancelOutcome:
+        """Cancels a task, and says whether its compensations are still pending.
+
+        Args:
+            target: Id, key or handle.
+            force: End it at once, skipping its compensations and those of its subtasks.
+            call_deadline: Deadline for this call, seconds.
+        """
+        return self._thread.run(
+            self._client.request_cancel(target, force=force, call_deadline=call_deadline)
+        )
 
     def signal(
         self,
@@ -299,8 +334,66 @@ class Client:
             KeyInUseError: Another live task has its key.
             DependencyImpossibleError: A dependency cannot be met any more.
             NotTerminalError: The task has not ended.
+            NotRedrivableError: It was compensated, or a subtask that it needs is gone.
         """
         return self._thread.run(self._client.retry(target, call_deadline=call_deadline))
+
+    def redrive(
+        self,
+        target: Target,
+        *,
+        from_entry: str = "",
+        from_start: bool = False,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> RedriveOutcome:
+        """`retry`, with a choice of where the handler continues and a list of what is forgotten.
+
+        Args:
+            target: Id, key or handle.
+            from_entry: Also forget this step or wait, and all that began after it. Their effects
+                are not undone.
+            from_start: Forget every entry since the last restart.
+            dry_run: Answer, but change nothing.
+            call_deadline: Deadline for this call, seconds.
+
+        Raises:
+            ConflictError: As `retry`.
+            UnsupportedError: The server is too old for it.
+        """
+        return self._thread.run(
+            self._client.redrive(
+                target,
+                from_entry=from_entry,
+                from_start=from_start,
+                dry_run=dry_run,
+                call_deadline=call_deadline,
+            )
+        )
+
+    def redrive_many(
+        self,
+        wanted: TaskFilter,
+        *,
+        from_entry: str = "",
+        from_start: bool = False,
+        limit: int = 0,
+        after: int = 0,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> BulkOutcome:
+        """Redrives all tasks that a filter finds, except subtasks; see `redrive` and `bulk`."""
+        return self._thread.run(
+            self._client.redrive_many(
+                wanted,
+                from_entry=from_entry,
+                from_start=from_start,
+                limit=limit,
+                after=after,
+                dry_run=dry_run,
+                call_deadline=call_deadline,
+            )
+        )
 
     def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
         """Deletes a finished task; True if it existed.
@@ -318,6 +411,7 @@ class Client:
         limit: int = 0,
         after: int = 0,
         dry_run: bool = False,
+        force: bool = False,
         call_deadline: Seconds | None = None,
     ) -> BulkOutcome:
         """Cancels, retries or deletes all tasks that a filter finds.
@@ -329,6 +423,7 @@ class Client:
                 limit, and `next_after` says where to continue.
             after: Only tasks with a higher id.
             dry_run: Count, but change nothing.
+            force: A cancel skips compensations.
             call_deadline: Time for each request, seconds.
         """
         return self._thread.run(
@@ -338,6 +433,7 @@ class Client:
                 limit=limit,
                 after=after,
                 dry_run=dry_run,
+                force=force,
                 call_deadline=call_deadline,
             )
         )
@@ -349,6 +445,7 @@ class Client:
         after: int = 0,
         page_size: int = 0,
         newest_first: bool = False,
+        starter: int | HasId = 0,
     ) -> Iterator[TaskInfo]:
         """Lists tasks in id order; iterate over it with `async for`.
 
@@ -357,11 +454,16 @@ class Client:
             after: Only tasks beyond this id.
             page_size: Tasks per request; 0 is the server's choice.
             newest_first: Highest ids first.
+            starter: Only the subtasks and compensations of this task.
         """
         return self._thread.iterate(
             aiter(
                 self._client.list(
-                    wanted, after=after, page_size=page_size, newest_first=newest_first
+                    wanted,
+                    after=after,
+                    page_size=page_size,
+                    newest_first=newest_first,
+                    starter=starter,
                 )
             )
         )
@@ -562,9 +664,11 @@ class Client:
         """Starts attempts in a pool again."""
         return self._thread.run(self._client.resume_pool(pool, call_deadline=call_deadline))
 
-    def resources(self, *, call_deadline: Seconds | None = None) -> Gathered[ResourceInfo]:
-        """Returns the resources at a point in time."""
-        return self._thread.run(self._client.resources(call_deadline=call_deadline))
+    def resources(
+        self, text: str = "", *, call_deadline: Seconds | None = None
+    ) -> Gathered[ResourceInfo]:
+        """Returns the resources with their busiest values; `text` finds others by their name."""
+        return self._thread.run(self._client.resources(text, call_deadline=call_deadline))
 
     def set_resource(
         self,

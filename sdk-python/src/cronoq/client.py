@@ -20,6 +20,7 @@ from . import _calls
 from ._calls import Caller
 from ._coalesce import Member, SubmitCoalescer
 from ._convert import (
+    enum_values,
     fill_spec,
     make_spec,
     one_or_many,
@@ -98,9 +99,9 @@ class TaskHandle:
         """Waits until the task has ended with any status; see `Client.wait`."""
         return await self._client.wait(self.id, timeout=timeout)
 
-    async def cancel(self) -> bool:
-        """Cancels the task; True if it is cancelled now."""
-        return await self._client.cancel(self.id)
+    async def cancel(self, *, force: bool = False) -> bool:
+        """Cancels the task; see `Client.cancel`."""
+        return await self._client.cancel(self.id, force=force)
 
     async def signal(self, name: str, payload: Any = NO_PAYLOAD, *, id: str = "") -> bool:  # noqa: A002
         """Sends the task a signal; see `Client.signal`."""
@@ -363,6 +364,7 @@ class Client(TaskCalls):
             WaitTimeoutError: The task had not ended by then.
             TaskUnknownError: There is no such task.
         """
+        target = enum_values(target)
         if timeout is None and not isinstance(target, str):
             return (await self._here().waits.wait((task_id_of(target),)))[0]
         try:
@@ -417,7 +419,7 @@ class Client(TaskCalls):
         """
         try:
             async with _time_limit(timeout):
-                ids = await self._ids_of([*one_or_many(targets)])
+                ids = await self._ids_of([*map(enum_values, one_or_many(targets))])
                 return await self._here().waits.wait(ids)
         except TimeoutError as error:
             if isinstance(error, CronoqError):

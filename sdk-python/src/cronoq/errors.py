@@ -17,6 +17,7 @@
     ├── ConflictError                  the present state forbids it (FAILED_PRECONDITION)
     │   └── ReservationConflictError · WrongShardError · KeyAmbiguousError · KeyInUseError
     │       · DependencyImpossibleError · NotTerminalError · TaskEndedError
+    │       · NotRedrivableError · DataDamagedError
     ├── ExhaustedError                 a limit is reached, try later (RESOURCE_EXHAUSTED)
     │   └── QueueFullError · ShedNoneError · TooManyRequestsError · TooManyStreamsError
     │       · RateLimitedError · MailboxFullError
@@ -56,6 +57,7 @@ __all__ = [
     "CrossShardResourceError",
     "CursorUnknownError",
     "CycleError",
+    "DataDamagedError",
     "DeadlineError",
     "DependencyImpossibleError",
     "DependencyUnknownError",
@@ -74,6 +76,7 @@ __all__ = [
     "MailboxFullError",
     "NotFoundError",
     "NotLeaderError",
+    "NotRedrivableError",
     "NotTerminalError",
     "OutputUnavailableError",
     "PayloadError",
@@ -161,6 +164,8 @@ class ErrorReason(str, enum.Enum):  # noqa: UP042 - StrEnum would change what st
     INTERNAL = "internal"
     TASK_ENDED = "task_ended"
     MAILBOX_FULL = "mailbox_full"
+    NOT_REDRIVABLE = "not_redrivable"
+    DATA_DAMAGED = "data_damaged"
 
     @classmethod
     def from_wire(cls, word: str) -> ErrorReason | None:
@@ -394,6 +399,18 @@ class NotTerminalError(ConflictError):
     """The task has not finished."""
 
     default_reason = ErrorReason.NOT_TERMINAL
+
+
+class NotRedrivableError(ConflictError):
+    """The task cannot be redriven this way; `details` has the `cause` and a `task_id`."""
+
+    default_reason = ErrorReason.NOT_REDRIVABLE
+
+
+class DataDamagedError(ConflictError):
+    """The answer needs stored data that is damaged."""
+
+    default_reason = ErrorReason.DATA_DAMAGED
 
 
 class TaskEndedError(ConflictError):

@@ -21,10 +21,14 @@ class Gathered(list[T]):
 
     Attributes:
         unavailable_shards: Shards that the list lacks.
+        omitted: Entries that the server left out of a capped list.
     """
 
-    def __init__(self, items: Iterable[T], unavailable_shards: Iterable[str]) -> None:
+    def __init__(
+        self, items: Iterable[T], unavailable_shards: Iterable[str], omitted: int = 0
+    ) -> None:
         super().__init__(items)
+        self.omitted = omitted
         self.unavailable_shards: tuple[str, ...] = tuple(unavailable_shards)
 
 
@@ -45,6 +49,7 @@ class PoolSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         pending_by_class: Waiting tasks from the highest class to the lowest.
         oldest_ready_s: How long the longest waiting ready task has waited.
         waiting_for: What that task waits for.
+        groups_omitted: Groups of workers beyond those with the most slots.
     """
 
     name: str
@@ -72,6 +77,7 @@ class PoolSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     ready: int = 0
     retrying: int = 0
     waiting_for: Sequence[str] = ()
+    groups_omitted: int = 0
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
@@ -99,6 +105,7 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
         kind: `semaphore` or `token_bucket`.
         overridden: Whether its size was changed at run time.
         per_value: Whether each value counts alone.
+        values: How many values are in use, if so.
     """
 
     name: str
@@ -111,10 +118,11 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     waiting: int
     overridden: bool
     per_value: bool
+    values: int = 0
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of all pools and resources at a point in time."""
+    """The state of all pools and resources; of resource values, only the busiest."""
 
     pools: Sequence[PoolSnapshot]
     live_tasks: int
@@ -124,6 +132,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     workers_connected: int
     unavailable_shards: Sequence[str]
     resources: Sequence[ResourceInfo]
+    values_omitted: int = 0
 
 
 class WorkerInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,7 +156,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A schedule and when it is due next."""
+    """A schedule and when it is due next; a `quarantined` one is damaged and never fires."""
 
     name: str
     cron: str
@@ -163,6 +172,7 @@ class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
     catch_up: CatchUp
     skipped_at: datetime | None = None
     skip_reason: str = ""
+    quarantined: bool = False
 
 
 class ScheduleDetail(msgspec.Struct, frozen=True, kw_only=True):

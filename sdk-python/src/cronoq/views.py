@@ -35,6 +35,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         starter: The task that started it as a subtask; 0 if none.
         journal: Rows in its journal.
         worker: Name of the worker that runs it now.
+        compensating: Whether it will not succeed, and waits for its compensations.
     """
 
     id: int
@@ -60,6 +61,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     starter: int = 0
     journal: int = 0
     worker: str = ""
+    compensating: bool = False
 
 
 class TaskResult(msgspec.Struct, frozen=True, gc=False):
@@ -116,13 +118,15 @@ class ParentResult(msgspec.Struct, frozen=True):
 
 
 class EntryKind(enum.IntEnum):
-    """What a journal entry records; `SIGNAL` is one that no wait has taken."""
+    """What a journal entry records; a `SIGNAL` is open until a wait takes it."""
 
     STEP = 1
     SLEEP = 2
     RECEIVE = 3
     SUBTASK = 4
     SIGNAL = 5
+    COMPENSATION = 6
+    RESTART = 7
 
 
 class EntryState(enum.IntEnum):
@@ -132,10 +136,11 @@ class EntryState(enum.IntEnum):
     DONE = 2
     TIMED_OUT = 3
     FAILED = 4
+    LOST = 5
 
 
 class JournalEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """One step, wait or unread signal of a task.
+    """One step, wait, signal, compensation or restart of a task.
 
     Attributes:
         content: Encoded result, payload or output; None if it was left out for its size.
@@ -144,6 +149,11 @@ class JournalEntry(msgspec.Struct, frozen=True, kw_only=True):
         task_id: The subtask; 0 if none.
         status: How the subtask ended.
         signal: What a receive waits for.
+        began_at: When the step's function was called, or the wait opened.
+        first: The `first` that a wait is part of.
+        tries: Of a step with its own retry policy.
+        error_type: Class of the error that failed a step or its last try.
+        generation: Part of a step's idempotency key.
     """
 
     name: str
@@ -158,6 +168,11 @@ class JournalEntry(msgspec.Struct, frozen=True, kw_only=True):
     status: TaskStatus | None = None
     message: str = ""
     signal: str = ""
+    began_at: datetime | None = None
+    first: str = ""
+    tries: int = 0
+    error_type: str = ""
+    generation: int = 0
 
 
 class QueuePosition(msgspec.Struct, frozen=True, kw_only=True):
@@ -214,17 +229,60 @@ class BulkOutcome(msgspec.Struct, frozen=True, kw_only=True):
         changed: Tasks that were changed.
         next_after: Pass it as `after` to go on; 0 when there is no more.
         unavailable_shards: Shards that did not answer.
+        skipped_subtasks: Subtasks that a redrive left to their starters; not in `matched`.
+        refused: Matched tasks whose redrive was refused.
     """
 
     matched: int
     changed: int
     next_after: int
     unavailable_shards: Sequence[str]
+    skipped_subtasks: int = 0
+    refused: int = 0
+
+
+class CancelOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """What a cancellation did.
+
+    Attributes:
+        cancelled: Whether the task is cancelled, or will be after its compensations.
+        compensating: Whether it stays live until those have ended.
+    """
+
+    cancelled: bool
+    compensating: bool
+
+
+class RedriveOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """What a redrive did, or would do. Each list holds at most its first 1000 members.
+
+    Attributes:
+        redriven: False if the task has succeeded.
+        forgotten: The entries that are forgotten, without contents and messages.
+        forgotten_count: How many there are.
+        repeated_steps: The successful steps and subtasks among them, which run again.
+        dropped_signals: Received signals that must be sent again.
+        unread_signals: Signals that are kept.
+        redriven_subtasks: Subtasks that are redriven with it, under their own ids.
+        cancelled_subtasks: Live subtasks that are forgotten, and so cancelled.
+        repeats_failure: Whether unchanged code will replay to the same recorded failure.
+    """
+
+    redriven: bool
+    forgotten: Sequence[JournalEntry]
+    forgotten_count: int
+    repeated_steps: Sequence[str]
+    dropped_signals: Sequence[str]
+    unread_signals: Sequence[str]
+    redriven_subtasks: Sequence[int]
+    cancelled_subtasks: Sequence[int]
+    repeats_failure: bool
 
 
 __all__ = [
     "AttemptRecord",
     "BulkOutcome",
+    "CancelOutcome",
     "Dep",
     "EntryKind",
     "EntryState",
@@ -233,6 +291,7 @@ __all__ = [
     "ParentResult",
     "Progress",
     "QueuePosition",
+    "RedriveOutcome",
     "StatusEvent",
     "TaskDetail",
     "TaskInfo",
