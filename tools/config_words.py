@@ -43,7 +43,7 @@ WORDS = {
     "store.path": "the file of a SQLite store; created if missing, on a local disk",
     "store.url": "PostgreSQL: the database, `postgres://…`; never printed",
     "store.url_env": "PostgreSQL: environment variable that holds it when `url` is not given",
-    "store.lock_url": "PostgreSQL: a direct connection for the leader lock, bypassing a pooler",
+    "store.lock_url": "PostgreSQL: a route that keeps sessions, if `url` has a transaction pooler",
     "store.schema": "PostgreSQL: the schema of the tables; with shards it must hold `{shard}`; "
     "`public` if not given, or `cronoq_{shard}`",
     "store.keep_finished_s": "how long the store keeps ended tasks; at least `retention_s`",
@@ -63,7 +63,7 @@ WORDS = {
     "limits.max_pending_total": "maximum pending tasks across all pools",
     "limits.max_message_bytes": "largest message that is built; a payload may have 64 KiB less",
     "limits.max_http_body_bytes": "largest body of an HTTP request",
-    "limits.max_key_len": "bytes of a key",
+    "limits.max_key_len": "bytes of a key; at most 2692 on PostgreSQL",
     "limits.max_tags": "tags of a task",
     "limits.max_deps": "dependencies of a task",
     "limits.max_deps_per_batch": "dependencies of all tasks in one batch",

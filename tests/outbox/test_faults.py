@@ -15,8 +15,8 @@ from cronoq import TaskUnknownError
 from tests.api.conftest import ANY_PORT
 from tests.api.web import browsing
 from tests.outbox.rig import eventually, relaying, task_keys
-from tests.ports import free_port
 from tests.stores.pg import Cluster
+from tests.stores.pgbouncer import pgbouncer
 
 
 @contextlib.contextmanager
@@ -121,27 +121,10 @@ async def test_replica_is_relayed_once_promoted(shop, cluster, folder, caplog):
 
 
 @pytest.fixture
-def pooler(cluster, folder):
+def pooler(cluster):
     """The port of a PgBouncer in transaction mode that keeps no session state."""
-    path = f"{os.environ['PATH']}:/usr/sbin"
-    if not shutil.which("pgbouncer", path=path) and os.geteuid() == 0 and shutil.which("apt-get"):
-        install = ["-o", "DPkg::Lock::Timeout=300", "install", "-y", "pgbouncer"]
-        subprocess.run(["apt-get", "update"], check=False, capture_output=True)
-        subprocess.run(["apt-get", *install], check=True, capture_output=True)
-    program = shutil.which("pgbouncer", path=path)
-    assert program, "pgbouncer is missing: install it, as with `apt-get install pgbouncer`"
-    port = free_port()
-    (folder / "users").write_text('"relay" ""\n')
-    (folder / "ini").write_text(
-        f"[databases]\npostgres = host=127.0.0.1 port={cluster.port}\n[pgbouncer]\n"
-        f"listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = trust\n"
-        "auth_file = users\npool_mode = transaction\ndefault_pool_size = 1\n"
-        "server_reset_query_always = 1\n"
-    )
-    with running(
-        *cluster._as_user(), program, "ini", cwd=folder, stderr=subprocess.PIPE
-    ) as process:
-        assert any(b"process up" in line for line in process.stderr)
+    settings = {"default_pool_size": 1, "server_reset_query_always": 1}
+    with pgbouncer(cluster, pool_mode="transaction", **settings) as port:
         yield port
 
 

@@ -10,6 +10,7 @@ from cronoq_server.engine.model import SECOND
 from cronoq_server.stores.base import TimeBase, Unavailable
 from cronoq_server.stores.postgres import reads as pg_reads
 from cronoq_server.testing.store_suite import acquire, lead
+from tests.stores.interruptions import after_prepare
 from tests.stores.pg import Cluster
 from tests.stores.pg_place import PostgresPlace
 from tests.stores.proxy import Proxy
@@ -56,7 +57,7 @@ async def test_a_server_that_falls_silent_after_the_greeting_is_an_outage(
     """A connection pooler greets by itself, whatever has become of the server behind it."""
 
     def fall_silent(received: bytes) -> bytes:
-        if b"pg_backend_pid" in received:
+        if b"SELECT 1" in received:
             proxy.hold_answers()
         return received
 
@@ -84,3 +85,25 @@ async def test_giving_a_term_back_to_a_silent_server_can_be_given_up(
         while term is None:
             term = await other.acquire_leadership("other", 0, TimeBase())
         assert term.epoch == leadership.epoch + 1
+
+
+async def test_a_report_outlives_a_takeover_between_prepare_and_execute(
+    place: PostgresPlace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new leader closes the connections that it used as a standby, whatever they are doing."""
+    await lead(place.open_with())
+    standby = place.open_with()
+    assert await acquire(standby) is None
+    after_prepare(monkeypatch, "INSERT INTO cronoq_servers", standby._reader.drop)
+    assert [name for name, *_ in await standby.report_server("standby", b"")] == ["standby"]
+
+
+@pytest.mark.parametrize("statement", ["pg_try_advisory_lock", "SET epoch = epoch + 1"])
+async def test_a_lock_session_closed_between_prepare_and_execute_is_an_outage(
+    place: PostgresPlace, monkeypatch: pytest.MonkeyPatch, statement: str
+) -> None:
+    """While it takes the lock, or begins its term."""
+    store = place.open_with()
+    after_prepare(monkeypatch, statement, store._session.close)
+    with pytest.raises(Unavailable):
+        await acquire(store)

@@ -44,6 +44,7 @@ from cronoq_server.config.sections import (
 )
 from cronoq_server.config.sharding import localized, own_shard, sharding_problems
 from cronoq_server.config.shown import to_toml
+from cronoq_server.config.store_limits import within_store_limits
 from cronoq_server.config.values import Address, ConfigError, Problem, parse_address
 
 __all__ = [
@@ -88,4 +89,5 @@ __all__ = [
     "tls_file_problems",
     "to_toml",
     "token_digest",
+    "within_store_limits",
 ]

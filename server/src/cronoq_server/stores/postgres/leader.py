@@ -2,12 +2,14 @@
 
 Rules a change must keep:
 
-1. The lock is taken once per connection, over a direct one. When it is unknown whether it was
-   taken, that connection is closed.
+1. The lock is taken once per connection, over one that keeps its session. When it is unknown
+   whether it was taken, that connection is closed.
 2. A new leader first ends the sessions of older epochs, then raises the epoch; the row makes it
    wait for a commit in flight.
 3. A term ends with its lock session: a leader that lost it stops, and does not take the lock again
    under the same epoch.
+4. Behind a proxy, PostgreSQL's TCP keepalives watch only the proxy. There the session that holds
+   the lock has an idle timeout, and the leader keeps it busy.
 """
 
 from __future__ import annotations
@@ -16,24 +18,31 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
 
-from cronoq_server.engine.model import SECOND, Instant
+from cronoq_server.engine.model import MILLISECOND, SECOND, Instant
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import Fenced, StoreError
 from cronoq_server.stores.migrations import MIGRATING, pending
+from cronoq_server.stores.postgres import proxies
+from cronoq_server.stores.postgres.publications import warn_if_published
 from cronoq_server.stores.postgres.session import (
     FAULTS,
     Connection,
     PostgresSettings,
     as_store_error,
-    connect,
     lock_key,
+    open_session,
     quoted,
+    reporting_loss,
     session_name,
     transaction,
 )
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _ENDING_TIMEOUT_MS = 2000
 """How long each session of an older epoch is given to end."""
@@ -44,7 +53,10 @@ class LockSession:
 
     def __init__(self, settings: PostgresSettings) -> None:
         self._settings = settings
+        self._url = settings.lock_url or settings.url
         self._connection: Connection | None = None
+        self._mark: str | None = None
+        self._pinging: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
         self._checked_at: Instant = 0
 
@@ -60,17 +72,48 @@ class LockSession:
             Unavailable: The server can't be reached.
             Unusable: It must not be used over this route.
         """
-        settings = self._settings
-        if not self.is_held:
-            name = session_name(settings.schema, None)
-            self._connection = await connect(settings, settings.lock_url or settings.url, name)
-        key = lock_key(settings.schema, "leader")
+        await self._connect()
         try:
-            taken = await self._ask("SELECT pg_try_advisory_lock($1)", key)
+            taken = await self._ask(self._try_lock)
         except FAULTS as error:
             raise as_store_error(error) from error
         self._checked_at = time.monotonic_ns()
+        if taken and self._mark is not None and self._pinging is None:
+            self._pinging = asyncio.create_task(self._ping(), name="lock session")
         return taken
+
+    async def _connect(self) -> Connection:
+        if not self.is_held:
+            self.close()
+            name = session_name(self._settings.schema, None)
+            self._connection, self._mark = await open_session(self._settings, self._url, name)
+        return self._connection
+
+    async def _try_lock(self, connection: Connection) -> bool:
+        settings = self._settings
+        query = "SELECT pg_try_advisory_lock($1)"
+        if self._mark is not None:
+            await self._confirm(connection)
+            # One statement, so that the lock is never held without the timeout.
+            timeout_ms = settings.session_timeout // MILLISECOND
+            query = (
+                f"SELECT set_config('idle_session_timeout', '{timeout_ms}', false) "
+                "WHERE pg_try_advisory_lock($1)"
+            )
+        return bool(await connection.fetchval(query, lock_key(settings.schema, "leader")))
+
+    async def _confirm(self, connection: Connection) -> None:
+        """Fails unless the connection still has its session; a pooler's mode can be changed."""
+        if not await proxies.holds(connection, self._mark or "true"):
+            proxies.verified.discard(self._url)
+            raise ConnectionResetError("a proxy has moved the connection to another session")
+
+    async def _ping(self) -> None:
+        """Keeps the session busy, also while the leader's checks wait for another connection."""
+        with suppress(*FAULTS):
+            while True:
+                await asyncio.sleep(self._settings.session_timeout / SECOND / 4)
+                await self._ask(self._confirm)
 
     async def check(self) -> None:
         """Makes sure, every `keepalive`, that the session still lives.
@@ -83,19 +126,18 @@ class LockSession:
         if time.monotonic_ns() - self._checked_at < self._settings.keepalive:
             return
         try:
-            await self._ask("SELECT 1")
+            await self._ask(self._confirm)
         except FAULTS as error:
             raise Fenced("the session that held the leader's lock is gone") from error
         self._checked_at = time.monotonic_ns()
 
     async def run(self, work: Callable[[Connection], Awaitable[None]]) -> None:
         """Runs an operation on this session, once it is connected."""
-        if not self.is_held:
-            name = session_name(self._settings.schema, None)
-            url = self._settings.lock_url or self._settings.url
-            self._connection = await connect(self._settings, url, name)
+        connection = await self._connect()
         try:
-            await work(self._connection)
+            async with self._lock:
+                with reporting_loss(connection):
+                    await work(connection)
         except FAULTS as error:
             self.close()
             raise as_store_error(error) from error
@@ -103,21 +145,19 @@ class LockSession:
             self.close()  # a transaction that was not ended holds its locks
             raise
 
-    async def _ask(self, question: str, *arguments: object) -> bool:
+    async def _ask(self, question: Callable[[Connection], Awaitable[T]]) -> T:
         """Queries the current connection, which an earlier caller may have found dead."""
         connection = self._connection
-        timeout = self._settings.session_timeout / SECOND
         async with self._lock:
             if connection is None or connection.is_closed():
                 raise ConnectionResetError("the connection was closed while others asked")
-            is_known = False
             try:
-                answer = await connection.fetchval(question, *arguments, timeout=timeout)
-                is_known = True
-            finally:
-                if not is_known:
-                    self._give_up(connection)
-        return bool(answer)
+                async with asyncio.timeout(self._settings.session_timeout / SECOND):
+                    with reporting_loss(connection):
+                        return await question(connection)
+            except BaseException:
+                self._give_up(connection)
+                raise
 
     def close(self) -> None:
         """Ends the session, and with it the lock."""
@@ -129,16 +169,23 @@ class LockSession:
         connection.terminate()
         if self._connection is connection:
             self._connection = None
+            if self._pinging is not None:
+                self._pinging.cancel()
+                self._pinging = None
 
     async def end(self) -> None:
         """Ends the session gracefully; the lock is then free, if the server answers."""
-        if self._connection is None:
-            return
+
+        async def leave(connection: Connection) -> None:
+            if self._mark is not None:
+                await connection.execute(proxies.RESET)
+            await connection.close()
+
         try:
-            await self._connection.close(timeout=self._settings.session_timeout / SECOND)
-        except FAULTS:
-            self._connection.terminate()
-        self._connection = None
+            with suppress(*FAULTS):
+                await self._ask(leave)
+        finally:
+            self.close()
 
 
 async def migrate(connection: Connection, schema: str) -> None:
@@ -163,6 +210,7 @@ async def migrate(connection: Connection, schema: str) -> None:
             )
     if version and steps:
         log.info("the store has format %d", steps[-1].version, extra=MIGRATING)
+    await warn_if_published(connection, schema)
 
 
 async def _make_schema(connection: Connection, schema: str) -> None:

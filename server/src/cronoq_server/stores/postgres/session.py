@@ -15,18 +15,18 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import re
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeAlias, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import asyncpg
 import msgspec
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.stores.base import Misconfigured, Rejected, StoreError, Unavailable, Unusable
+from cronoq_server.stores.postgres import proxies
 from cronoq_server.stores.postgres.url import Target, parse_url
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ FAULTS = (
     asyncpg.InternalClientError,
     OSError,
 )
-"""Exceptions that asyncpg raises.
+"""Exceptions that asyncpg raises, within `reporting_loss`.
 
 A timeout is an OSError; the internal error comes from the first call after the server closed the
 connection.
@@ -49,9 +49,14 @@ connection.
 VERSION_MIN = 14
 """The first PostgreSQL whose `pg_terminate_backend` waits for the session to end."""
 
+ENCODINGS = ("UTF8", "SQL_ASCII")
+"""The database encodings that hold any text; the second stores bytes unconverted."""
+
+_SETTING_MAX = (1 << 31) - 1
 _POOLER = (
-    "a connection pooler stands between this server and PostgreSQL, and would break its session "
-    "lock and settings: name a direct route in store.lock_url"
+    "a connection pooler in transaction or statement mode stands between this server and "
+    "PostgreSQL, and would break its session lock and settings: use session mode, or name a direct "
+    "route in store.lock_url"
 )
 
 
@@ -60,8 +65,8 @@ class PostgresSettings(msgspec.Struct, frozen=True):
 
     Attributes:
         url: The database, as a libpq URL.
-        lock_url: A direct route for the connection that holds the lock, and for the others if
-            `url` leads through a pooler; empty = `url`.
+        lock_url: Another route for the connection that holds the lock, and for the others if
+            `url` leads through a proxy; empty = `url`.
         schema: The schema that holds the tables; created if missing.
         lock_poll: How often a standby tries the lock.
         keepalive: How often the leader checks the connection that holds it.
@@ -85,11 +90,22 @@ class PostgresSettings(msgspec.Struct, frozen=True):
     segment_rows: int = 500_000
 
 
-class Pooled(Misconfigured):
-    """A connection pooler stands in between, so nothing of a session would last."""
+class Session(NamedTuple):
+    """A connection that is ready for a store.
 
-    def __init__(self) -> None:
-        super().__init__(_POOLER)
+    Attributes:
+        mark: Behind a proxy, an SQL condition that holds while it has this session; else None.
+    """
+
+    connection: Connection
+    mark: str | None
+
+
+class Pooled(Misconfigured):
+    """A connection pooler stands in between, and this route is not to be used."""
+
+    def __init__(self, message: str = _POOLER) -> None:
+        super().__init__(message)
 
 
 class ConnectionLost(Unavailable):
@@ -97,7 +113,7 @@ class ConnectionLost(Unavailable):
 
 
 class TooManyConnections(Unavailable):
-    """The server, the database or the role has no room for another connection."""
+    """The server, the database, the role or a pooler has no room for another connection."""
 
 
 def quoted(name: str) -> str:
@@ -145,44 +161,101 @@ def session_name(schema: str, epoch: int | None) -> str:
 
 
 async def connect(settings: PostgresSettings, url: str, name: str) -> Connection:
+    """The connection of `open_session`."""
+    return (await open_session(settings, url, name)).connection
+
+
+async def open_session(settings: PostgresSettings, url: str, name: str) -> Session:
     """Opens a connection with all that a store's sessions need.
 
     Raises:
         Unavailable: The server can't be reached.
-        Pooled: A pooler stands on this route.
+        Pooled: Sessions do not last on this route, or it has a proxy that `lock_url` avoids.
         Unusable: It must not be used as it is.
     """
-    silent = max(1, settings.session_timeout // SECOND)
-    timeout = settings.commit_timeout // MILLISECOND
-    options = {
-        "application_name": name,
-        "statement_timeout": str(timeout),
-        "idle_in_transaction_session_timeout": str(timeout),
+    connection, is_proxied = await _reach(settings, url, name)
+    async with prepared(connection):
+        if is_proxied:
+            await _check_proxy(connection, settings, url, name)
+        async with asyncio.timeout(_silence_s(settings)):
+            _check_server(connection)
+            statements = _set_statements(settings, name)
+            await connection.execute(f"{proxies.RESET}; {statements}" if is_proxied else statements)
+            return Session(connection, await proxies.mark(connection) if is_proxied else None)
+
+
+def _silence_s(settings: PostgresSettings) -> int:
+    return max(1, settings.session_timeout // SECOND)
+
+
+def _set_statements(settings: PostgresSettings, name: str) -> str:
+    """A session's settings. Proxies refuse or drop them as startup parameters."""
+    silent = _silence_s(settings)
+    timeout = min(settings.commit_timeout // MILLISECOND, _SETTING_MAX)
+    values = {
+        "application_name": literal(name),
+        "client_encoding": "UTF8",
+        "statement_timeout": timeout,
+        "idle_in_transaction_session_timeout": timeout,
         "synchronous_commit": "on",
         "client_min_messages": "warning",  # `commit` depends on a warning
         "standard_conforming_strings": "on",
         "search_path": quoted(settings.schema),
-        "tcp_keepalives_idle": str(silent),
-        "tcp_keepalives_interval": "1",
-        "tcp_keepalives_count": "3",
-        "tcp_user_timeout": str(silent * 1000),
+        "tcp_keepalives_idle": silent,
+        "tcp_keepalives_interval": 1,
+        "tcp_keepalives_count": 3,
+        "tcp_user_timeout": silent * 1000,
         "jit": "off",
     }
+    return "; ".join(f"SET {setting} = {value}" for setting, value in values.items())
+
+
+async def _reach(settings: PostgresSettings, url: str, name: str) -> tuple[Connection, bool]:
+    """Opens a connection and leaves its session unchanged; returns whether it is proxied."""
+    silent = _silence_s(settings)
     setting = "store.url" if url == settings.url else "store.lock_url"
     try:
         target = parse_url(url)
     except ValueError as error:
         raise Misconfigured(f"{setting}: {error}") from error
     try:
+        options = {"application_name": name}
         connection = await _connect_any(target, target.connect_timeout_s or silent, options)
     except (*FAULTS, ValueError) as error:
+        # PgBouncer gives all its errors the same SQLSTATE.
         if "unsupported startup parameter" in str(error):
-            raise Pooled from error
+            raise Pooled(f"{setting}: {error}; remove it, or give store.lock_url") from error
         if mistake := _configuration_mistake(error, target):
             raise Misconfigured(f"{setting}: {mistake}") from error
         raise as_store_error(error) from error
-    await _accept(connection, silent, target)
-    return connection
+    async with prepared(connection):
+        _set_keepalives(connection, silent, target)
+        try:
+            async with asyncio.timeout(silent):
+                return connection, await proxies.is_proxied(connection)
+        except TimeoutError as error:
+            raise TooManyConnections(
+                "PostgreSQL did not answer on a new connection; behind a pooler, each server "
+                "needs at least three sessions of the pool"
+            ) from error
+
+
+async def _check_proxy(
+    connection: Connection, settings: PostgresSettings, url: str, name: str
+) -> None:
+    """Raises `Pooled` unless this proxy is needed and keeps sessions."""
+    if settings.lock_url not in ("", url):
+        raise Pooled
+    if url in proxies.verified:
+        return
+    other, _ = await _reach(settings, url, name)
+    try:
+        async with asyncio.timeout(_silence_s(settings)):
+            if not await proxies.sessions_last(connection, other):
+                raise Pooled
+    finally:
+        other.terminate()
+    proxies.verified.add(url)
 
 
 async def _connect_any(target: Target, timeout_s: int, options: dict[str, str]) -> Connection:
@@ -207,8 +280,6 @@ def _configuration_mistake(error: BaseException, target: Target) -> str | None:
         return f"cannot read {', '.join(unreadable)}" if unreadable else None
     if isinstance(error, ssl.SSLError) and ("PEM lib" in text or "[X509" in text):
         return f"a certificate or key file is invalid: {text}"
-    if isinstance(error, asyncpg.UndefinedObjectError) and re.search("tcp_user_timeout|jit", text):
-        return f"{text}; PostgreSQL {VERSION_MIN} or newer is required"
     bad_parameter = (
         ValueError,  # includes a certificate that fails verification
         asyncpg.CantChangeRuntimeParamError,
@@ -216,6 +287,23 @@ def _configuration_mistake(error: BaseException, target: Target) -> str | None:
         asyncpg.SyntaxOrAccessError,
     )
     return text if isinstance(error, bad_parameter) or "rejected SSL upgrade" in text else None
+
+
+@contextmanager
+def reporting_loss(connection: Connection) -> Iterator[None]:
+    """Turns an arbitrary error of a closed connection into one of `FAULTS`.
+
+    asyncpg discards its state when a connection is terminated. An operation that is between two
+    round trips then fails on whatever it touches next, usually with `AttributeError`.
+    """
+    try:
+        yield
+    except (StoreError, *FAULTS):
+        raise
+    except Exception as error:
+        if connection.is_closed():
+            raise ConnectionResetError("the connection was closed during an operation") from error
+        raise
 
 
 @asynccontextmanager
@@ -226,26 +314,25 @@ async def prepared(connection: Connection) -> AsyncIterator[None]:
         Unavailable: The server did not do it.
     """
     try:
-        yield
+        with reporting_loss(connection):
+            yield
     except FAULTS as error:
         connection.terminate()
         raise as_store_error(error) from error
-    except asyncio.CancelledError:
+    except BaseException:
         connection.terminate()
         raise
 
 
-async def _accept(connection: Connection, silent: int, target: Target) -> None:
-    """Checks that this is a direct session on a supported server."""
-    async with prepared(connection):
-        _set_keepalives(connection, silent, target)
-        pid = await connection.fetchval("SELECT pg_backend_pid()", timeout=float(silent))
-    if pid != connection.get_server_pid():
-        connection.terminate()
-        raise Pooled
+def _check_server(connection: Connection) -> None:
+    """Raises `Misconfigured` unless version and encoding are supported."""
     if (major := connection.get_server_version().major) < VERSION_MIN:
-        connection.terminate()
         raise Misconfigured(f"this is PostgreSQL {major}; {VERSION_MIN} or newer is required")
+    if (encoding := connection.get_settings().server_encoding) not in ENCODINGS:
+        raise Misconfigured(
+            f"the database's encoding is {encoding}, which cannot hold every key and kind: use one "
+            "created with ENCODING 'UTF8'; pg_dump and pg_restore convert an existing store"
+        )
 
 
 def _set_keepalives(connection: Connection, silent: int, target: Target) -> None:
@@ -283,7 +370,14 @@ def as_store_error(error: Exception) -> StoreError:
         return ConnectionLost(text)
     if isinstance(error, asyncpg.TooManyConnectionsError):
         return TooManyConnections(f"{text}; each server needs three")
-    if isinstance(error, (asyncpg.IntegrityConstraintViolationError, asyncpg.DataError)):
+    if isinstance(
+        error,
+        (
+            asyncpg.IntegrityConstraintViolationError,
+            asyncpg.DataError,
+            asyncpg.ProgramLimitExceededError,
+        ),
+    ):
         column = getattr(error, "column_name", None) or getattr(error, "constraint_name", None)
         return Rejected(text, "Batch", column=column or "")
     if isinstance(
@@ -292,6 +386,7 @@ def as_store_error(error: Exception) -> StoreError:
             asyncpg.InvalidAuthorizationSpecificationError,
             asyncpg.InvalidCatalogNameError,
             asyncpg.InsufficientPrivilegeError,
+            asyncpg.ReservedNameError,
         ),
     ):
         return Misconfigured(text)
@@ -356,7 +451,8 @@ class ManagedConnection:
             raise Unavailable("this store was closed")
         is_clean = False
         try:
-            result = await work(self._connection)
+            with reporting_loss(self._connection):
+                result = await work(self._connection)
             is_clean = self.has_worked = True
             return result
         except (*FAULTS, UnicodeError, OverflowError) as error:

@@ -1,0 +1,49 @@
+"""Finds out whether a proxy stands in front of PostgreSQL, and whether it keeps sessions.
+
+A pooler in transaction mode shares its sessions with other programs. So these checks prepare no
+statement, and set nothing but a variable that no other program reads.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Any
+
+_ROUNDS = 4
+
+RESET = "SELECT pg_advisory_unlock_all(); DEALLOCATE ALL; RESET idle_session_timeout"
+"""Removes what a cronoq server leaves in a session; not every pooler does before it reuses one."""
+
+verified: set[str] = set()
+"""The URLs that passed `sessions_last`, which needs a connection that a full pool lacks."""
+
+
+async def holds(connection: Any, condition: str) -> bool:
+    """Evaluates an SQL condition without preparing a statement."""
+    return bool(await connection.execute(f"SELECT WHERE {condition}") == "SELECT 1")
+
+
+async def is_proxied(connection: Any) -> bool:
+    """Whether the backend key came from something other than the session's own process."""
+    return not await holds(connection, f"pg_backend_pid() = {connection.get_server_pid()}")
+
+
+async def mark(connection: Any) -> str:
+    """Marks the current session, and returns a condition that holds only in that session."""
+    token = secrets.token_hex(16)
+    await connection.execute(f"SET cronoq.session = '{token}'")
+    return f"current_setting('cronoq.session', true) = '{token}'"
+
+
+async def sessions_last(first: Any, second: Any) -> bool:
+    """Whether two connections each keep a session of their own.
+
+    One connection proves nothing, because an idle pooler hands out the same session every time.
+    Asking twice in a row exposes a pooler that rotates its sessions instead.
+    """
+    marks = [(connection, await mark(connection)) for connection in (first, second)]
+    for connection, condition in marks * _ROUNDS:
+        for _ in range(2):
+            if not await holds(connection, condition):
+                return False
+    return True

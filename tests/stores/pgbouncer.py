@@ -1,0 +1,51 @@
+"""A real PgBouncer in front of a test cluster."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from tests.ports import free_port
+
+
+def _program():
+    path = f"{os.environ['PATH']}:/usr/sbin"
+    if not shutil.which("pgbouncer", path=path) and os.geteuid() == 0 and shutil.which("apt-get"):
+        install = ["-o", "DPkg::Lock::Timeout=300", "install", "-y", "pgbouncer"]
+        subprocess.run(["apt-get", "update"], check=False, capture_output=True)
+        subprocess.run(["apt-get", *install], check=True, capture_output=True)
+    program = shutil.which("pgbouncer", path=path)
+    assert program, "pgbouncer is missing: install it, as with `apt-get install pgbouncer`"
+    return program
+
+
+@contextlib.contextmanager
+def pgbouncer(cluster, **settings):
+    """Yields its port; the role `cronoq` may use its admin database."""
+    port = free_port()
+    settings |= {"listen_addr": "127.0.0.1", "listen_port": port, "unix_socket_dir": ""}
+    settings |= {"auth_type": "trust", "auth_file": "users", "admin_users": "cronoq"}
+    with tempfile.TemporaryDirectory(prefix="cronoq-pg-") as name:
+        folder = Path(name)
+        if cluster.user:
+            shutil.chown(folder, cluster.user)
+        (folder / "users").write_text('"relay" ""\n"cronoq" ""\n')
+        (folder / "ini").write_text(
+            f"[databases]\npostgres = host=127.0.0.1 port={cluster.port}\n[pgbouncer]\n"
+            + "".join(f"{key} = {value}\n" for key, value in settings.items())
+        )
+        command = *cluster._as_user(), _program(), "ini"
+        with (
+            (folder / "log").open("wb") as log,
+            subprocess.Popen(command, cwd=folder, stderr=log) as process,
+        ):
+            try:
+                while "process up" not in (logged := (folder / "log").read_text()):
+                    assert process.poll() is None, logged
+                    time.sleep(0.01)
+                yield port
+            finally:
+                process.kill()

@@ -1,0 +1,185 @@
+"""Poolers and proxies: those that keep sessions are used, and the others refused."""
+
+import asyncio
+
+import asyncpg
+import pytest
+
+from cronoq import Client
+from cronoq_server.engine.model import SECOND
+from cronoq_server.stores.base import Fenced, Unavailable, Unusable
+from cronoq_server.stores.postgres import proxies
+from cronoq_server.stores.postgres.session import connect, quoted, session_name
+from cronoq_server.testing.builders import batch, inserted
+from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
+from tests.api.conftest import serving
+from tests.stores.pgbouncer import pgbouncer
+from tests.stores.proxy import Proxy
+from tests.stores.test_postgres_sessions import lead_soon
+
+DROPPED = (
+    "statement_timeout,idle_in_transaction_session_timeout,synchronous_commit,search_path,"
+    "tcp_keepalives_idle,tcp_keepalives_interval,tcp_keepalives_count,tcp_user_timeout,jit,"
+    "client_min_messages"
+)
+SHARING = {
+    "transaction": {"pool_mode": "transaction"},
+    "statement": {"pool_mode": "statement"},
+    "one session": {"pool_mode": "transaction", "default_pool_size": 1},
+    "round robin": {"pool_mode": "transaction", "server_round_robin": 1},
+    "always reset": {"pool_mode": "transaction", "server_reset_query_always": 1},
+    "drops parameters": {"pool_mode": "transaction", "ignore_startup_parameters": DROPPED},
+}
+KEEPING = {
+    "defaults": {},
+    "drops parameters": {"ignore_startup_parameters": DROPPED},
+    "never resets": {"server_reset_query": ""},
+}
+
+
+@pytest.fixture(autouse=True)
+def nothing_verified(monkeypatch):
+    """Ports are reused."""
+    monkeypatch.setattr(proxies, "verified", set())
+
+
+def at(port, database="postgres"):
+    """The URL of a proxy."""
+    return f"postgresql://cronoq@127.0.0.1:{port}/{database}"
+
+
+def own_backend_key(received):
+    """Replaces the process id in the server's greeting."""
+    at = received.find(b"K\x00\x00\x00\x0c")
+    return received if at < 0 else received[: at + 5] + b"\x7f\x7f\x7f\x7f" + received[at + 9 :]
+
+
+async def settings_of_two_sessions(port):
+    """Has the pooler open two sessions, and returns what other programs would find in them."""
+    clients = [await asyncpg.connect(at(port), statement_cache_size=0) for _ in range(2)]
+    found = set()
+    for client in clients:
+        await client.execute("BEGIN")
+        found.add(await client.fetchval("SHOW search_path"))
+    for client in clients:
+        await client.execute("COMMIT")
+        await client.close()
+    return found
+
+
+@pytest.mark.regression("R27")
+@pytest.mark.parametrize("mode", SHARING)
+async def test_a_pooler_is_refused_with_the_setting_that_helps(postgres, cluster, mode):
+    """Neither a lock nor settings would stay, and none are left in its sessions."""
+    has_two = mode not in ("statement", "one session")
+    with pgbouncer(cluster, **SHARING[mode]) as port:
+        before = has_two and await settings_of_two_sessions(port)
+        for name in "url", "lock_url":
+            with pytest.raises(Unusable, match=r"session mode.*store\.lock_url"):
+                await acquire(postgres.open_with(**{name: at(port)}))
+        assert (has_two and await settings_of_two_sessions(port)) == before
+        assert await postgres.advisory_locks() == 0
+
+
+@pytest.mark.regression("R27")
+@pytest.mark.parametrize("query", ["", "?options=-cwork_mem%3D8MB"])
+async def test_a_direct_route_for_the_lock_is_used_for_commits_as_well(
+    postgres, cluster, caplog, query
+):
+    """Also if the pooler refuses a parameter of the URL."""
+    with pgbouncer(cluster, pool_mode="transaction") as port:
+        store = postgres.open_with(url=at(port) + query, lock_url=postgres.settings.url)
+        term = await lead(store)
+        await store.commit(term, batch(1, inserted(1)))
+        assert ids(await store.load_tasks([1])) == [1]
+        assert "store.lock_url is used for everything" in caplog.text
+        await postgres.lapse(store, term)
+        with pytest.raises(Fenced):
+            await store.commit(term, batch(2, inserted(2)))
+
+
+@pytest.mark.parametrize("mode", KEEPING)
+async def test_servers_fail_over_through_a_session_pooler(postgres, cluster, mode):
+    """After a release, and after the leader's session has ended."""
+    with pgbouncer(cluster, pool_mode="session", **KEEPING[mode]) as port:
+        first, second = (postgres.open_with(url=at(port)) for _ in range(2))
+        term = await lead(first)
+        assert await acquire(second) is None
+        await first.commit(term, batch(1, *map(inserted, range(1, 101))))
+        await first.release_leadership(term)
+        assert await postgres.advisory_locks() == 0
+        term = await lead(second)
+        await second.commit(term, batch(2, inserted(101)))
+        await postgres.lapse(second, term)
+        again = await lead_soon(first)
+        with pytest.raises(Fenced):
+            await second.commit(term, batch(3, inserted(102)))
+        assert len((await recovered(first, again)).live) == 101
+
+
+async def test_settings_reach_the_session(postgres, cluster):
+    """The pooler drops them as startup parameters."""
+    with pgbouncer(cluster, ignore_startup_parameters=DROPPED) as port:
+        connection = await connect(postgres.settings, at(port), "test")
+        names = "statement_timeout", "search_path", "application_name", "jit"
+        found = [await connection.fetchval(f"SHOW {name}") for name in names]
+        await connection.close()
+    assert found == ["30s", quoted(postgres.settings.schema), "test", "off"]
+
+
+async def test_a_proxy_with_its_own_backend_key_is_used(postgres, cluster):
+    """As in front of hosted databases."""
+    async with Proxy(cluster.port, own_backend_key) as proxy:
+        store = postgres.open_with(url=at(proxy.port))
+        await store.commit(await lead(store), batch(1, inserted(1)))
+        assert ids(await store.load_tasks([1])) == [1]
+
+
+async def test_a_server_runs_through_a_session_pooler(cluster):
+    """With the least number of sessions that it needs."""
+    with pgbouncer(cluster, default_pool_size=3) as port:
+        store = f"[store]\nkind = 'postgres'\nurl = '{at(port)}'\nschema = 'pooled'\n"
+        async with (
+            serving(store + "max_connections = 3\n[feeds]\nenabled = false\n") as edge,
+            Client(str(edge.server.address)) as client,
+        ):
+            await client.submit("job", 7, key="k")
+            assert (await client.detail("k")).spec.payload == b"7"
+
+
+async def test_reads_share_their_sessions_when_the_pool_is_full(postgres, cluster):
+    """A pooler lets a connection wait instead of refusing it."""
+    with pgbouncer(cluster, default_pool_size=3) as port:
+        store = postgres.open_with(url=at(port), session_timeout=3 * SECOND)
+        await store.commit(await lead(store), batch(1, inserted(1)))
+        found = await asyncio.gather(*(store.load_tasks([1]) for _ in range(3)))
+        assert [ids(tasks) for tasks in found] == [[1]] * 3
+
+
+async def test_a_leader_that_vanishes_behind_a_pooler_loses_the_lock(postgres, cluster):
+    """The pooler keeps its session open and answers PostgreSQL's keepalives."""
+    with pgbouncer(cluster) as port:
+        leader = postgres.open_with(url=at(port), session_timeout=3 * SECOND)
+        term = await lead(leader)
+        last_query = "SELECT query_start FROM pg_stat_activity WHERE application_name = $1"
+        name, pings = session_name(postgres.settings.schema, None), set()
+        while len(pings) < 3:  # it keeps the session busy without being asked
+            pings.add(max(row[0] for row in await postgres.execute(last_query, name)))
+            await asyncio.sleep(0.05)
+        leader._session._pinging.cancel()
+        assert (await lead_soon(postgres.open_with())).epoch == term.epoch + 1
+
+
+async def test_a_pooler_that_is_switched_to_transaction_mode_ends_the_term(postgres, cluster):
+    """And the server does not lead through it again."""
+    with pgbouncer(cluster, server_reset_query_always=1) as port:
+        store = postgres.open_with(url=at(port), keepalive=0)
+        term = await lead(store)
+        admin = await asyncpg.connect(at(port, "pgbouncer"))
+        await admin.execute("SET pool_mode = 'transaction'")
+        await admin.close()
+        await store._session.check()  # the last use of its session
+        with pytest.raises(Fenced):
+            await term.check()
+        with pytest.raises(Unavailable, match="transaction or statement mode"):
+            await acquire(store)
