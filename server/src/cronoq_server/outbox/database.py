@@ -15,7 +15,7 @@ import asyncpg
 
 from cronoq_server.engine import Duration, Refusal
 from cronoq_server.outbox.schema import VERSION
-from cronoq_server.stores.postgres.session import FAULTS, Connection
+from cronoq_server.stores.postgres.session import ENCODINGS, FAULTS, Connection, reporting_loss
 from cronoq_server.stores.postgres.url import parse_url
 
 T = TypeVar("T")
@@ -87,6 +87,39 @@ _RETRY: Final = f"""
 WITH moved AS ({_DROP} RETURNING tx, id, at, pool, key, tenant, task)
 INSERT INTO cronoq_outbox.tasks SELECT * FROM moved
 """
+# SQL_ASCII and several Windows encodings accept bytes that have no UTF-8 form, and every query that
+# returns them fails. Such rows are refused, with those bytes escaped in the columns that are shown.
+_REFUSE_UNREADABLE: Final = """
+DO $$
+DECLARE
+  r record;
+  parts text[];
+  is_readable boolean;
+BEGIN
+  FOR r IN SELECT ctid, * FROM cronoq_outbox.tasks WHERE task ~ E'[^\\x01-\\x7f]' LOOP
+    parts := ARRAY[r.pool, r.key, r.tenant, r.task];
+    is_readable := true;
+    FOR i IN 1..4 LOOP
+      BEGIN
+        PERFORM convert_to(parts[i], 'UTF8');
+      EXCEPTION WHEN character_not_in_repertoire OR untranslatable_character THEN
+        parts[i] := encode(convert_to(parts[i], 'SQL_ASCII'), 'escape');
+        is_readable := false;
+      END;
+    END LOOP;
+    CONTINUE WHEN is_readable;
+    WITH moved AS (DELETE FROM cronoq_outbox.tasks WHERE ctid = r.ctid RETURNING *)
+    INSERT INTO cronoq_outbox.refused
+    SELECT tx, id, at, parts[1], parts[2], parts[3], task, 'invalid_field',
+      'body: holds bytes that cannot be converted from ' || getdatabaseencoding() || ' to UTF-8'
+    FROM moved;
+  END LOOP;
+END $$
+"""
+_UNCONVERTIBLE: Final = (
+    asyncpg.CharacterNotInRepertoireError,
+    asyncpg.UntranslatableCharacterError,
+)
 
 
 class OutboxError(Exception):
@@ -133,6 +166,7 @@ class Database:
         self._timeout_s = timeout_s
         self._connection: Connection | None = None
         self._lock = asyncio.Lock()
+        self._can_hold = {"\0": False}
 
     def close(self) -> None:
         """Drops the connection."""
@@ -172,8 +206,7 @@ class Database:
 
     async def find(self, keys: Collection[str]) -> list[Entry]:
         """For each key its first waiting row, or else its newest refused one."""
-        storable = [key for key in keys if "\0" not in key]
-        return [Entry(*record) for record in await self._fetch(_FIND, storable)]
+        return [Entry(*record) for record in await self._fetch(_FIND, await self._storable(keys))]
 
     async def withdraw(self, entry: Entry) -> bool:
         """Deletes the waiting rows that would become this entry's task."""
@@ -199,11 +232,31 @@ class Database:
 
     async def retry_refused(self, keys: Sequence[str] | None) -> int:
         """Puts refused rows (None = all) back in their places; returns how many."""
-        return await self._change(_RETRY, keys)
+        return await self._change(_RETRY, keys and await self._storable(keys))
 
     async def drop_refused(self, keys: Sequence[str] | None) -> int:
         """Deletes refused rows (None = all); returns how many."""
-        return await self._change(_DROP, keys)
+        return await self._change(_DROP, keys and await self._storable(keys))
+
+    async def _storable(self, keys: Collection[str]) -> list[str]:
+        """The keys that the database's encoding can hold; any other would fail the whole query."""
+        can_hold = self._can_hold
+
+        async def learn(connection: Connection) -> None:
+            if connection.get_settings().server_encoding in ENCODINGS:
+                return
+            for character in set().union(*keys) - can_hold.keys():
+                try:
+                    if not character.isascii():
+                        await connection.execute(f"SELECT '{character}'")
+                    can_hold[character] = True
+                except _UNCONVERTIBLE:
+                    can_hold[character] = False
+
+        if all(map(str.isascii, keys)):
+            return [key for key in keys if "\0" not in key]
+        await self._run(learn)
+        return [key for key in keys if all(can_hold.get(character, True) for character in key)]
 
     async def _fetch(self, query: str, *arguments: object) -> list[Any]:
         return list(await self._run(lambda connection: connection.fetch(query, *arguments)))
@@ -218,10 +271,9 @@ class Database:
             while True:
                 is_new = self._connection is None
                 try:
-                    if is_new:
-                        await self._connect()
+                    connection = self._connection or await self._connect()
                     async with asyncio.timeout(self._timeout_s):
-                        return await work(self._connection)
+                        return await _past_unreadable_rows(connection, work)
                 except (*FAULTS, ValueError) as error:
                     self.close()
                     if is_new or isinstance(error, TimeoutError):
@@ -230,23 +282,39 @@ class Database:
                     self.close()
                     raise
 
-    async def _connect(self) -> None:
+    async def _connect(self) -> Connection:
         """Takes the first host of the URL that has a usable outbox."""
         target = parse_url(self._url)
         for dsn in target.dsns:
             try:
                 async with asyncio.timeout(target.connect_timeout_s or CONNECT_TIMEOUT_S):
-                    self._connection = await asyncpg.connect(
+                    self._connection = connection = await asyncpg.connect(
                         dsn,
                         statement_cache_size=0,
                         server_settings={"application_name": "cronoq outbox"},
                     )
-                    return await _check(self._connection)
+                    with reporting_loss(connection):
+                        await _check(connection)
+                    return connection
             except (*FAULTS, OutboxError):
                 self.close()
                 if dsn is target.dsns[-1]:
                     raise
         raise AssertionError("a URL has at least one host")
+
+
+async def _past_unreadable_rows(
+    connection: Connection, work: Callable[[Connection], Awaitable[T]]
+) -> T:
+    """Runs an operation; if it meets a row that has no UTF-8 form, refuses all such rows first."""
+    with reporting_loss(connection):
+        try:
+            return await work(connection)
+        except _UNCONVERTIBLE:
+            if connection.is_in_transaction():
+                await connection.execute("ROLLBACK")
+            await connection.execute(_REFUSE_UNREADABLE)
+            return await work(connection)
 
 
 async def _check(connection: Connection) -> None:

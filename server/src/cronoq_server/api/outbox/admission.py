@@ -14,6 +14,7 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.http import parse
 from cronoq_server.api.http.requests import NewTask
 from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.outbox.sql_values import normalized
 from cronoq_server.config import OutboxConfig
 from cronoq_server.engine import (
     SECOND,
@@ -84,11 +85,19 @@ def read_row(reader: SpecReader, row: Row, wall: Instant) -> TaskSpec | Refusal:
     """The task that a row asks for, if it is admitted at `wall`."""
     message = task_pb2.TaskSpec()
     try:
-        parse.fill_task(message, parse.body(row.text.encode(), NewTask))
+        parse.fill_task(message, _task(row.text.encode()))
         message.key = row.key
         return _backdated(reader.read(message), wall, row.age)
     except Refused as refused:
         return parse.renamed(refused.refusal)
+
+
+def _task(content: bytes) -> NewTask:
+    try:
+        return parse.body(content, NewTask)
+    except Refused:
+        # Only rows that were written by hand pay for the second reading.
+        return parse.body(normalized(content), NewTask)
 
 
 def _backdated(spec: TaskSpec, wall: Instant, age: Duration) -> TaskSpec:

@@ -1,0 +1,96 @@
+"""Rows that SQL builds from columns, and databases whose encoding is not UTF-8."""
+
+import asyncpg
+import pytest
+
+from cronoq import Priority, TaskUnknownError
+from cronoq_server.api.http.requests import NewTask
+from cronoq_server.outbox.database import Database
+from cronoq_server.outbox.schema import install_sql
+from tests.outbox.rig import SUBMIT, eventually, relaying, task_keys
+from tests.stores.interruptions import after_prepare
+
+
+async def test_null_means_absent(shop):
+    """In every field, and in the entries of tags, retry and dependencies."""
+    [bare] = await shop.submit_many(1, **dict.fromkeys({*NewTask.__struct_fields__} - {"payload"}))
+    child = await shop.app.fetchval(
+        SUBMIT,
+        '{"key": null, "tenant": null, "tags": {"a": null, "key": "1"}, "retry": {"max_attempts": '
+        f'7, "multiplier": null}}, "deps": [{{"key": "{bare}", "id": null, "cond": null}}], '
+        '"payload": {"kept" : null, "key": 1.0}}',
+    )
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == [bare, child]
+        task, spec = await client.get(bare), (await client.detail(child)).spec
+        assert (task.kind, task.tenant, task.priority) == ("default", "", Priority.NORMAL)
+        assert (dict(spec.tags), spec.retry.max_attempts, len(spec.deps)) == ({"key": "1"}, 7, 1)
+        assert spec.payload == b'{"kept" : null, "key": 1.0}'
+
+
+async def test_integer_ids_are_names(shop):
+    """`submit` has returned the key as text."""
+    assert await shop.submit_many(1, key=41, tenant=7) == ["41"]
+    await shop.submit_many(1, key=42, deps=[{"key": 41}])
+    await shop.submit_many(1, key=None, knid="x")
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == ["41", "42"]
+        assert (await client.get("41")).tenant == "7"
+        [refused] = (await client.outboxes())[0].refused_rows
+        assert refused.message == "knid: is not known"
+
+
+@pytest.fixture
+async def encoded(shop, request):
+    """A connection to an outbox in a database of some encoding, and the server's table for it."""
+    name = request.param.lower()
+    await shop.admin.execute(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING '{name}'")
+    db = await asyncpg.connect(shop.url("cronoq").replace("/postgres?", f"/{name}?"))
+    await db.execute(install_sql(relays=["relay"]))
+    yield db, shop.outbox().replace("/postgres?", f"/{name}?")
+    await db.close()
+    await shop.admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.mark.parametrize("encoded", ["LATIN1"], indirect=True)
+async def test_a_key_that_the_encoding_lacks_is_not_in_the_outbox(shop, encoded):
+    """It does not fail the query that it shares with other keys."""
+    db, outbox = encoded
+    await db.execute(SUBMIT, '{"key": "café", "knid": 1}')
+    database = Database(shop.url("relay").replace("/postgres?", "/latin1?"), 60)
+    assert [entry.key for entry in await database.find(["€", "café", "é\0"])] == ["café"]
+    database.close()
+    async with relaying(outbox) as (_, client):
+        await eventually(lambda: db.fetchval("SELECT count(*) FROM cronoq_outbox.refused"))
+        with pytest.raises(TaskUnknownError):
+            await client.get("€")
+        assert await client.drop_outbox("shop", ["€"]) == 0
+        assert await client.drop_outbox("shop", ["€", "café"]) == 1
+
+
+@pytest.mark.parametrize("encoded", ["SQL_ASCII", "WIN1252"], indirect=True)
+@pytest.mark.parametrize("field", ["kind", "key", "pool"])
+async def test_a_row_without_a_utf8_form_is_refused(encoded, field, caplog):
+    """The rows around it go on."""
+    db, outbox = encoded
+    await db.execute(SUBMIT, '{"key": "before é"}')
+    raw = "SELECT cronoq_outbox.submit(convert_from($1, getdatabaseencoding()))"
+    await db.execute(f"SELECT length(({raw}))", b'{"%s": "\x81"}' % field.encode())
+    await db.execute(SUBMIT, '{"key": "after"}')
+    async with relaying(outbox) as (_, client):
+        await eventually(lambda: db.fetchval("SELECT count(*) = 0 FROM cronoq_outbox.tasks"))
+        assert await task_keys(client) == ["before é", "after"]
+        [refused] = (await client.outboxes())[0].refused_rows
+        assert "cannot be converted" in refused.message
+    assert "is down" not in caplog.text
+
+
+async def test_a_connection_that_is_closed_between_prepare_and_execute(shop, monkeypatch):
+    """A reload closes the connection for look-ups at any moment."""
+    key, database = await shop.submit(), Database(shop.url("relay"), 60)
+    await database.waiting()
+    after_prepare(monkeypatch, "wanted", database.close)
+    assert [entry.key for entry in await database.find([key])] == [key]
+    database.close()
