@@ -1,5 +1,6 @@
-"""Programs written against release 0.3.0 run unchanged.
+"""Programs written against the released commits run unchanged.
 
+`steps.*` use what dea2698 added, and the others are for 97c43b6.
 The files in `programs/` are frozen: if one fails, fix the product. For a newer API, add a program.
 `RELEASED_TREE=PATH` runs them against another checkout and its `.venv`, to show that they pass on
 the release they were written for. Compiled programs borrow the conformance participants' manifests,
@@ -24,6 +25,8 @@ TREE = Path(os.environ.get("RELEASED_TREE") or Path(__file__).resolve().parents[
 BIN = TREE / ".venv" / "bin" if "RELEASED_TREE" in os.environ else Path(sys.executable).parent
 PARTICIPANTS = TREE / "conformance" / "participants"
 CACHE = Path(os.environ.get("CRONOQ_CACHE") or Path.home() / ".cache" / "cronoq")
+
+each_program = pytest.mark.parametrize("name", ["program", "steps"])
 
 
 def run(*command: str | Path, timeout: float = 900) -> str:
@@ -87,38 +90,48 @@ def test_embedded() -> None:
 
 
 @pytest.mark.usefixtures("server")
-@pytest.mark.parametrize("name", ["program.py", "commands.py", "http_calls.py"])
+@pytest.mark.parametrize("name", ["program.py", "commands.py", "http_calls.py", "steps.py"])
 def test_python(name: str) -> None:
     """The Python SDK, both commands, and the HTTP API."""
     run_program(BIN / "python", PROGRAMS / name)
 
 
 @pytest.mark.usefixtures("server")
-def test_go() -> None:
+@each_program
+def test_go(name: str) -> None:
     """The Go SDK."""
     borrow("go", "go.mod", "go.sum")
-    shutil.copy(PROGRAMS / "program.go", ".")
+    shutil.copy(PROGRAMS / f"{name}.go", ".")
     run("go", "build", "-buildvcs=false", "-o", "program", ".")
     run_program("./program")
 
 
+@pytest.fixture(scope="module")
+def typescript_package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The TypeScript SDK, built once."""
+    directory = tmp_path_factory.mktemp("typescript")
+    run(PARTICIPANTS / "build_typescript.sh", directory)
+    return directory / "sdk-typescript"
+
+
 @pytest.mark.usefixtures("server")
-def test_typescript(tmp_path: Path) -> None:
+@each_program
+def test_typescript(name: str, typescript_package: Path) -> None:
     """The TypeScript SDK, with its types."""
-    run(PARTICIPANTS / "build_typescript.sh", tmp_path)
     modules = TREE / "sdk-typescript" / "node_modules"
     # Inside the built package, "cronoq" resolves through its `exports`.
-    source = Path(shutil.copy(PROGRAMS / "program.mts", "sdk-typescript"))
+    source = Path(shutil.copy(PROGRAMS / f"{name}.mts", typescript_package))
     options = "--strict --skipLibCheck --module nodenext --target es2022 --types node --typeRoots"
     run("node", modules / "typescript/bin/tsc", *options.split(), modules / "@types", source)
     run_program("node", source.with_suffix(".mjs"))
 
 
 @pytest.mark.usefixtures("server")
-def test_rust() -> None:
+@each_program
+def test_rust(name: str) -> None:
     """The Rust SDK."""
     borrow("rust", "Cargo.toml", "Cargo.lock")
     Path("src").mkdir()
-    shutil.copy(PROGRAMS / "program.rs", "src/main.rs")
+    shutil.copy(PROGRAMS / f"{name}.rs", "src/main.rs")
     run("cargo", "build", "--quiet", "--locked", "--target-dir", CACHE / "rust-target")
     run_program(CACHE / "rust-target" / "debug" / "participant-released")
