@@ -130,10 +130,11 @@ def failover() -> str:
             (1, 1, "is cut off"),
             (3, 2, "may I lead? yes, epoch 2"),
             (2, 3, "recover what lives"),
-            (0, 3, "connects again"),
-            (3, 2, "commit: attempt 1 is used up"),
+            (0, 3, "connects again, names its lease"),
+            (3, 0, "adopted: attempt 1 continues"),
             (1, 2, "late write of epoch 1: refused"),
-            (3, 0, "lease of attempt 2"),
+            (0, 3, "result of attempt 1"),
+            (3, 2, "commit: succeeded"),
         ),
     )
 
