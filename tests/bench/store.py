@@ -3,21 +3,27 @@
 Every batch submits so many tasks, dispatched at once, and ends those of the batch before, with
 their outputs. Only commits are timed. `--churn` goes on for so many lives with a retention of a few
 minutes, and shows whether throughput and size stay flat: the clock that instants are taken from is
-moved along, so many seconds for so many lives, and pruning keeps up with it. `--layouts` compares
-ways to lay out PostgreSQL tables. How long a new leader takes is measured by `recovery`.
+moved along, so many seconds for so many lives, and pruning follows it as in a server. Some tasks
+live for up to four retentions, and a trickle of one task a second follows the full load.
+`overdue_rows` counts the ends that are still stored after their grace period, and should be 0.
+`--layouts` compares ways to lay out PostgreSQL tables. How long a new leader takes is measured by
+`recovery`.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import heapq
 import json
 import os
+import random
+import sqlite3
 import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
@@ -32,8 +38,9 @@ from cronoq_server.engine.mutations import (
     TaskInserted,
     TasksPruned,
 )
+from cronoq_server.runtime import PruneSettings
 from cronoq_server.stores import StoreSettings, open_store
-from cronoq_server.stores.base import Batch, Leadership, Store, TimeBase
+from cronoq_server.stores.base import Batch, Leadership, PruneProgress, Store, TimeBase
 from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite.file import SqliteSettings
 from tests.bench import picture
@@ -45,12 +52,12 @@ from tests.stores.pg import running_cluster
 PAYLOAD = os.urandom(200)
 OUTPUT = b"done" * 5
 BATCH = 500
-PRUNE_LIMIT = 1000
 REPORTS = 20
 VIRTUAL_RATE = 2000
 """Lives per second of the clock that is moved along in churn."""
 
 MINUTE = 60 * SECOND
+PRUNES_PER_RETENTION = 20
 
 
 class Bench:
@@ -83,28 +90,57 @@ class Bench:
         self._next = max(leadership.high_water + 1, pack(None, leadership.epoch, 1))
         self._running: list[int] = []
         self._clock = 0
+        self._pruning = PruneSettings()
+        self._pruned_at = 0
+        self._long_share = 0.0
+        self._long_lived: list[tuple[int, int]] = []  # a heap of when each ends, and its id
+        self._chance = random.Random(1)
 
-    async def write(
-        self, tasks: int, *, end: bool = True, prune: TasksPruned | None = None
-    ) -> None:
-        """Commits one batch: new tasks, the ends of those before, some pruning."""
+    async def write(self, tasks: int, *, end: bool = True) -> None:
+        """Commits one batch: new tasks, and the ends of those before and of those that are due."""
         now = self._clock = max(time.time_ns(), self._clock + 1)
         ids = range(self._next, self._next + tasks)
         self._next += tasks
+        long_lived = self._choose_long_lived(ids)
+        while self._long_lived and self._long_lived[0][0] < now:
+            self._running.append(heapq.heappop(self._long_lived)[1])
         mutations: list[Mutation] = []
         for task_id in ids:
             spec = TaskSpec("default", "bench", PAYLOAD, key=f"key-{task_id}" if self.keys else "")
             mutations.append(TaskInserted(task_id, now, spec))
-            if end:
+            if end and task_id not in long_lived:
                 mutations.append(StatusChanged(task_id, Status.RUNNING, 1, 3, now, now))
         for task_id in self._running:
             mutations.append(OutputStored(task_id, OUTPUT, "application/json"))
             mutations.append(
                 StatusChanged(task_id, Status.SUCCEEDED, 1, 3, now, now, has_output=True)
             )
-        if prune is not None:
-            mutations.append(prune)
-        self._running = list(ids) if end else []
+        self._running = [i for i in ids if i not in long_lived] if end else []
+        await self._commit(mutations)
+
+    def _choose_long_lived(self, ids: range) -> set[int]:
+        count = int(len(ids) * self._long_share + self._chance.random())
+        chosen = self._chance.sample(ids, count)
+        for task_id in chosen:
+            lifetime = self._chance.randrange(4 * self._pruning.keep)
+            heapq.heappush(self._long_lived, (self._clock + lifetime, task_id))
+        return set(chosen)
+
+    async def _advance(self, tasks: int, duration: int) -> None:
+        """Moves the clock on, writes a batch, and prunes if that is due."""
+        self._clock += duration
+        await self.write(tasks)
+        settings = self._pruning
+        if self._clock - self._pruned_at < settings.interval:
+            return
+        self._pruned_at = self._clock
+        step = TasksPruned(self._clock - settings.keep, settings.batch, (), settings.grace)
+        assert isinstance(self.store, PruneProgress)
+        await self._commit([step])
+        while self.store.has_more_to_prune():
+            await self._commit([step])
+
+    async def _commit(self, mutations: list[Mutation]) -> None:
         batch = Batch(self._position + 1)
         batch.add(mutations)
         began = time.perf_counter()
@@ -126,21 +162,21 @@ class Bench:
             "processor_us_per_life": round(used / count * 1e6, 1),
         }
 
-    async def churn(self, count: int, minutes: float, most_s: float) -> list[dict[str, Any]]:
+    async def churn(
+        self, count: int, minutes: float, long_share: float, most_s: float
+    ) -> list[dict[str, Any]]:
         """So many lives, or as many as fit; a report for every twentieth of them."""
+        keep = round(minutes * MINUTE)
+        self._pruning = PruneSettings(keep, keep // PRUNES_PER_RETENTION)
+        self._long_share = long_share
         reports: list[dict[str, Any]] = []
         began = time.monotonic()
         for _ in range(REPORTS):
             batches = count // REPORTS // BATCH
             self.commit_s = self.slowest_s = 0.0
             server, own = self._server_s(), time.process_time()
-            for number in range(batches):
-                self._clock += BATCH * SECOND // VIRTUAL_RATE
-                before = self._clock - round(minutes * MINUTE)
-                # Every other batch prunes twice as much as a batch brings, and a little more.
-                await self.write(
-                    BATCH, prune=TasksPruned(before, PRUNE_LIMIT + 50) if number % 2 else None
-                )
+            for _ in range(batches):
+                await self._advance(BATCH, BATCH * SECOND // VIRTUAL_RATE)
             lives = batches * BATCH
             reports.append(
                 {
@@ -151,11 +187,38 @@ class Bench:
                     "load": round(os.getloadavg()[0], 1),
                 }
                 | await self.size()
+                | await self._retained()
             )
             print(reports[-1], file=sys.stderr, flush=True)
             if time.monotonic() - began > most_s:
                 break
         return reports
+
+    async def trickle(self) -> list[dict[str, Any]]:
+        """One task a second for three retentions after `churn`; a report for each."""
+        reports: list[dict[str, Any]] = []
+        for _ in range(3):
+            for _ in range(self._pruning.keep // SECOND):
+                await self._advance(1, SECOND)
+            reports.append(await self.size() | await self._retained())
+            print(reports[-1], file=sys.stderr, flush=True)
+        return reports
+
+    async def _retained(self) -> dict[str, Any]:
+        """Counts ends in the tables themselves, hidden ones included."""
+        if not self.place:
+            return {}
+        settings = self._pruning
+        limit = self._pruned_at - settings.keep - settings.grace
+        select = f"SELECT count(*), count(*) FILTER (WHERE at < {limit}) FROM cronoq_ends"
+        if self.place.startswith("postgresql:"):
+            connection = await asyncpg.connect(self.place)
+            ends, overdue = await connection.fetchrow(select)
+            await connection.close()
+        else:
+            with closing(sqlite3.connect(self.place)) as db:
+                ends, overdue = db.execute(select).fetchone()
+        return {"long_lived": len(self._long_lived), "end_rows": ends, "overdue_rows": overdue}
 
     def _server_s(self) -> float:
         """Processor time of the database server and all of its processes, in seconds."""
@@ -255,7 +318,9 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
         result["lives"] = [await bench.lives(options.lives, size) for size in sizes]
         result |= await bench.size()
         if options.churn:
-            reports = await bench.churn(options.churn, options.minutes, options.most_s)
+            share = options.long_lived
+            reports = await bench.churn(options.churn, options.minutes, share, options.most_s)
+            result |= {"long_lived": share, "trickle": await bench.trickle()}
             result |= {"minutes": options.minutes, "virtual_rate": VIRTUAL_RATE, "churn": reports}
             result["churned"] = len(reports) * (options.churn // REPORTS // BATCH * BATCH)
     return result
@@ -291,6 +356,9 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--no-keys", action="store_true", help="tasks that share rows")
     parser.add_argument("--churn", type=int, default=0, help="lives with pruning")
     parser.add_argument("--minutes", type=float, default=5, help="retention in churn")
+    parser.add_argument(
+        "--long-lived", type=float, default=0.01, help="share of tasks in churn that live long"
+    )
     parser.add_argument("--most-s", type=float, default=1500, help="seconds that churn may take")
     parser.add_argument(
         "--segment-rows", type=int, default=500_000, help="tasks in a segment (PostgreSQL)"

@@ -16,6 +16,10 @@ def test_a_store_is_measured_alone(store: str) -> None:
     assert [row["batch"] for row in result["lives"]] == [100, 500]
     assert all(row["lives_per_s"] > 0 for row in (*result["lives"], *result["churn"]))
     assert result["churned"] == 20_000
+    if store == "sqlite":
+        assert {row["overdue_rows"] for row in (*result["churn"], *result["trickle"])} == {0}
+        assert result["trickle"][0]["long_lived"] > 0
+        assert result["trickle"][-1]["end_rows"] < 200
 
 
 def test_a_recovery_is_measured() -> None:

@@ -117,3 +117,43 @@ async def test_failed_look_is_made_again(clock: ManualClock) -> None:
     await clock.advance(60 * SECOND)
     assert await kept(disk) == []
     await node.stop()
+
+
+def reporting(disk: MemoryDisk, clock: ManualClock, settings: PruneSettings) -> Node:
+    """A replica whose store says whether it has more to prune, as all built-in ones do."""
+    node = Node(disk, clock, TERM, settings)
+    node.store.has_more_to_prune = MemoryStore(disk).has_more_to_prune  # type: ignore[attr-defined]
+    node.start()
+    return node
+
+
+async def test_long_lived_tasks_do_not_hide_a_backlog(clock: ManualClock) -> None:
+    """They have the lowest ids, and have ended last."""
+    disk = MemoryDisk()
+    disk.write(batch(1, *map(inserted, range(1, 301)), *map(changed, range(201, 301))), 0)
+    disk.write(batch(2, *(changed(n, at=EPOCH_START + HOUR) for n in range(1, 201))), 0)
+    node = reporting(disk, clock, SETTINGS)
+    await clock.advance(65 * SECOND)
+    assert await kept(disk) == list(range(1, 201))
+    await node.stop()
+
+
+async def test_steps_grow_while_pruning_is_behind(clock: ManualClock) -> None:
+    """The first commit takes two intervals, so the next steps are four times as large."""
+    disk = MemoryDisk()
+    ended(disk, 125, lambda _: EPOCH_START - HOUR)
+    node = reporting(disk, clock, PruneSettings(keep=HOUR, interval=SECOND, batch=10))
+    await settle()
+    before = disk.position
+    node.store.hold_answers()
+    await clock.advance(3 * SECOND + SECOND // 2)
+    node.store.let_go()
+    await clock.advance(SECOND // 10)
+    assert (await kept(disk), disk.position - before) == ([], 4)
+    await node.stop()
+
+
+def test_rows_may_stay_for_a_tenth_of_the_retention() -> None:
+    """But at least until the next pruning."""
+    assert PruneSettings(keep=HOUR, interval=SECOND).grace == 360 * SECOND
+    assert PruneSettings(keep=HOUR, interval=HOUR).grace == HOUR
