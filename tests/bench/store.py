@@ -5,7 +5,8 @@ their outputs. Only commits are timed. `--churn` goes on for so many lives with 
 minutes, and shows whether throughput and size stay flat: the clock that instants are taken from is
 moved along, so many seconds for so many lives, and pruning follows it as in a server. Some tasks
 live for up to four retentions, and a trickle of one task a second follows the full load.
-`overdue_rows` counts the ends that are still stored after their grace period, and should be 0.
+`overdue_rows` counts the ends that are stored three prune intervals past their grace
+period, and should be 0.
 `--layouts` compares ways to lay out PostgreSQL tables. How long a new leader takes is measured by
 `recovery`.
 """
@@ -91,7 +92,8 @@ class Bench:
         self._running: list[int] = []
         self._clock = 0
         self._pruning = PruneSettings()
-        self._pruned_at = 0
+        self._step: TasksPruned | None = None  # repeated until the store has caught up
+        self._pruned_before = 0
         self._long_share = 0.0
         self._long_lived: list[tuple[int, int]] = []  # a heap of when each ends, and its id
         self._chance = random.Random(1)
@@ -127,28 +129,26 @@ class Bench:
         return set(chosen)
 
     async def _advance(self, tasks: int, duration: int) -> None:
-        """Moves the clock on, writes a batch, and prunes if that is due."""
+        """Moves the clock on and writes a batch, with a step of pruning if that is due."""
         self._clock += duration
-        await self.write(tasks)
         settings = self._pruning
-        if self._clock - self._pruned_at < settings.interval:
-            return
-        self._pruned_at = self._clock
-        step = TasksPruned(self._clock - settings.keep, settings.batch, (), settings.grace)
-        assert isinstance(self.store, PruneProgress)
-        await self._commit([step])
-        while self.store.has_more_to_prune():
-            await self._commit([step])
+        before = self._clock - settings.keep
+        if self._step is None and before - self._pruned_before >= settings.interval:
+            self._step = TasksPruned(before, settings.batch, (), settings.grace)
+        await self.write(tasks)
 
     async def _commit(self, mutations: list[Mutation]) -> None:
         batch = Batch(self._position + 1)
-        batch.add(mutations)
+        batch.add(mutations if self._step is None else [*mutations, self._step])
         began = time.perf_counter()
         await self.store.commit(self._leadership, batch)
         took = time.perf_counter() - began
         self.commit_s += took
         self.slowest_s = max(self.slowest_s, took)
         self._position += 1
+        assert isinstance(self.store, PruneProgress)
+        if self._step is not None and not self.store.has_more_to_prune():
+            self._pruned_before, self._step = self._step.before, None
 
     async def lives(self, count: int, size: int) -> dict[str, Any]:
         """So many lives in batches of this size."""
@@ -200,6 +200,8 @@ class Bench:
         for _ in range(3):
             for _ in range(self._pruning.keep // SECOND):
                 await self._advance(1, SECOND)
+                while self._step is not None:
+                    await self._commit([])
             reports.append(await self.size() | await self._retained())
             print(reports[-1], file=sys.stderr, flush=True)
         return reports
@@ -209,7 +211,7 @@ class Bench:
         if not self.place:
             return {}
         settings = self._pruning
-        limit = self._pruned_at - settings.keep - settings.grace
+        limit = self._clock - settings.keep - settings.grace - 3 * settings.interval
         select = f"SELECT count(*), count(*) FILTER (WHERE at < {limit}) FROM cronoq_ends"
         if self.place.startswith("postgresql:"):
             connection = await asyncpg.connect(self.place)

@@ -195,6 +195,7 @@ class Ledger:
         rows: Tasks in the newest segment.
         pruned: (position, signed id) up to which ends are hidden.
         swept: The same, up to which this leader has deleted their rows.
+        idle_at: The instant that the mark had reached when no hidden rows were last due to go.
         segment_since: When the newest segment got its first task, in stored time.
         segment_span: How long a segment should be filled, known from the first pruning; 0 = any.
     """
@@ -216,5 +217,6 @@ class Ledger:
         self.segments = segments
         self.blocks = blocks
         self.swept = (0, -(1 << 63))
+        self.idle_at: Instant = 0
         self.segment_since = segment_since
         self.segment_span: Duration = 0

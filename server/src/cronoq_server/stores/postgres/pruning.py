@@ -99,14 +99,24 @@ class Pruning:
         step = steps[-1]
         # A segment that was filled in half the grace period is hidden whole before it runs out.
         self._ledger.segment_span = step.grace // 2
+        # Looking costs as much as advancing the mark, so a run of steps does it only now and then.
+        if self.is_behind and reached < self._ledger.idle_at + step.grace // 4:
+            return
+        if await self._remove_hidden(step, reached):
+            self.is_behind = True
+        else:
+            self._ledger.idle_at = reached
+
+    async def _remove_hidden(self, step: TasksPruned, reached: Instant) -> bool:
+        """Retires a segment or deletes overdue rows; returns whether more may be left."""
         overdue = await self._overdue(reached - step.grace, step.limit)
         if await self._retire_segment({end["segment"] for end in overdue}, step):
-            self.is_behind = True
-        elif overdue:
-            for segment, numbers in _by_segment(overdue).items():
-                await self._delete(segment, numbers)
+            return True
+        for segment, numbers in _by_segment(overdue).items():
+            await self._delete(segment, numbers)
+        if overdue:
             self._swept = (overdue[-1]["position"], overdue[-1]["id"])
-            self.is_behind |= len(overdue) == step.limit
+        return len(overdue) == step.limit
 
     async def _advance_mark(self, step: TasksPruned) -> Instant:
         """Hides at most `limit` old ends; returns the instant up to which all are hidden."""
