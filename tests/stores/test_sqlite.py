@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.stores.base import FinishedQuery, Leadership, Store
 from cronoq_server.stores.sqlite import SqliteStore
 from cronoq_server.stores.sqlite.file import SqliteSettings
@@ -121,3 +122,22 @@ async def test_a_text_where_a_number_belongs_hides_no_other_task(place: Any) -> 
     place.execute("UPDATE cronoq_ends SET at = 'yesterday' WHERE id = 1")
     page = await store.find_finished(FinishedQuery(ids=(1, 2)))
     assert sorted(ids(page.tasks)) == [1, 2]
+
+
+async def test_a_filter_may_have_more_tags_than_an_expression_has_levels(place: Any) -> None:
+    """All of them count."""
+    tags = tuple((f"tag-{n}", "x") for n in range(10_001))
+    store, _ = await written(place, *finished(1, tags=tags), *finished(2, tags=tags[:-1]))
+    page = await store.find_finished(FinishedQuery(filter=TaskFilter(tags=tags)))
+    assert ids(page.tasks) == [1]
+
+
+async def test_text_is_found_in_a_utf16_file(place: Any) -> None:
+    """Such a file was created by another program."""
+    db = sqlite3.connect(place.settings.path)
+    db.executescript("PRAGMA encoding = 'UTF-16le'; CREATE TABLE theirs (x)")
+    db.close()
+    failed = [inserted(2), changed(2, Status.FAILED, message="a Needle")]
+    store, _ = await written(place, *finished(1, tags=(("t", "needle"),)), *failed, *finished(3))
+    page = await store.find_finished(FinishedQuery(filter=TaskFilter(text="needle")))
+    assert ids(page.tasks) == [1, 2]

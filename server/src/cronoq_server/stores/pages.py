@@ -38,6 +38,9 @@ SPEC_WINDOW = 10_000
 PAGE_S = 0.02
 """How long further windows are read for a page that is not full."""
 
+_TAGS_MAX = 16
+"""Tags that SQL compares; `fill` checks the rest. SQLite limits an expression's depth to 1000."""
+
 _IDS_PER_END_MAX = 4
 _LOWEST, _HIGHEST = -(1 << 63), (1 << 63) - 1
 _encode = msgspec.msgpack.Encoder().encode
@@ -230,7 +233,7 @@ def _conditions(s: Statement, wanted: TaskFilter, *, in_messages: bool) -> list[
         ("e.status", wanted.statuses),
     ]
     found = [s.among(column, values) for column, values in parts if values]
-    found += [s.contains("t.spec", _encode(pair)) for pair in wanted.tags]
+    found += [s.contains("t.spec", _encode(pair)) for pair in wanted.tags[:_TAGS_MAX]]
     if wanted.resource:
         found.append(s.contains("t.spec", wanted.resource.encode()))
     if (literal := literal_part(wanted)) not in UNREADABLE:  # that message is not always stored

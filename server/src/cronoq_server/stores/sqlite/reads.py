@@ -279,7 +279,9 @@ class _Statement(Statement):
 
     def mentions(self, column: str, part: bytes, *, is_blob: bool = False) -> str:
         if is_blob:
-            return self.contains(f"CAST(lower({column}) AS BLOB)", part)
+            # In a UTF-16 file `lower` misreads the bytes, so the caller's filter decides alone.
+            found = self.contains(f"CAST(lower({column}) AS BLOB)", part)
+            return f"(CAST('a' AS BLOB) <> x'61' OR {found})"
         return f"instr(lower({column}), {self.bind(part.decode())}) > 0"
 
     def ends(self, keys: Sequence[str], failures_by: str) -> str:
