@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import collections
 import concurrent.futures
+import contextlib
+import itertools
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any
 
 from scripts import Script
 from values import JsonObject, sized, to_value, told
 
-from cronoq import Attempt, Cancel, Permanent, Reject, Retryable
+from cronoq import Attempt, Cancel, Permanent, Reject, Retryable, Suspended
 
 Emit = Callable[..., None]
 Ending = concurrent.futures.Future[JsonObject]
@@ -57,6 +59,7 @@ class Behaviours:
     def __init__(self, emit: Emit) -> None:
         self._emit = emit
         self.gates = Gates()
+        self._runs: dict[tuple[int, str], Iterator[int]] = collections.defaultdict(itertools.count)
 
     def handler(self, behaviour: JsonObject) -> Callable[..., Any]:
         """Returns a handler: a function for a thread if the behaviour needs one, else async."""
@@ -85,8 +88,22 @@ class Behaviours:
     async def _act(self, behaviour: JsonObject, payload: Any, attempt: Attempt) -> Any:
         match behaviour["act"]:
             case "block":
-                ending = await asyncio.wrap_future(self.gates.wait(attempt.task_id))
-                return await self._act(ending, payload, attempt)
+                gate = asyncio.wrap_future(self.gates.wait(attempt.task_id))
+                while behaviour.get("ignore_stop") and not gate.done():
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await asyncio.shield(gate)
+                return await self._act(await gate, payload, attempt)
+            case "by_run":
+                count = next(self._runs[attempt.task_id, behaviour["counter"]])
+                runs = behaviour["runs"]
+                return await self._act(runs[min(count, len(runs) - 1)], payload, attempt)
+            case "payload":
+                return await self._act(payload, payload, attempt)
+            case "wrapped":
+                try:
+                    return await self._act(behaviour["does"], payload, attempt)
+                except (Exception, Suspended) as error:  # noqa: BLE001
+                    raise BaseExceptionGroup("wrapped", [error]) from None
             case "script":
                 script = Script(attempt, lambda one: self._act(one, payload, attempt), self._emit)
                 return await script.run(behaviour)

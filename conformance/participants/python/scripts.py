@@ -10,10 +10,32 @@ from typing import Any
 
 from values import JsonObject, snake, to_spec, to_value, told
 
-from cronoq import Attempt, ReceiveTimeoutError, StepFailedError, SubtaskFailedError, Wait
+from cronoq import (
+    NO_PAYLOAD,
+    Attempt,
+    ReceiveTimeoutError,
+    RetryPolicy,
+    Step,
+    StepFailedError,
+    SubtaskFailedError,
+    Wait,
+)
 from cronoq.errors import UnsupportedError
 
-NAMED_ERRORS = (StepFailedError, ReceiveTimeoutError, SubtaskFailedError, UnsupportedError)
+ENTRY_ERRORS = (StepFailedError, ReceiveTimeoutError, SubtaskFailedError)
+
+
+def error_result(error: BaseException) -> JsonObject:
+    """Returns a caught error as a call's result."""
+    while isinstance(error, BaseExceptionGroup):
+        error = (error.subgroup((*ENTRY_ERRORS, UnsupportedError)) or error).exceptions[0]
+    is_named = isinstance(error, (*ENTRY_ERRORS, UnsupportedError))
+    result = {"error": snake(type(error).__name__) if is_named else "other", "message": str(error)}
+    if isinstance(error, SubtaskFailedError):
+        result["status"] = told(error.status)
+    if isinstance(error, StepFailedError):
+        result["error_type"] = error.error_type
+    return result
 
 
 class Script:
@@ -32,31 +54,69 @@ class Script:
     async def run(self, script: JsonObject) -> Any:
         """Returns the results of the calls."""
         if "cleanup" not in script:
-            return [await self._caught(call) for call in script["calls"]]
+            return await self._calls(script["calls"])
         for calls in (script["calls"], script["cleanup"]):
             with contextlib.suppress(BaseException):
                 await self.run({"calls": calls})
         return "swallowed"
 
+    async def _calls(self, calls: list[JsonObject]) -> list[Any]:
+        return [await self._caught(call) for call in calls]
+
     async def _caught(self, call: JsonObject) -> Any:
         try:
-            return await self._call(call)
+            result = await (self._with_fallback(call) if "fallback" in call else self._call(call))
         except Exception as error:
             if not call.get("catch"):
                 raise
-            name = snake(type(error).__name__) if isinstance(error, NAMED_ERRORS) else "other"
-            status = {"status": told(error.status)} if isinstance(error, SubtaskFailedError) else {}
-            return {"error": name, "message": str(error), **status}
+            result = error_result(error)
+        if "tell" in call:
+            self._fact("returned", label=call["tell"], result=result)
+        return result
+
+    async def _with_fallback(self, call: JsonObject) -> Any:
+        try:
+            result = await self._call(call)
+        except* ENTRY_ERRORS:
+            result = await self._calls(call["fallback"])
+            if call.get("rethrow"):
+                raise
+        return result
 
     async def _call(self, call: JsonObject) -> Any:
+        attempt = self._attempt
         match call["op"]:
             case "step":
-                value = await self._attempt.step(call["name"], self._step, call)
+                retry = RetryPolicy(**call["retry"]) if "retry" in call else None
+                step = Step(call["name"], retry=retry, timeout=call.get("timeout"))
+                value = await attempt.step(step, self._step, call)
                 return repr(value) if call.get("describe") else value
             case "all":
-                return await self._attempt.all(*map(self._wait, call["calls"]))
+                return await attempt.all(*map(self._wait, call["calls"]))
+            case "all_settled":
+                return [
+                    error_result(one) if isinstance(one, Exception) else {"value": one}
+                    for one in await attempt.all_settled(*map(self._wait, call["calls"]))
+                ]
+            case "first":
+                winner = await attempt.first(call["name"], *map(self._wait, call["calls"]))
+                return {"winner": winner.name, "value": winner.value}
+            case "compensate":
+                return await attempt.compensate(call["name"], to_spec(call["task"]))
+            case "restart":
+                return await attempt.restart(to_value(call, "payload", NO_PAYLOAD))
+            case "changed":
+                return await attempt.changed(call["name"], before=call["before"])
+            case "is_last" | "journal_fill":
+                return getattr(attempt, call["op"])
             case "together":
                 return await asyncio.gather(*map(self._caught, call["calls"]))
+            case "group":
+                async with asyncio.TaskGroup() as group:
+                    branches = [group.create_task(self._calls(one)) for one in call["branches"]]
+                return [branch.result() for branch in branches]
+            case "within":
+                return await asyncio.wait_for(self._calls(call["calls"]), call["seconds"])
             case "do":
                 return await self._act(call["does"])
             case "log" | "emit":
@@ -67,16 +127,20 @@ class Script:
                 return await self._wait(call)
 
     async def _step(self, call: JsonObject) -> Any:
-        task_id, number = str(self._attempt.task_id), self._attempt.number
-        self._emit("step_ran", task_id=task_id, attempt=number, name=call["name"])
+        key = self._attempt.idempotency_key(call["name"])
+        self._fact("step_ran", name=call["name"], idempotency_key=key)
         return await self._act(call.get("does", {"act": "complete"}))
+
+    def _fact(self, fact: str, **fields: Any) -> None:
+        self._emit(fact, task_id=str(self._attempt.task_id), attempt=self._attempt.number, **fields)
 
     def _wait(self, call: JsonObject) -> Wait[Any]:
         name = call.get("name")
         if call["op"] == "sleep":
             return self._attempt.sleep(call["name"], call["seconds"])
         if call["op"] == "receive":
-            return self._attempt.receive(call["signal"], timeout=call.get("timeout"), name=name)
+            as_type, timeout = int if call.get("integer") else Any, call.get("timeout")
+            return self._attempt.receive(call["signal"], as_type, timeout=timeout, name=name)
         return self._attempt.subtask(to_spec(call["task"]), name=name)
 
     async def _write(self, call: JsonObject) -> None:

@@ -52,12 +52,13 @@ from .spec import (
     Priority,
     RetryPolicy,
     ScheduleSpec,
+    TaskCall,
     TaskFilter,
     TaskSpec,
     TaskStatus,
     new_key,
 )
-from .steps import Wait
+from .steps import Step, Wait, Winner
 from .views import (
     AttemptRecord,
     BulkOutcome,
@@ -90,7 +91,10 @@ __all__ = [
     "StepFailedError",
     "SubtaskFailedError",
     "Suspended",
+    "Step",
+    "TaskCall",
     "Wait",
+    "Winner",
     "EntryKind",
     "EntryState",
     "JournalEntry",

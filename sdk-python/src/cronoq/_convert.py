@@ -210,10 +210,11 @@ def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         if message.timeout_s == 0:  # The server refuses the other values that are out of range.
             raise InvalidFieldError("must be above 0; None means no limit")
     if spec.retry is not None:
-        _fill_retry(message.retry, spec.retry)
+        fill_retry(message.retry, spec.retry)
 
 
-def _fill_retry(message: task_pb2.RetryPolicy, retry: RetryPolicy) -> None:
+def fill_retry(message: task_pb2.RetryPolicy, retry: RetryPolicy) -> None:
+    """Puts a retry policy into a message."""
     _require_type(retry, RetryPolicy)
     message.max_attempts = retry.max_attempts
     message.initial_backoff_s = seconds(retry.initial_backoff)

@@ -5,9 +5,10 @@ Another package imports these names: keep them working.
 
 from ._convert import fill_ref, fill_spec
 from ._handlers import Handler, type_hints
-from ._journal import Journal
+from ._journal import Journal, JournalLimits
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord, Suspension
 from ._proto import task_pb2, workers_pb2
+from ._reports import fill_report
 from ._running import RunningAttempt, Stop
 from ._threads import HandlerThreads
 from .options import seconds
@@ -19,6 +20,7 @@ __all__ = [
     "Handler",
     "HandlerThreads",
     "Journal",
+    "JournalLimits",
     "StepRecord",
     "Suspension",
     "Nacked",
@@ -26,6 +28,7 @@ __all__ = [
     "RunningAttempt",
     "Stop",
     "fill_ref",
+    "fill_report",
     "fill_spec",
     "seconds",
     "task_pb2",

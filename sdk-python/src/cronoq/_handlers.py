@@ -8,19 +8,21 @@ other one the payload, decoded into the type that its hint names.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import inspect
 import logging
-import traceback
 import typing
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ._log_handler import CURRENT, LogHandler
-from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, Suspension
+from ._attempt_threads import threads_ended
+from ._handler_errors import outcome_of_error
+from ._meaning import describe, drop_tracebacks
+from ._outcome import Completed, Failed, Outcome
 from ._payload import Codec
-from ._running import RunningAttempt, Stop
-from .attempt import Attempt, Cancel, Interceptor, Permanent, Reject, Retryable
+from ._running import CURRENT, RunningAttempt
+from .attempt import Attempt, Interceptor
 from .errors import PayloadError
 from .outcomes import Suspended
 
@@ -28,8 +30,6 @@ logger = logging.getLogger("cronoq.worker")
 
 AnyHandler = Callable[..., Any]
 
-# Exceptions that one failure message names.
-CAUSES_MAX = 8
 _HANDLER_ENDS = (Exception, SystemExit, asyncio.CancelledError, Suspended, BaseExceptionGroup)
 
 
@@ -68,7 +68,7 @@ class Handler:
         # A codec is the user's, and so are the types that it makes.
         except Exception as error:
             logger.exception("the codec failed")
-            return Failed(f"payload not decodable: {_describe(error)}", permanent=True)
+            return Failed(f"payload not decodable: {describe(error)}", permanent=True)
         arguments[self._payload_at] = payload
         return arguments
 
@@ -81,7 +81,7 @@ class Handler:
         # A codec is the user's: to run the handler again would do its work twice for no other end.
         except Exception as error:
             logger.exception("the codec failed")
-            return Failed(f"output not encodable: {_describe(error)}", permanent=True)
+            return Failed(f"output not encodable: {describe(error)}", permanent=True)
         if type(output) is not bytes or type(content_type) is not str or not content_type.isascii():
             # One bad report would take the whole message with it.
             return Failed("output not encodable: the codec gave no bytes", permanent=True)
@@ -91,10 +91,10 @@ class Handler:
         """Runs an async handler to its end; cancellation is one of its ends."""
         arguments = self._readable(attempt, run)
         if isinstance(arguments, Failed):
-            return arguments
+            return _explained(arguments, run)
         # What an interceptor that takes in an exception leaves behind.
         value: Any = None
-        token = CURRENT.set(attempt) if LogHandler.is_used else None
+        token = CURRENT.set(attempt)
         try:
             if self._interceptors:
                 with _around(self._interceptors, attempt):
@@ -103,25 +103,22 @@ class Handler:
                 value = await self._function(*arguments)
         # Whatever a handler raises is its attempt's end, never the worker's.
         except _HANDLER_ENDS as error:
-            if run.journal is not None:
-                await run.journal.close()
-            return _raised(error, attempt, run)
+            await _work_ended(attempt, run)
+            return _explained(outcome_of_error(error, attempt, run), run, error)
         finally:
-            if token is not None:
-                CURRENT.reset(token)
-        if run.journal is not None:
-            await run.journal.close()
-            if (verdict := run.journal.check()) is not None:
-                return _raised(verdict, attempt, run)
-        return self._completed(run.task_id, value)
+            CURRENT.reset(token)
+        if run.journal is None and not run.threads:
+            return self._completed(run.task_id, value)
+        await _work_ended(attempt, run)
+        return self._returned(value, attempt, run)
 
     def run_blocking(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
         """Runs a sync handler to its end, on the calling thread."""
         arguments = self._readable(attempt, run)
         if isinstance(arguments, Failed):
-            return arguments
+            return _explained(arguments, run)
         value: Any = None
-        token = CURRENT.set(attempt) if LogHandler.is_used else None
+        token = CURRENT.set(attempt)
         try:
             if self._interceptors:
                 with _around(self._interceptors, attempt):
@@ -130,17 +127,56 @@ class Handler:
                 value = self._function(*arguments)
         # Whatever a handler raises is its attempt's end, never the thread's.
         except BaseException as error:  # noqa: BLE001
-            if run.journal is not None:
-                run.journal.close_blocking()
-            return _raised(error, attempt, run)
+            _work_ended_blocking(run)
+            return _explained(outcome_of_error(error, attempt, run), run, error)
         finally:
-            if token is not None:
-                CURRENT.reset(token)
-        if run.journal is not None:
-            run.journal.close_blocking()
-            if (verdict := run.journal.check()) is not None:
-                return _raised(verdict, attempt, run)
-        return self._completed(run.task_id, value)
+            CURRENT.reset(token)
+        _work_ended_blocking(run)
+        return self._returned(value, attempt, run)
+
+    def _returned(self, value: Any, attempt: Attempt, run: RunningAttempt) -> Outcome:
+        if run.journal is not None and (verdict := run.journal.check()) is not None:
+            return _explained(outcome_of_error(verdict, attempt, run), run)
+        return _explained(self._completed(run.task_id, value), run)
+
+
+async def _work_ended(attempt: Attempt, run: RunningAttempt) -> None:
+    """Waits for steps and threads that outlive the handler, so that no retry runs beside them."""
+    if (journal := run.journal) is not None:
+        journal.close()
+    while True:
+        try:
+            if journal is not None:
+                if run.stop is not None:
+                    journal.running.cancel_tasks()
+                await journal.running.idle()
+            await threads_ended(run)
+            return
+        except asyncio.CancelledError:
+            # WP-16: an abort frees no slot. Any other cancellation is that of the event loop.
+            if run.stop is None or attempt._host.is_stopped:
+                return
+
+
+def _work_ended_blocking(run: RunningAttempt) -> None:
+    if run.journal is not None:
+        run.journal.close()
+        run.journal.running.idle_blocking()
+    if run.threads:
+        concurrent.futures.wait(run.threads.copy())
+
+
+def _explained(
+    outcome: Outcome, run: RunningAttempt, error: BaseException | None = None
+) -> Outcome:
+    """Completes an outcome from the journal, and frees what the attempt held."""
+    if error is not None:
+        drop_tracebacks(error)
+    if run.journal is not None:
+        if isinstance(outcome, Failed):
+            outcome = run.journal.explain(outcome)
+        run.journal.release()
+    return outcome
 
 
 class Handlers:
@@ -180,101 +216,6 @@ def _around(interceptors: Sequence[Interceptor], attempt: Attempt) -> typing.Ite
         for interceptor in interceptors:
             stack.enter_context(interceptor(attempt))
         yield
-
-
-def _raised(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outcome:
-    """The outcome of a handler that raised; the journal's verdict goes first."""
-    if run.journal is not None and run.journal.verdict is not None:
-        error = run.journal.verdict
-        if isinstance(error, Suspended):
-            return Suspension(run.journal.open_waits)
-    if isinstance(error, asyncio.CancelledError):
-        return _stopped(run)
-    outcome = _outcome_of(error, run)
-    keeps_log = LogHandler.is_used or (run.feeds is not None and run.feeds.has_logged)
-    if keeps_log and isinstance(outcome, Failed) and (feeds := attempt._feeds()) is not None:
-        try:
-            text = "".join(traceback.format_exception(error)).rstrip()
-        except Exception:  # noqa: BLE001 - formatting runs the exception's own code
-            text = outcome.message
-        feeds.log(text, logging.ERROR)
-    return outcome
-
-
-def _outcome_of(error: BaseException, run: RunningAttempt) -> Outcome:
-    try:
-        return _meant(error, run)
-    # Formatting an exception runs its own code, which may raise.
-    except Exception:
-        logger.exception("an exception of task %d cannot be read", run.task_id)
-        return Failed(type(error).__name__, permanent=isinstance(error, Permanent))
-
-
-def _meant(error: BaseException, run: RunningAttempt) -> Outcome:
-    if run.stop is Stop.EXPIRED:
-        # WP-24: the task may be another worker's by now; only success counts.
-        return run.stop.failure
-    if run.stop is Stop.STOPPED and not isinstance(error, Permanent | Cancel | Reject):
-        # WP-42: libraries turn the cancellation into exceptions of their own.
-        return run.stop.failure
-    if isinstance(error, Permanent):
-        logger.error("task %d failed", run.task_id, exc_info=error)
-    elif isinstance(error, Retryable) and error.__cause__ is not None:
-        # The task gets the handler's own message, so the log has to keep the cause.
-        logger.warning("handler of task %d failed", run.task_id, exc_info=error)
-    match error:
-        case Retryable():
-            after = error.retry_after_s
-            return Failed(str(error.message), retry_after_s=None if after is None else float(after))
-        case Permanent():
-            return Failed(str(error.message), permanent=True)
-        case Cancel():
-            reason = str(error.reason)
-            logger.info("task %d cancels itself: %s", run.task_id, reason)
-            return Cancelled(reason)
-        case Reject():
-            return Nacked(str(error.reason))
-        case _:
-            if run.stop is None:
-                logger.warning("handler of task %d failed", run.task_id, exc_info=error)
-            return Failed(_describe(error))
-
-
-def _describe(error: BaseException) -> str:
-    """An exception with its explicit causes and, for a group, its members."""
-    chain: list[BaseException] = []
-    pending = [error]
-    while pending and len(chain) < CAUSES_MAX:
-        current = pending.pop()
-        if any(current is seen for seen in chain):
-            continue
-        chain.append(current)
-        if current.__cause__ is not None:
-            pending.append(current.__cause__)
-        if isinstance(current, BaseExceptionGroup):
-            pending.extend(reversed(current.exceptions))
-    return "; caused by ".join(map(_describe_one, chain))
-
-
-def _describe_one(error: BaseException) -> str:
-    name = type(error).__name__
-    try:
-        text = str(error)
-    # The text of an exception is made by its own code.
-    except Exception:  # noqa: BLE001
-        return name
-    return f"{name}: {text}" if text else name
-
-
-def _stopped(run: RunningAttempt) -> Outcome:
-    """What a cancelled handler's attempt comes to."""
-    match run.stop:
-        case None:
-            return Failed("CancelledError")
-        case Stop.ABORTED:
-            return Cancelled()
-        case _:
-            return run.stop.failure
 
 
 def is_async(function: AnyHandler) -> bool:

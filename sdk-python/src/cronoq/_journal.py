@@ -1,4 +1,4 @@
-"""One attempt's view of its task's journal: replays recorded entries and records new ones.
+"""One attempt's view of its task's journal: its entries, and how the attempt has to end.
 
 The first failed step, misuse or suspension becomes the attempt's `verdict`. Every later call raises
 it again, and it replaces whatever the handler returns. Used from the event loop and from threads.
@@ -7,38 +7,46 @@ it again, and it replaces whatever the handler returns. Used from the event loop
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import contextvars
-import functools
-import inspect
 import re
-import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Protocol
+from collections.abc import Iterable
+from typing import Any, Literal, NamedTuple, Protocol
 
-from ._hints import return_type
-from ._outcome import StepRecord, clean_message
+from msgspec.structs import replace
+
+from ._meaning import drop_tracebacks
+from ._outcome import Failed, Restarted, StepRecord, Suspension
 from ._payload import Codec
 from ._proto import task_pb2, workers_pb2
-from ._running import RunningAttempt
-from ._transport import post
+from ._running import RunningAttempt, Stop
+from ._running_steps import RunningSteps
 from .errors import UnsupportedError
-from .outcomes import Permanent, StepFailedError, Suspended
+from .outcomes import Permanent, Retryable, Suspended
 
+JOURNALS_SINCE = 5
+WORKFLOWS_SINCE = 6  # Step retries, `first`, compensation and restarts.
 NAME_MAX = 256
 NAME_RULE = f"a name has 1 to {NAME_MAX} characters and no control characters"
 _NAME = re.compile(rf"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{{1,{NAME_MAX}}}")
-INFER: Any = type("Infer", (), {"__repr__": lambda _: "INFER"})()
-
-# Makes a context manager around the function of a step; tracing sets it.
-AROUND_STEP: contextvars.ContextVar[Callable[[str], contextlib.AbstractContextManager[Any]]] = (
-    contextvars.ContextVar("cronoq_around_step", default=contextlib.nullcontext)
-)
-_INSIDE: contextvars.ContextVar[tuple[Journal, str] | None] = contextvars.ContextVar(
-    "cronoq_inside_step", default=None
-)
+CONCURRENCY_HINT = "to wait in concurrent branches, make each branch a subtask"
+# With names of the greatest length, so many still fit into a message.
+UNHANDLED_MAX = 1000
+# Turns of the loop in which steps that were requested together with a failed call can begin.
+BEGINNING_TURNS = 4
 
 Entry = task_pb2.JournalEntry
+Key = tuple[Literal["step", "wait"], str]
+
+_STEP_KINDS = (task_pb2.ENTRY_KIND_STEP, task_pb2.ENTRY_KIND_COMPENSATION)
+_WAIT_KINDS = (task_pb2.ENTRY_KIND_SLEEP, task_pb2.ENTRY_KIND_RECEIVE, task_pb2.ENTRY_KIND_SUBTASK)
+_NO_OUTCOME = (task_pb2.ENTRY_STATE_OPEN, task_pb2.ENTRY_STATE_LOST)
+_ENDED = RunningAttempt(workers_pb2.Lease(), 0.0, 0.0, stop=Stop.LOST)
+
+
+class JournalLimits(NamedTuple):
+    """What a journal may hold; by default, what a server allows by default."""
+
+    rows: int = 10_000
+    size: int = 16 * 1024 * 1024
 
 
 class JournalHost(Protocol):
@@ -47,8 +55,12 @@ class JournalHost(Protocol):
     codec: Codec
 
     @property
-    def has_journals(self) -> bool:
-        """Whether the server keeps journals."""
+    def protocol_version(self) -> int:
+        """The version that worker and server speak."""
+
+    @property
+    def journal_limits(self) -> JournalLimits:
+        """The server's limits."""
 
     @property
     def is_stopping(self) -> bool:
@@ -62,36 +74,179 @@ class JournalHost(Protocol):
         """Reports a step, and calls its `on_durable` at the receipt; callable from any thread."""
 
 
+class StepCancelled(Retryable):
+    """The verdict after the handler cancelled a step; an error of its own takes precedence."""
+
+
 class Journal:
-    """The journal of one running attempt."""
+    """The journal of one running attempt.
+
+    Attributes:
+        steps: The steps and compensations that the attempt began with, by name.
+        waits: Its waits likewise, except for the parts of a `first`.
+        winners: The winning wait of each `first` that is over, by the name of the `first`.
+        ending: What a `Suspended` verdict reports.
+        confirmed: Records of this attempt whose receipt has come.
+    """
 
     def __init__(
         self, run: RunningAttempt, host: JournalHost, entries: Iterable[Entry] = ()
     ) -> None:
+        self.run = run
+        self.host = host
         self.codec = host.codec
+        self.running = RunningSteps()
+        self.lock = self.running.lock
         self.verdict: BaseException | None = None
-        self.open_waits: Sequence[workers_pb2.JournalWait] = ()
-        self.calls = 0
+        self.ending: Suspension | Restarted = Suspension(())
+        self.version_needed = JOURNALS_SINCE
+        self.steps: dict[str, Entry] = {}
+        self.waits: dict[str, Entry] = {}
+        self.winners: dict[str, Entry] = {}
+        self.used: set[Key] = set()
+        self.calls = self.confirmed = 0
         self.dropped_wait: str | None = None
-        self._run = run
-        self._host = host
-        self._steps: dict[str, Entry] = {}
-        self._waits: dict[str, Entry] = {}
+        self._newest: Key | None = None
+        self._withheld: dict[Key, None] = {}
+        self._delivered: dict[Key, None] = {}
+        self._raised: list[BaseException] = []
+        self._sent = self._sent_bytes = 0
+        self._has_new_outcome = self._is_closed = False
+        self._failed_step = self._undecodable_signal = ""
+        self._step_retry: workers_pb2.StepRetry | None = None
         for entry in entries:
-            if entry.kind == task_pb2.ENTRY_KIND_STEP:
-                self._steps[entry.name] = entry
-            elif entry.kind != task_pb2.ENTRY_KIND_SIGNAL:
-                self._waits[entry.name] = entry
-        self._lock = threading.RLock()
-        self._used: set[tuple[str, str]] = set()
-        self._running: set[str] = set()
-        self._wakers: set[Callable[[], None]] = set()
-        self._on_idle: Callable[[], None] | None = None
-        self._is_closed = False
+            self._load(entry)
+
+    def _load(self, entry: Entry) -> None:
+        kind, name = entry.kind, entry.name
+        if kind in _STEP_KINDS:
+            self.steps[name] = entry
+            if kind != task_pb2.ENTRY_KIND_STEP or entry.state != task_pb2.ENTRY_STATE_OPEN:
+                self._newest = ("step", name)
+        elif kind == task_pb2.ENTRY_KIND_RESTART:
+            self.run.payload, self.run.content_type = entry.content, entry.content_type
+        elif kind in _WAIT_KINDS:
+            if not entry.first:
+                self.waits[name] = entry
+                self._newest = ("wait", name)
+            elif entry.state not in _NO_OUTCOME:
+                self.winners[entry.first] = entry
+                self._newest = ("wait", entry.first)
+
+    def has_wait(self, name: str) -> bool:
+        """Whether the attempt began with a wait or a `first` of this name."""
+        return name in self.waits or name in self.winners
+
+    def wait_entry(self, wait: workers_pb2.JournalWait) -> Entry | None:
+        """The entry of a wait outside a `first`."""
+        return self.waits.get(wait.name)
+
+    def winner_entry(self, suspension: Suspension) -> Entry | None:
+        """The entry that won a `first`."""
+        return self.winners.get(suspension.first)
+
+    # --- replay (WP-64) -------------------------------------------------------------------------
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier attempt has been where the handler is."""
+        return self._newest is not None
+
+    def note_replayed(self, key: Key) -> None:
+        """A call was answered by its entry."""
+        if key == self._newest:
+            self._newest = None
+
+    def end_replay(self) -> None:
+        """A call has no entry."""
+        self._newest = None
+
+    # --- calls ----------------------------------------------------------------------------------
+
+    def require(self, what: str, version: int = JOURNALS_SINCE) -> None:
+        """The checks that every call begins with."""
+        self.calls += 1
+        if (verdict := self.check()) is not None:
+            raise verdict
+        if self.run.stop is not None or self._is_closed:
+            raise asyncio.CancelledError
+        if self.host.protocol_version < version:
+            lacks = "keeps no journals" if version == JOURNALS_SINCE else "is too old for it"
+            text = f"{what}: unsupported: this server or its store {lacks}"
+            self.fail(text)
+            raise UnsupportedError(text)
+        self.version_needed = max(self.version_needed, version)
+        if (outer := self.running.current) is not None:
+            raise self.fail(f"{what} is inside step {outer.name!r}: steps do not nest")
+        if isinstance(self.ending, Suspension) and self.ending.waits:
+            raise self.fail(
+                f"{what} began beside wait {self.ending.waits[0].name!r}: one wait at a time, or "
+                f"several in one all() or first(); {CONCURRENCY_HINT}"
+            )
+
+    def claim(self, key: Key, version: int = JOURNALS_SINCE) -> None:
+        """Begins a step or wait."""
+        what, name = key
+        self.require(f"{what} {name!r:.300}", version)
+        if not is_name(name):
+            raise self.fail(f"{what} {name!r:.300}: {NAME_RULE}")
+        if key in self.used:
+            raise self.fail(f"{what} name {name!r} is used twice; in a loop, add the index to it")
+        self.used.add(key)
+        self._delivered.clear()  # WP-80: the handler has acted on them.
+        self.running.note_call()
+
+    def decode(self, key: Key, entry: Entry, as_type: Any) -> Any:
+        """Decodes the content of an entry, or fails the task."""
+        try:
+            return self.codec.decode(entry.content, entry.content_type, as_type)
+        except Exception as error:
+            what = f"the result of {entry.name!r}"
+            if entry.kind == task_pb2.ENTRY_KIND_RECEIVE and self.verdict is None:
+                # WP-54: servers below version 6 recognize this wording.
+                what, self._undecodable_signal = f"the signal for '{entry.name}'", key[1]
+            raise self.fail(f"{what} is not decodable: {error}") from error
+
+    def encode(self, what: str, value: Any) -> tuple[bytes, str]:
+        """Encodes a value for a report, or fails the task."""
+        try:
+            content, media = self.codec.encode(value)
+        except Exception as error:
+            raise self.fail(f"{what} not encodable: {error}") from error
+        if type(content) is not bytes or type(media) is not str or not media.isascii():
+            raise self.fail(f"{what} not encodable: the codec gave no bytes")
+        self.require_size(what, len(content))
+        return content, media
+
+    def require_size(self, what: str, size: int) -> None:
+        """Fails the task if a report cannot carry so many bytes."""
+        if size > (limit := self.host.max_output_bytes):
+            raise self.fail(f"{what} too large ({size} > {limit})")
+
+    def send(self, record: StepRecord, confirmed_before: int) -> None:
+        """Reports a record with its place among the others (WP-81)."""
+        with self.lock:
+            withheld = sum(what == "step" for what, _ in self._withheld)
+            record = replace(record, overlaps=self._sent - confirmed_before, withheld=withheld)
+            if record.failure and not record.will_retry:
+                self._withheld["step", record.name] = None
+            self._sent += 1
+            self._sent_bytes += len(record.output) + len(record.failure)
+            if record.compensation is not None:
+                self._sent_bytes += len(record.compensation.payload)
+            self.host.record(self.run, record)
+
+    def note_receipt(self, *, is_outcome: bool) -> None:
+        """A record is durable."""
+        with self.lock:
+            self.confirmed += 1
+            self._has_new_outcome |= is_outcome
+
+    # --- verdicts -------------------------------------------------------------------------------
 
     def fail(self, message: str) -> BaseException:
         """Fails the task for good, unless there is a verdict already; returns what to raise."""
-        return self._decide(Permanent(message))
+        return self.decide(Permanent(message))
 
     def fail_unawaited(self, name: str) -> BaseException:
         """Fails the task, which would otherwise skip a wait such as an approval."""
@@ -106,271 +261,135 @@ class Journal:
             return self.fail_unawaited(self.dropped_wait)
         return self.verdict
 
-    def _decide(self, verdict: BaseException) -> BaseException:
-        with self._lock:
+    def decide(self, verdict: BaseException) -> BaseException:
+        """Sets the verdict unless there is one; returns what to raise."""
+        with self.lock:
             if self.verdict is None:
                 self.verdict = verdict
             return self.verdict
 
-    def _claim(self, what: str, name: str) -> None:
-        """The checks that every call begins with."""
-        self.calls += 1
-        if (verdict := self.check()) is not None:
-            raise verdict
-        if self._run.stop is not None or self._is_closed:
-            raise asyncio.CancelledError
-        if not self._host.has_journals:
-            text = f"{what} {name!r}: unsupported: this server or its store keeps no journals"
-            self.fail(text)
-            raise UnsupportedError(text)
-        if not is_name(name):
-            raise self.fail(f"{what} {name!r:.300}: {NAME_RULE}")
-        inside = _INSIDE.get()
-        if inside is not None and inside[0] is self:
-            raise self.fail(f"{what} {name!r} is inside step {inside[1]!r}: steps do not nest")
-        if self.open_waits:
-            raise self.fail(
-                f"{what} {name!r} began beside wait {self.open_waits[0].name!r}: "
-                "one wait at a time, or several in one all()"
+    def fail_attempt(
+        self, step: str, error: BaseException, retry: workers_pb2.StepRetry | None = None
+    ) -> None:
+        """A step ended without an outcome; with `retry`, by a try of its own."""
+        with self.lock:
+            if not self._failed_step:
+                self._failed_step, self._step_retry = step, retry
+            elif retry is None:
+                self._step_retry = None
+            # A stop or restart that waited for this step must not hide its failure.
+            if isinstance(self.verdict, Suspended | StepCancelled):
+                self.verdict = error
+            self.decide(error)
+
+    def note_cancelled(self, step: str) -> None:
+        """A cancellation reached a step, so the handler saw what a replay would not show it."""
+        if self.run.stop is None and self.verdict is None:
+            text = (
+                f"step {step!r} was cancelled; to limit it, use the step timeout: Step(timeout=…)"
             )
-        if (what, name) in self._used:
-            raise self.fail(f"{what} name {name!r} is used twice; in a loop, add the index to it")
-        self._used.add((what, name))
+            self.fail_attempt(step, StepCancelled(text))
 
-    def decode(
-        self, name: str, content: bytes, content_type: str, as_type: Any, *, is_signal: bool = False
-    ) -> Any:
-        """Decodes the content of an entry, or fails the task."""
+    # --- failures on their way to the handler (WP-53, WP-80) ------------------------------------
+
+    def withhold(self, keys: Iterable[Key]) -> None:
+        """These entries have failed, and the handler is about to learn it."""
+        with self.lock:
+            self._withheld.update(dict.fromkeys(keys))
+
+    def deliver(self, keys: Iterable[Key]) -> None:
+        """The handler learns how these entries ended."""
+        with self.lock:
+            for key in keys:
+                if self._withheld.pop(key, True) is None:
+                    self._delivered[key] = None
+
+    async def hold_back(self, error: BaseException, keys: list[Key]) -> None:
+        """Waits until the caller may raise the error of a call: when no step is running."""
+        self._raised.append(error)
+        if self.running.current is not None:
+            return
         try:
-            return self.codec.decode(content, content_type, as_type)
-        except Exception as error:
-            # WP-54: a redrive recognizes the wording for a signal.
-            what = f"the signal for '{name}'" if is_signal else f"the result of {name!r}"
-            raise self.fail(f"{what} is not decodable: {error}") from error
-
-    # --- steps ----------------------------------------------------------------------------------
-
-    async def step(self, name: str, call: functools.partial[Any], as_type: Any) -> Any:
-        """See `Attempt.step`."""
-        entry, as_type = self._begin_step(name, call, as_type)
-        if entry is not None:
-            return self._replay(entry, as_type)
-        try:
-            try:
-                with self._inside(name):
-                    value = call()
-                    if inspect.isawaitable(value):
-                        value = await value
-            except Permanent as error:
-                value = _Failure(error)
-            durable, wake = _waker()
-            with self._waking(wake):
-                value = self._record(name, value, as_type, wake)
-                await durable
-        finally:
-            self._end_step(name)
-        return self._result(name, value)
-
-    def step_blocking(self, name: str, call: functools.partial[Any], as_type: Any) -> Any:
-        """See `Attempt.step_blocking`."""
-        if asyncio._get_running_loop() is not None:
-            raise self.fail(f"step {name!r}: step_blocking would block the event loop; await step")
-        entry, as_type = self._begin_step(name, call, as_type)
-        if entry is not None:
-            return self._replay(entry, as_type)
-        try:
-            try:
-                with self._inside(name):
-                    value = call()
-                    if inspect.iscoroutine(value):
-                        value = asyncio.run(value)
-            except Permanent as error:
-                value = _Failure(error)
-            durable = threading.Event()
-            with self._waking(durable.set):
-                value = self._record(name, value, as_type, durable.set)
-                durable.wait()
-        finally:
-            self._end_step(name)
-        return self._result(name, value)
-
-    def _begin_step(
-        self, name: str, call: functools.partial[Any], as_type: Any
-    ) -> tuple[Entry | None, Any]:
-        """Returns the step's entry if it has one, and the type of its result."""
-        with self._lock:
-            self._claim("step", name)
-            function = call.args[0] if call.func is asyncio.to_thread and call.args else call.func
-            try:
-                as_type = return_type(function) if as_type is INFER else as_type
-            except NameError as error:
-                raise self.fail(f"step {name!r}: return hint: {error}; pass as_type") from error
-            if name not in self._steps:
-                if self._host.is_stopping:
-                    raise self._decide(Suspended())
-                self._running.add(name)
-            return self._steps.get(name), as_type
-
-    def _replay(self, entry: Entry, as_type: Any) -> Any:
-        if entry.state == task_pb2.ENTRY_STATE_FAILED:
-            raise StepFailedError(entry.message, entry.name)
-        return self.decode(entry.name, entry.content, entry.content_type, as_type)
-
-    @contextlib.contextmanager
-    def _inside(self, name: str) -> Iterator[None]:
-        token = _INSIDE.set((self, name))
-        try:
-            with AROUND_STEP.get()(name):
-                yield
-        except Permanent:
-            raise
-        except (Exception, SystemExit) as error:
-            self._decide(error)
+            for _ in range(BEGINNING_TURNS if self.verdict is None else 0):
+                await asyncio.sleep(0)
+            await self.running.idle()
+            if self.verdict is None:
+                self.running.note_failure_raised()
+        except asyncio.CancelledError:
+            if keys and not self.running.is_failure_propagating:
+                self.note_cancelled(keys[0][1])
             raise
         finally:
-            _INSIDE.reset(token)
+            self.deliver(keys)
 
-    def _record(self, name: str, value: Any, as_type: Any, wake: Callable[[], None]) -> Any:
-        """Reports a result, and returns it as later attempts will see it."""
-        if type(value) is _Failure:
-            if value.error is self.verdict:
-                raise value.error  # A misuse inside the step is not the step's result.
-            record = StepRecord(name, b"", "", value.message, wake)
-        else:
-            output, content_type = self._encode(name, value)
-            value = self.decode(name, output, content_type, as_type)
-            record = StepRecord(name, output, content_type, "", wake)
-        self._host.record(self._run, record)
-        return value
+    def hold_back_blocking(self, error: BaseException, keys: list[Key]) -> None:
+        """See `hold_back`."""
+        self._raised.append(error)
+        if self.running.current is None and asyncio._get_running_loop() is None:
+            self.running.idle_blocking()
+        self.deliver(keys)
 
-    def _encode(self, name: str, value: Any) -> tuple[bytes, str]:
-        try:
-            output, content_type = self.codec.encode(value)
-        except Exception as error:
-            raise self.fail(f"step {name!r}: result not encodable: {error}") from error
-        if type(output) is not bytes or type(content_type) is not str or not content_type.isascii():
-            raise self.fail(f"step {name!r}: result not encodable: the codec gave no bytes")
-        if len(output) > (limit := self._host.max_output_bytes):
-            raise self.fail(f"step {name!r}: result too large ({len(output)} > {limit})")
-        return output, content_type
+    # --- what the handler may ask ---------------------------------------------------------------
 
-    def _end_step(self, name: str) -> None:
-        with self._lock:
-            self._running.discard(name)
-            if self._on_idle is not None and not self._running:
-                self._on_idle()
+    def _place(self, step: str = "") -> str:
+        """WP-82."""
+        if step := self._failed_step or step:
+            return f"step:{step}"
+        return f"call:{len(self.used)}" if self.used else ""
 
-    def _result(self, name: str, value: Any) -> Any:
-        # WP-52: after an abort, a receipt does not mean that the record was taken.
-        if self._run.stop is not None:
-            raise asyncio.CancelledError
-        if type(value) is _Failure:
-            raise StepFailedError(value.message, name) from value.error
-        return value
+    def is_last(self, message: workers_pb2.Lease) -> bool:
+        """Whether a failure now would end the task (WP-83)."""
+        step = self.running.current
+        if step is not None and step.tries:
+            return step.is_last_try
+        if self._step_retry is not None or not message.HasField("last_attempt"):
+            return False
+        has_moved = self._place(step.name if step else "") != message.last_attempt.place
+        return not (message.last_attempt.renewable and self._has_new_outcome and has_moved)
 
-    # --- waits ----------------------------------------------------------------------------------
-
-    def begin_waits(self, waits: Sequence[workers_pb2.JournalWait]) -> list[Entry] | None:
-        """Returns the entries if all waits are over; else the caller has to `suspend`."""
-        with self._lock:
-            for wait in waits:
-                self._claim("wait", wait.name)
-            pending = [wait for wait in waits if not self._is_over(wait)]
-            if not pending:
-                return [self._waits[wait.name] for wait in waits]
-            if self._running:
-                step = min(self._running)
-                raise self.fail(f"wait {pending[0].name!r} began while step {step!r} is running")
-            size = workers_pb2.Suspend(waits=pending).ByteSize()
-            if size > (limit := self._host.max_output_bytes):
-                raise self.fail(f"waits too large ({size} > {limit})")
-            self.open_waits = pending
-            return None
-
-    def _wait_entry(self, wait: workers_pb2.JournalWait) -> Entry | None:
-        return self._waits.get(wait.name)
-
-    def _is_over(self, wait: workers_pb2.JournalWait) -> bool:
-        entry = self._wait_entry(wait)
-        if entry is not None and entry.kind != entry_kind(wait):
-            raise self.fail(f"wait {wait.name!r} is recorded as another kind; give it a new name")
-        return entry is not None and entry.state != task_pb2.ENTRY_STATE_OPEN
-
-    def suspend(self) -> BaseException:
-        """Ends the attempt with the open waits; returns what to raise."""
-        return self._decide(Suspended())
+    def fill(self, message: workers_pb2.Lease) -> float:
+        """The used fraction of the nearer limit (WP-87)."""
+        limits = self.host.journal_limits
+        rows = (message.journal + self._sent) / limits.rows
+        return min(1.0, max(rows, (message.journal_bytes + self._sent_bytes) / limits.size))
 
     # --- the attempt's end ----------------------------------------------------------------------
 
-    @contextlib.contextmanager
-    def _waking(self, wake: Callable[[], None]) -> Iterator[None]:
-        """Calls `wake` if the attempt is told to stop before the block ends."""
-        self._wakers.add(wake)
-        if self._run.stop is not None:
-            wake()
-        try:
-            yield
-        finally:
-            self._wakers.discard(wake)
-
     def interrupt(self) -> None:
-        """Wakes whoever waits for a receipt: the attempt was told to stop."""
-        for wake in self._wakers.copy():
-            wake()
+        """The attempt was told to stop."""
+        self.running.interrupt()
 
-    def _close(self, on_idle: Callable[[], None]) -> bool:
-        with self._lock:
+    def close(self) -> None:
+        """The handler has ended: no further call begins."""
+        with self.lock:
             self._is_closed = True
-            # Up to megabytes, which should not wait for the cycle collector.
-            self._steps.clear()
-            self._waits.clear()
-            self._on_idle = on_idle
-            return bool(self._running)
 
-    async def close(self) -> None:
-        """Waits for steps that outlive the handler, so that no retry runs beside them."""
-        idle, wake = _waker()
-        if self._close(wake):
-            with self._waking(wake), contextlib.suppress(asyncio.CancelledError):
-                await idle
+    def explain(self, failure: Failed) -> Failed:
+        """Adds what a redrive and the attempt budget need to know of a failure."""
+        if failure.permanent:
+            unhandled = [*self._delivered, *self._withheld][:UNHANDLED_MAX]
+            return replace(
+                failure,
+                unhandled_steps=tuple(name for what, name in unhandled if what == "step"),
+                unhandled_waits=tuple(name for what, name in unhandled if what == "wait"),
+                undecodable_signal=self._undecodable_signal,
+            )
+        if self.run.stop is not None:
+            return failure
+        return replace(failure, place=self._place(), step_retry=self._step_retry)
 
-    def close_blocking(self) -> None:
-        """See `close`."""
-        idle = threading.Event()
-        if self._close(idle.set):
-            with self._waking(idle.set):
-                idle.wait()
-
-
-class _Failure:
-    """The result of a step that raised `Permanent`."""
-
-    def __init__(self, error: Permanent) -> None:
-        self.error = error
-        self.message = clean_message(str(error.message)) or "failed"
+    def release(self) -> None:
+        """Breaks the cycles that would keep megabytes until the collector runs."""
+        for error in (*self._raised, self.verdict):
+            if error is not None:
+                drop_tracebacks(error)
+        for held in (self._raised, self.steps, self.waits, self.winners):
+            held.clear()
+        self.ending = Suspension(())
+        if not self.running.by_name:
+            self.run, self.verdict = _ENDED, None
 
 
 def is_name(name: object) -> bool:
     """Whether a server accepts this name."""
     return isinstance(name, str) and _NAME.fullmatch(name) is not None
-
-
-def entry_kind(wait: workers_pb2.JournalWait) -> task_pb2.EntryKind.ValueType:
-    """The kind of entry that a wait becomes."""
-    if wait.HasField("subtask"):
-        return task_pb2.ENTRY_KIND_SUBTASK
-    return task_pb2.ENTRY_KIND_RECEIVE if wait.signal else task_pb2.ENTRY_KIND_SLEEP
-
-
-def _waker() -> tuple[asyncio.Future[None], Callable[[], None]]:
-    """A future of the running loop, and a function that resolves it from any thread."""
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[None] = loop.create_future()
-    return future, functools.partial(_resolve, future)
-
-
-def _resolve(future: asyncio.Future[None]) -> None:
-    if asyncio._get_running_loop() is not future.get_loop():
-        post(future.get_loop(), _resolve, future)
-    elif not future.done():
-        future.set_result(None)

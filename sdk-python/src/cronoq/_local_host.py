@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
-from ._journal import Entry, Journal, entry_kind
-from ._outcome import StepRecord
+from ._convert import read_spec
+from ._journal import WORKFLOWS_SINCE, Entry, Journal, JournalLimits
+from ._journal_waits import Winner, entry_kind
+from ._outcome import StepRecord, Suspension
 from ._payload import Codec
 from ._proto import task_pb2, workers_pb2
 from ._running import RunningAttempt
 from .options import MESSAGE_ROOM, ClientOptions
 from .outcomes import Permanent, ReceiveTimeoutError, StepFailedError, SubtaskFailedError
-from .spec import TaskStatus
+from .spec import TaskSpec, TaskStatus
 from .views import ParentResult, Progress
+
+
+@dataclass(frozen=True, slots=True)
+class FailedTries:
+    """In the journal of `run_handler`: a step with its own retries that has failed so often."""
+
+    count: int
 
 
 class LocalHost:
     """The `Host` and the `AttemptFeeds` of one attempt: keeps what the handler writes."""
 
-    has_journals = True
+    protocol_version = WORKFLOWS_SINCE
+    journal_limits = JournalLimits()
+    is_stopped = True  # So that a test's own timeout ends the wait for a handler's threads.
     is_stopping = has_logged = False
 
     def __init__(
@@ -40,9 +52,12 @@ class LocalHost:
     def begin(self, lease: workers_pb2.Lease) -> RunningAttempt:
         lease.parents.extend(self._outputs)
         self._run = RunningAttempt(lease, 0.0, 30.0)
-        entries = [_entry(name, value, self.codec) for name, value in self.journal.items()]
-        self._run.journal = _GivenJournal(self._run, self, entries)
+        self._run.journal = self._open_journal(self._run)
         return self._run
+
+    def _open_journal(self, run: RunningAttempt) -> Journal:
+        entries = [entry_of(name, value, self.codec) for name, value in self.journal.items()]
+        return _GivenJournal(run, self, entries)
 
     def note_progress(self) -> None:
         if self._on_progress is not None and self._run.progress:
@@ -61,8 +76,13 @@ class LocalHost:
         return answer
 
     def record(self, _run: RunningAttempt, record: StepRecord) -> None:
-        if record.failure:
-            self.journal[record.name] = StepFailedError(record.failure, record.name)
+        if record.compensation is not None:
+            self.journal[record.name] = read_spec(record.compensation)
+        elif record.will_retry:
+            self.journal[record.name] = FailedTries(record.tries)
+        elif record.failure:
+            error = StepFailedError(record.failure, record.name, record.error_type)
+            self.journal[record.name] = error
         else:
             self.journal[record.name] = self.codec.decode(record.output, record.content_type, Any)
         record.on_durable()
@@ -90,19 +110,35 @@ class LocalHost:
 class _GivenJournal(Journal):
     """A test gives results by name only: each stands as a step until a wait asks for it."""
 
-    def _wait_entry(self, wait: workers_pb2.JournalWait) -> Entry | None:
-        entry = self._steps.pop(f"wait:{wait.name}", None)
-        if entry is None and ("step", wait.name) not in self._used:
-            entry = self._steps.pop(wait.name, None)
+    def wait_entry(self, wait: workers_pb2.JournalWait) -> Entry | None:
+        entry = self.steps.pop(f"wait:{wait.name}", None)
+        if entry is None and ("step", wait.name) not in self.used:
+            entry = self.steps.pop(wait.name, None)
         if entry is not None:
+            self.note_replayed(("step", entry.name))
             entry.name, entry.kind = wait.name, entry_kind(wait)
-            self._waits[wait.name] = entry
+            self.waits[wait.name] = entry
+        return entry
+
+    def winner_entry(self, suspension: Suspension) -> Entry | None:
+        entry = self.winners.get(suspension.first)
+        for wait in suspension.waits:
+            if entry is not None and wait.name == entry.name:
+                entry.kind = entry_kind(wait)
         return entry
 
 
-def _entry(name: str, value: Any, codec: Codec) -> Entry:
+def entry_of(name: str, value: Any, codec: Codec) -> Entry:
+    """The entry for a result that a test gives."""
     entry = Entry(name=name, kind=task_pb2.ENTRY_KIND_STEP, state=task_pb2.ENTRY_STATE_FAILED)
     match value:
+        case Winner():
+            entry = entry_of(value.name, value.value, codec)
+            entry.first, entry.kind = name, task_pb2.ENTRY_KIND_SLEEP
+        case FailedTries():
+            entry.state, entry.tries = task_pb2.ENTRY_STATE_OPEN, value.count
+        case TaskSpec():
+            entry.kind, entry.state = task_pb2.ENTRY_KIND_COMPENSATION, task_pb2.ENTRY_STATE_OPEN
         case ReceiveTimeoutError():
             entry.state = task_pb2.ENTRY_STATE_TIMED_OUT
         case SubtaskFailedError():
@@ -110,6 +146,7 @@ def _entry(name: str, value: Any, codec: Codec) -> Entry:
             entry.status = value.status  # type: ignore[assignment]
         case Permanent():
             entry.message = value.message
+            entry.error_type = getattr(value, "error_type", type(value).__name__)
         case _:
             entry.state = task_pb2.ENTRY_STATE_DONE
             entry.content, entry.content_type = codec.encode(value)

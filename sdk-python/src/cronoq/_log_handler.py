@@ -2,19 +2,10 @@
 
 from __future__ import annotations
 
-import contextvars
 import logging
-import os
 from typing import ClassVar
 
-from .attempt import Attempt
-
-CURRENT: contextvars.ContextVar[Attempt | None] = contextvars.ContextVar(
-    "cronoq_attempt", default=None
-)
-if hasattr(os, "register_at_fork"):
-    # A forked child has no connection, and may have inherited a held lock.
-    os.register_at_fork(after_in_child=lambda: CURRENT.set(None))
+from ._running import CURRENT
 
 
 class LogHandler(logging.Handler):
@@ -28,7 +19,7 @@ class LogHandler(logging.Handler):
     `contextvars.copy_context().run` or `Attempt.log`.
     """
 
-    # Until one exists, attempts do not pay for setting the context variable.
+    # Once one exists, the error of every failed attempt goes to its log.
     is_used: ClassVar[bool] = False
 
     def __init__(self, level: int | str = logging.NOTSET) -> None:
@@ -65,7 +56,7 @@ class LogHandler(logging.Handler):
         if attempt is None or record.name in ("cronoq.worker", "cronoq.task"):
             return
         try:
-            if (feeds := attempt._feeds()) is not None:
+            if not attempt.is_replaying and (feeds := attempt._feeds()) is not None:
                 feeds.log(self.format(record), record.levelno)
         except Exception:  # noqa: BLE001 - the contract of logging handlers
             self.handleError(record)

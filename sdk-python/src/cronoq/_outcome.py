@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from ._proto import workers_pb2
+from ._proto import task_pb2, workers_pb2
 
 MESSAGE_BYTES_MAX = 32 * 1024
 _CUT_MARK = " … (cut)"
@@ -23,12 +23,18 @@ class Failed(msgspec.Struct, frozen=True, gc=False):
     """The attempt failed; `permanent` means that it is not retried.
 
     `interrupted` means that the worker's own stop ended it, so it uses none of the task's attempts.
+    The fields after it are those of `Fail` on the wire, and come from the journal.
     """
 
     message: str
     permanent: bool = False
     retry_after_s: float | None = None
     interrupted: bool = False
+    unhandled_steps: tuple[str, ...] = ()
+    unhandled_waits: tuple[str, ...] = ()
+    undecodable_signal: str = ""
+    place: str = ""
+    step_retry: workers_pb2.StepRetry | None = None
 
 
 class Nacked(msgspec.Struct, frozen=True, gc=False):
@@ -47,9 +53,17 @@ class Suspension(msgspec.Struct, frozen=True):
     """The attempt ended to wait; without waits, the task goes on at once."""
 
     waits: Sequence[workers_pb2.JournalWait]
+    first: str = ""
 
 
-Outcome = Completed | Failed | Nacked | Cancelled | Suspension
+class Restarted(msgspec.Struct, frozen=True, gc=False):
+    """The task continues with this payload and an empty journal."""
+
+    payload: bytes
+    content_type: str
+
+
+Outcome = Completed | Failed | Nacked | Cancelled | Suspension | Restarted
 
 
 class StepRecord(msgspec.Struct, frozen=True):
@@ -60,6 +74,20 @@ class StepRecord(msgspec.Struct, frozen=True):
     content_type: str
     failure: str
     on_durable: Callable[[], None]
+    error_type: str = ""
+    tries: int = 0
+    will_retry: bool = False
+    duration_s: float | None = None
+    overlaps: int = 0
+    withheld: int = 0
+    compensation: task_pb2.TaskSpec | None = None
+
+
+def needs_workflows(outcome: Outcome | StepRecord) -> bool:
+    """Whether a server below protocol version 6 would misread a report."""
+    if isinstance(outcome, StepRecord):
+        return outcome.will_retry or outcome.compensation is not None
+    return bool(outcome.first) if isinstance(outcome, Suspension) else type(outcome) is Restarted
 
 
 def clean_utf8(text: str) -> bytes:

@@ -172,16 +172,18 @@ class ZlibTransform:
         return plain
 
 
-def require_decodable(codec: Codec, wanted: Any) -> None:
-    """Raises TypeError if a built-in codec cannot decode a type; other codecs are not asked."""
+def require_decodable(codec: Codec, wanted: Any) -> bool:
+    """Raises TypeError if a built-in codec cannot decode a type; returns False for other codecs."""
     while isinstance(codec, TransformingCodec):
         codec = codec._inner
     # By package, since the embedded scheduler derives a codec of its own.
-    if type(codec).decode.__module__.partition(".")[0] in ("cronoq", "cronoq_server"):
-        try:
-            require_readable(wanted)
-        except Exception as error:  # pydantic and unresolved hints raise other classes
-            raise TypeError(str(error)) from error
+    if type(codec).decode.__module__.partition(".")[0] not in ("cronoq", "cronoq_server"):
+        return False
+    try:
+        require_readable(wanted)
+    except Exception as error:  # pydantic and unresolved hints raise other classes
+        raise TypeError(f"{_name(wanted)} cannot be decoded: {error}") from error
+    return True
 
 
 def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str) -> Any:

@@ -21,6 +21,7 @@ DECODE_ERRORS = (msgspec.MsgspecError, ValueError, TypeError, RecursionError)
 Reader = Callable[[Any], Any]
 
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+_NESTING_CHECKED = 3
 _UNTYPED_VALUES: tuple[object, ...] = ({}, [], "", 0, 0.0, b"")
 _COLLECTIONS: dict[object, type] = {
     list: list,
@@ -284,10 +285,20 @@ def _with_defaults(value: Any) -> Any:
     return value
 
 
+def first_record(value: Any) -> type | None:
+    """The class of a record that is a value, or the first member of its collections."""
+    for _ in range(_NESTING_CHECKED):
+        if not isinstance(value, dict | list | tuple):
+            break
+        value = next(iter(value.values() if isinstance(value, dict) else value), None)
+    return value.__class__ if _field_names(value.__class__) else None
+
+
 def require_same_fields(original: Any, decoded: Any, records: frozenset[type]) -> None:
     """Raises TypeError if decoding turned a record into one of a class that lacks its fields."""
     was, now = original.__class__, decoded.__class__
-    if names := _field_names(now):
+    if _is_record(now):
+        names = _field_names(now)
         if was is not now:
             lost = [name for name in _field_names(was) if name not in names]
             if issubclass(was, now) and lost:

@@ -13,6 +13,7 @@ from ._outcome import (
     Failed,
     Nacked,
     Outcome,
+    Restarted,
     StepRecord,
     Suspension,
     clean_message,
@@ -45,14 +46,20 @@ def split(reports: list[Report], room: int) -> Iterator[list[Report]]:
 def size_of(outcome: Outcome | StepRecord) -> int:
     """An upper bound on the bytes of a report's contents."""
     match outcome:
-        case Completed(output, content_type):
+        case Completed(output, content_type) | Restarted(output, content_type):
             return len(output) + len(content_type)
-        case Failed(text) | Nacked(text) | Cancelled(text):
+        case Failed(text):
+            names = (*outcome.unhandled_steps, *outcome.unhandled_waits, outcome.place)
+            return min(4 * len(text), MESSAGE_BYTES_MAX) + sum(4 * len(one) + 3 for one in names)
+        case Nacked(text) | Cancelled(text):
             return min(4 * len(text), MESSAGE_BYTES_MAX)
         case Suspension(waits):
             return sum(wait.ByteSize() + REPORT_ROOM for wait in waits)
         case StepRecord(name, output, content_type, failure):
-            return len(output) + len(content_type) + 4 * (len(name) + len(failure))
+            size = len(output) + len(content_type) + 4 * (len(name) + len(outcome.error_type))
+            if outcome.compensation is not None:
+                size += outcome.compensation.ByteSize()
+            return size + min(4 * len(failure), MESSAGE_BYTES_MAX)
 
 
 def pack(number: int, reports: Sequence[Report], *, columns: bool) -> workers_pb2.WorkerMessage:
@@ -87,13 +94,7 @@ def fill_report(report: workers_pb2.Report, lease: int, outcome: Outcome | StepR
             complete.output = outcome.output
             complete.content_type = outcome.content_type
         case Failed():
-            fail = report.fail
-            fail.lease = lease
-            fail.message = clean_message(outcome.message)
-            fail.permanent = outcome.permanent
-            fail.interrupted = outcome.interrupted
-            if outcome.retry_after_s is not None:
-                fail.retry_after_s = outcome.retry_after_s
+            _fill_fail(report.fail, lease, outcome)
         case Nacked():
             report.nack.lease = lease
             report.nack.reason = clean_message(outcome.reason)
@@ -102,16 +103,48 @@ def fill_report(report: workers_pb2.Report, lease: int, outcome: Outcome | StepR
         case Suspension():
             report.suspend.lease = lease
             report.suspend.waits.extend(outcome.waits)
+            report.suspend.first = outcome.first
+        case Restarted():
+            report.restart.lease = lease
+            report.restart.payload = outcome.payload
+            report.restart.content_type = outcome.content_type
         case StepRecord():
-            record = report.record
-            record.lease = lease
-            record.name = outcome.name
-            record.output = outcome.output
-            record.content_type = outcome.content_type
-            if outcome.failure:
-                record.failure = outcome.failure
+            _fill_record(report.record, lease, outcome)
         case _:
             assert_never(outcome)
+
+
+def _fill_fail(fail: workers_pb2.Fail, lease: int, outcome: Failed) -> None:
+    fail.lease = lease
+    fail.message = clean_message(outcome.message)
+    fail.permanent = outcome.permanent
+    fail.interrupted = outcome.interrupted
+    if outcome.retry_after_s is not None:
+        fail.retry_after_s = outcome.retry_after_s
+    fail.unhandled_steps.extend(outcome.unhandled_steps)
+    fail.unhandled_waits.extend(outcome.unhandled_waits)
+    fail.undecodable_signal = outcome.undecodable_signal
+    fail.place = outcome.place
+    if outcome.step_retry is not None:
+        fail.step_retry.CopyFrom(outcome.step_retry)
+
+
+def _fill_record(record: workers_pb2.StepRecord, lease: int, outcome: StepRecord) -> None:
+    record.lease = lease
+    record.name = outcome.name
+    record.output = outcome.output
+    record.content_type = outcome.content_type
+    if outcome.failure:
+        record.failure = outcome.failure
+        record.error_type = outcome.error_type
+        record.will_retry = outcome.will_retry
+    record.tries = outcome.tries
+    record.overlaps = outcome.overlaps
+    record.withheld = outcome.withheld
+    if outcome.duration_s is not None:
+        record.duration_s = outcome.duration_s
+    if outcome.compensation is not None:
+        record.compensation.CopyFrom(outcome.compensation)
 
 
 def as_single(report: workers_pb2.Report) -> workers_pb2.WorkerMessage:

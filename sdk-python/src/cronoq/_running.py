@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextvars
 import enum
 import itertools
+import os
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -14,11 +16,22 @@ from ._outcome import Failed
 from ._proto import workers_pb2
 
 if TYPE_CHECKING:
+    import concurrent.futures
+
     from ._journal import Journal
+    from ._running_steps import RunningStep
+    from .attempt import Attempt
 
 PROGRESS_BYTES_MAX = 1024
 # Held while an attempt's journal or feeds are made, which several of its threads may ask for.
 FIRST_USE = threading.RLock()
+
+CURRENT: contextvars.ContextVar[Attempt | None] = contextvars.ContextVar(
+    "cronoq_attempt", default=None
+)
+if hasattr(os, "register_at_fork"):
+    # A forked child has no connection, and may have inherited a held lock.
+    os.register_at_fork(after_in_child=lambda: CURRENT.set(None))
 
 
 class Stop(enum.Enum):
@@ -59,6 +72,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
     progress_is_new: bool = False
     journal: Journal | None = None
     feeds: AttemptFeeds | None = None
+    # Calls in threads that have not ended, each with the step that made it.
+    threads: dict[concurrent.futures.Future[Any], RunningStep | None] | None = None
 
     def __post_init__(self) -> None:
         if not self.lease:

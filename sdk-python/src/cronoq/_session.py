@@ -24,7 +24,8 @@ from ._cuts import (
     undelivered_message,
 )
 from ._feed_writer import FeedSender
-from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord
+from ._journal import WORKFLOWS_SINCE, JournalLimits
+from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord, needs_workflows
 from ._proto import workers_pb2
 from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, size_of, split
 from ._running import PROGRESS_BYTES_MAX, RunningAttempt, Stop, from_columns
@@ -32,8 +33,7 @@ from .options import MESSAGE_ROOM
 
 logger = logging.getLogger("cronoq.worker")
 
-PROTOCOL_VERSION = 5
-JOURNALS_SINCE = 5
+PROTOCOL_VERSION = 6
 RECEIPTS_SINCE = 4  # Older servers know no batches, receipts or resume.
 LEASE_TTL_S = 30.0  # What a server that names none means.
 BEATS_PER_TTL = 3
@@ -91,6 +91,7 @@ class Session:
         self._opened_at = 0.0
         self._is_draining = False
         self.granted = 0
+        self.journal_limits = JournalLimits()
         self.is_registered = False
         self.is_serving = False
         self.saw_not_leader = self.saw_shutdown = False
@@ -98,9 +99,9 @@ class Session:
         self.has_progress = False
 
     @property
-    def has_journals(self) -> bool:
-        """Whether the server takes step records and suspensions."""
-        return self._version >= JOURNALS_SINCE
+    def protocol_version(self) -> int:
+        """The version that both sides speak."""
+        return self._version
 
     @property
     def max_output_bytes(self) -> int:
@@ -137,6 +138,10 @@ class Session:
             if answer.max_message_bytes:
                 self._max_message_bytes = answer.max_message_bytes
             self.granted = answer.slots
+            if answer.max_journal_rows and answer.max_journal_bytes:
+                self.journal_limits = JournalLimits(
+                    answer.max_journal_rows, answer.max_journal_bytes
+                )
             self._has_columns = answer.columns
             self._write = write
             self._confirmed_at = self._opened_at
@@ -160,9 +165,12 @@ class Session:
 
     def _lose_unadopted(self, adopted: set[int]) -> list[RunningAttempt]:
         """WP-32: drops the leases that were not adopted; returns those still running."""
-        if not self.has_journals:
-            # An older server would skip their records, and confirm them all the same.
-            adopted -= {lease for lease, run in self._runs.items() if run.journal is not None}
+        # An older server would skip or misread their records, and confirm them all the same.
+        adopted -= {
+            lease
+            for lease, run in self._runs.items()
+            if run.journal is not None and run.journal.version_needed > self._version
+        }
         lost = [run for lease, run in self._runs.items() if lease not in adopted]
         running = [run for run in lost if run.stop is None]
         for run in lost:
@@ -219,6 +227,8 @@ class Session:
             return
         for number, sent in self._sent.items():
             if number > seen:
+                if self._version < WORKFLOWS_SINCE:
+                    sent[:] = [_for_older_server(report) for report in sent]
                 self._write(pack(number, sent, columns=self._has_columns))
 
     def broken(self) -> None:
@@ -372,6 +382,8 @@ class Session:
                 text = f"output too large ({len(outcome.output)} > {limit})"
                 logger.error("task %d failed: %s", run.task_id, text)
                 outcome = Failed(text, permanent=True)
+                if run.journal is not None:
+                    outcome = run.journal.explain(outcome)
             reports.append((lease, run.task_id, outcome))
         self.feeds.flush()
         for part in split(reports, self._room):
@@ -525,6 +537,11 @@ class Session:
     def owes_server(self) -> bool:
         """True while a broken stream is worth opening again during a stop."""
         return not self.is_settled
+
+
+def _for_older_server(report: Report) -> Report:
+    lease, task_id, outcome = report
+    return (lease, task_id, Stop.LOST.failure) if needs_workflows(outcome) else report
 
 
 def _add_progress(beat: workers_pb2.Heartbeats, runs: Iterable[RunningAttempt], room: int) -> bool:

@@ -10,6 +10,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from ._attempt_threads import AttemptExecutor
+
 _SIGNALS = [each for each in signal.Signals if each.name in ("SIGTERM", "SIGINT", "SIGBREAK")]
 
 Serve = Callable[[], Coroutine[Any, Any, None]]
@@ -52,7 +54,7 @@ if hasattr(os, "register_at_fork"):
 
 
 async def run_with_signals(run: Serve, stop: Stop) -> None:
-    """Runs until a signal stops it.
+    """Runs until a signal stops it, on a loop that exists for this alone.
 
     Args:
         run: Ends when it is stopped.
@@ -60,6 +62,7 @@ async def run_with_signals(run: Serve, stop: Stop) -> None:
             the first.
     """
     loop = asyncio.get_running_loop()
+    loop.set_default_executor(AttemptExecutor(thread_name_prefix="asyncio"))
     stops: set[asyncio.Task[None]] = set()
 
     def on_signal() -> None:

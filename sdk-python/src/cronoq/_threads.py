@@ -42,6 +42,7 @@ class HandlerThreads:
         while (item := self._queue.get()) is not None:
             context, work = item
             context.run(work)
+            del item, context, work  # An idle thread must not keep its last payload.
             with self._lock:
                 self._open -= 1
 

@@ -24,7 +24,7 @@ from typing import Any
 from ._endpoint import Endpoint
 from ._feed_writer import AttemptFeeds, BufferedFeeds
 from ._handlers import Handler, Handlers
-from ._journal import Journal
+from ._journal import Journal, JournalLimits
 from ._journal_fetcher import Fetched, JournalFetcher
 from ._outcome import Failed, Nacked, Outcome, StepRecord
 from ._proto import workers_pb2
@@ -177,8 +177,12 @@ class WorkerRun:
     # --- what attempts ask for (on any thread) --------------------------------------------------
 
     @property
-    def has_journals(self) -> bool:
-        return self.session.has_journals
+    def protocol_version(self) -> int:
+        return self.session.protocol_version
+
+    @property
+    def journal_limits(self) -> JournalLimits:
+        return self.session.journal_limits
 
     @property
     def is_stopping(self) -> bool:

@@ -15,9 +15,10 @@ from typing import Any, Protocol
 
 from ._convert import instant_of, read_progress, read_status
 from ._feed_writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_WAIT_S, AttemptFeeds
-from ._journal import JournalHost
+from ._journal import WORKFLOWS_SINCE, JournalHost
 from ._proto import workers_pb2
 from ._running import FIRST_USE, PROGRESS_BYTES_MAX, RunningAttempt
+from ._running_steps import RunningStep
 from .errors import TooLargeError
 from .options import Seconds, seconds
 from .outcomes import Cancel, Permanent, Reject, Retryable
@@ -30,6 +31,10 @@ __all__ = ["Attempt", "Cancel", "Host", "Interceptor", "Permanent", "Reject", "R
 
 class Host(JournalHost, Protocol):
     """What an attempt needs of the worker that runs it."""
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the worker has given up waiting for its handlers."""
 
     def open_feeds(self, run: RunningAttempt) -> AttemptFeeds | None:
         """Returns where an attempt writes, or None if the server takes no feeds."""
@@ -139,11 +144,11 @@ class Attempt(JournalCalls):
 
     @property
     def is_cancelled(self) -> bool:
-        """True once the handler should stop; async handlers are cancelled besides."""
-        return self._run.stop is not None
+        """True once the handler, or the step that asks, should stop; coroutines are cancelled."""
+        return bool(self.cancel_reason)
 
     def wait_cancelled(self, timeout: Seconds | None = None) -> bool:
-        """Waits until the handler should stop; for handlers that run in threads.
+        """Waits until `is_cancelled`; for handlers and steps that run in threads.
 
         Args:
             timeout: Longest wait, seconds; forever when None.
@@ -151,13 +156,33 @@ class Attempt(JournalCalls):
         Returns:
             Whether it should stop.
         """
-        return self._run.wait_stop(None if timeout is None else seconds(timeout))
+        wait = self._run.wait_stop if (step := self._step) is None else step.wait_cancelled
+        return wait(None if timeout is None else seconds(timeout))
 
     @property
     def cancel_reason(self) -> str:
         """Why the handler should stop, empty while it need not."""
-        stop = self._run.stop
-        return "" if stop is None else self._run.stop_reason or stop.value
+        if (stop := self._run.stop) is not None:
+            return self._run.stop_reason or stop.value
+        if (step := self._step) is None:
+            return ""
+        return "step timed out" if step.has_timed_out else "step cancelled" * step.is_cancelled
+
+    @property
+    def _step(self) -> RunningStep | None:
+        return None if self._run.journal is None else self._run.journal.running.current
+
+    @property
+    def is_last(self) -> bool:
+        """Whether a failure now would end the task; in a step with its own retries, that step."""
+        if self._run.journal is not None:
+            return self._run.journal.is_last(self._message)
+        return self._message.HasField("last_attempt")
+
+    @property
+    def is_last_known(self) -> bool:
+        """False with a server before 0.4, where `is_last` is always False."""
+        return self._host.protocol_version >= WORKFLOWS_SINCE
 
     def progress(self, data: bytes | str | int = b"", *, fraction: float | None = None) -> None:
         """Reports progress. Updates are coalesced, so only the latest is sent.
@@ -194,6 +219,8 @@ class Attempt(JournalCalls):
             text: The line; above 16 KiB its middle is cut out.
             level: A level of the `logging` module, or its name.
         """
+        if self.is_replaying:
+            return
         if isinstance(level, str):
             level = logging.getLevelNamesMapping().get(level.upper(), logging.INFO)
         if (feeds := self._feeds()) is not None:
@@ -223,7 +250,7 @@ class Attempt(JournalCalls):
         content, content_type = self._host.codec.encode(value)
         if len(content) > CHUNK_BYTES_MAX:
             raise TooLargeError(f"emit: chunk too large ({len(content)} > {CHUNK_BYTES_MAX})")
-        if (feeds := self._feeds()) is not None:
+        if not self.is_replaying and (feeds := self._feeds()) is not None:
             ends_at = time.monotonic() + EMIT_WAIT_S
             while feeds.is_full() and time.monotonic() < ends_at and not self.is_cancelled:
                 yield EMIT_POLL_S

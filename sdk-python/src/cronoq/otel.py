@@ -18,7 +18,7 @@ from opentelemetry.propagate import extract, inject
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, Tracer
 from opentelemetry.util.types import AttributeValue
 
-from ._journal import AROUND_STEP
+from ._step_execution import AROUND_STEP
 from ._version import __version__
 from .attempt import Attempt, Interceptor
 from .errors import CronoqError

@@ -68,7 +68,7 @@ class Reject(Exception):
 
 
 class Suspended(BaseException):
-    """Unwinds a handler that waits. Catching it changes nothing: the attempt ends suspended."""
+    """Unwinds a handler that waits or restarts. Catching it changes nothing."""
 
 
 class _EntryError(Permanent):
@@ -78,7 +78,15 @@ class _EntryError(Permanent):
 
 
 class StepFailedError(_EntryError):
-    """The step `name` raised `Permanent` with this `message`. Uncaught, it fails the task."""
+    """The step `name` raised `Permanent`, or used up its tries. Uncaught, it fails the task.
+
+    Attributes:
+        error_type: Name of the class of the function's error; empty if it was not recorded.
+    """
+
+    def __init__(self, message: str = "", name: str = "", error_type: str = "") -> None:
+        super().__init__(message, name)
+        self.error_type = error_type
 
 
 class ReceiveTimeoutError(_EntryError):

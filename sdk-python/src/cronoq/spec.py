@@ -10,11 +10,13 @@ import enum
 import uuid
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, Protocol, TypedDict
+from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar
 
 import msgspec
 
 from .options import Seconds
+
+R_co = TypeVar("R_co", covariant=True)
 
 
 class Priority(enum.IntEnum):
@@ -212,6 +214,12 @@ class TaskSpec(msgspec.Struct, frozen=True):
     delay: Seconds | None = None
     not_before: datetime | None = None
     expires_in: Seconds | None = None
+
+
+class TaskCall(TaskSpec, Generic[R_co], frozen=True):
+    """The spec of a call of a task function, with the type of its result."""
+
+    returns: Any = Any
 
 
 class TaskOptions(TypedDict, total=False):

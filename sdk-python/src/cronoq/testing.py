@@ -26,7 +26,7 @@ from ._endpoint import parse_configured
 from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from ._handlers import AnyHandler, Handler
 from ._local_host import LocalHost
-from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, Suspension
+from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, Restarted, Suspension
 from ._payload import Codec, JsonCodec
 from ._proto import task_pb2, testing_pb2, workers_pb2
 from ._running import RunningAttempt
@@ -64,6 +64,8 @@ class HandlerOutcome:
         journal: The given journal and the steps of this attempt, to pass to the next.
         log: Its log lines.
         chunks: Its live output, decoded.
+        first: Name of the `first` that `waits` belong to; empty if it waits for all.
+        restart: The encoded payload and content type with which it restarted; None if it did not.
     """
 
     codec: Codec
@@ -78,6 +80,8 @@ class HandlerOutcome:
     journal: dict[str, Any] = field(default_factory=dict, compare=False)
     log: Sequence[str] = field(default=(), compare=False)
     chunks: Sequence[Any] = field(default=(), compare=False)
+    first: str = ""
+    restart: TaskSpec | None = None
 
     def value(self, as_type: Any = Any) -> Any:
         """Returns what a client would get as result.
@@ -108,6 +112,8 @@ def _prepare(
         lease.content_type = payload.content_type or content_type
     elif payload is not NO_PAYLOAD:
         lease.payload, lease.content_type = host.codec.encode(payload)
+    if fields.pop("is_last", False):
+        lease.last_attempt.SetInParent()
     names = {"number": "attempt"}
     lease.MergeFrom(workers_pb2.Lease(**{names.get(k, k): v for k, v in fields.items()}))
     run = host.begin(lease)
@@ -132,8 +138,10 @@ def _told(outcome: Outcome, host: LocalHost) -> HandlerOutcome:
             return told(rejection=reason)
         case Cancelled():
             return told(is_cancelled=True)
-        case Suspension(waits):
-            return told(waits={wait.name: _open_wait(wait) for wait in waits})
+        case Suspension(waits, first):
+            return told(waits={wait.name: _open_wait(wait) for wait in waits}, first=first)
+        case Restarted(payload, content_type):
+            return told(restart=TaskSpec(payload=payload, content_type=content_type))
 
 
 def _open_wait(wait: workers_pb2.JournalWait) -> OpenWait:
@@ -165,8 +173,8 @@ async def run_handler(
         on_progress: Called with each progress the handler reports.
         journal: Results of steps and waits by name: a value, None for a sleep that is over, or a
             `StepFailedError`, `ReceiveTimeoutError` or `SubtaskFailedError`. A wait that has the
-            name of an earlier step is given as `wait:NAME`.
-        fields: Attributes of the attempt: `task_id`, `number`, `kind`, `key`, `tags` and so on.
+            name of an earlier step is given as `wait:NAME`, and a `first` as its `Winner`.
+        fields: Attributes of the attempt: `task_id`, `number`, `kind`, `key`, `is_last` and so on.
     """
     host = LocalHost(
         codec or _default_codec(handler, payload), outputs or {}, on_progress, journal or {}

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from cronoq import _embedding as sdk
-from cronoq_server._proto import workers_pb2
 from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.errors import PROTOCOL
 from cronoq_server.api.messages import validators, worker_frames, write
 from cronoq_server.api.messages.journal import JournalReader, journal_messages
 from cronoq_server.api.messages.read import RESERVED_BYTES
@@ -26,16 +26,13 @@ from cronoq_server.embedded.handlers import EmbeddedAttempt, Handlers
 from cronoq_server.engine import (
     SECOND,
     CancelAttempt,
-    CancelledByWorker,
     Completed,
     Dispatch,
     Dropped,
-    Failed,
     GetJournal,
     HeartbeatsRead,
     Joined,
     JournalView,
-    Nacked,
     NotJoined,
     Progress,
     Receipt,
@@ -65,7 +62,7 @@ class _Job:
 class Executor:
     """Runs the attempts of one pool, and is their `cronoq.attempt.Host`."""
 
-    has_journals = True  # if the store keeps none, the engine fails the task and says so
+    protocol_version = PROTOCOL  # if the store keeps no journals, the engine fails the task
 
     def __init__(
         self,
@@ -74,6 +71,7 @@ class Executor:
         engine: EngineClient,
         journals: JournalReader,
         *,
+        journal_limits: sdk.JournalLimits,
         slots: int,
         clock: Clock,
         use_threads: bool,
@@ -82,7 +80,8 @@ class Executor:
         self.codec = handlers.codec
         self.is_stopping = False
         self._pool = pool
-        self._journals = journals
+        self.journal_limits = journal_limits
+        self._report_reader = worker_frames.ReportReader(engine.limits.max_message_bytes, journals)
         self._unconfirmed: collections.deque[tuple[int, Callable[[], None]]] = collections.deque()
         self._handlers = handlers
         self._engine = engine
@@ -96,7 +95,7 @@ class Executor:
         self._running: set[_Job] = set()
         self._prefetched: dict[int, sdk.workers_pb2.Output | SchedulerError] = {}
         self._reports = self._beats = self._last_lease = self._next_progress = 0
-        self._has_progress = self._is_closed = False
+        self._has_progress = self.is_stopped = False
 
     # --- the session -----------------------------------------------------------------------------
 
@@ -132,7 +131,7 @@ class Executor:
             name=f"embedded-{self._pool}",
             labels=(),
             kinds=self._handlers.kinds,
-            protocol=worker_frames.JOURNALS_SINCE,
+            protocol=PROTOCOL,
             credential="",
             token=token,
             sdk="embedded",
@@ -196,7 +195,7 @@ class Executor:
 
     async def close(self) -> None:
         """Interrupts the handlers that still run; this uses none of their tasks' attempts."""
-        self._is_closed = True
+        self.is_stopped = True
         for job in self._leases.values():
             _stop(job, sdk.Stop.STOPPED)
         if tasks := [job.task for job in self._running if job.task is not None]:
@@ -245,7 +244,7 @@ class Executor:
                 await self._load_journal(run)
             except Refused as refused:
                 return sdk.Nacked(refused.refusal.message)
-        if run.stop is not None or self._is_closed:
+        if run.stop is not None or self.is_stopped:
             return sdk.Nacked("stopped before it began")
         attempt = EmbeddedAttempt(run, self)
         handler = self._handlers.find(attempt.kind)
@@ -280,32 +279,24 @@ class Executor:
         if run.stop is sdk.Stop.ABORTED:
             outcome = sdk.Cancelled()
         self._reports += 1
-        job.session.reported(self._reports, [self._report_of(run.lease, outcome)])
+        job.session.reported(self._reports, self._reports_of(run, outcome))
 
-    def _report_of(self, lease: int, outcome: sdk.Outcome) -> Report:
-        match outcome:
-            case sdk.Completed(output=output):
-                limit = self.max_output_bytes
-                if len(output) > limit:
-                    return Failed(lease, f"output too large ({len(output)} > {limit} bytes)", True)
-                return Completed(
-                    lease, output, validators.clean(outcome.content_type, validators.LABEL_MAX)
-                )
-            case sdk.Failed():
-                return Failed(
-                    lease,
-                    validators.clean(outcome.message),
-                    outcome.permanent,
-                    validators.clean_delay(outcome.retry_after_s),
-                    interrupted=outcome.interrupted,
-                )
-            case sdk.Suspension():
-                message = sdk.workers_pb2.Suspend(lease=lease, waits=outcome.waits)
-                return self._journals.suspend(cast(Any, message))
-            case sdk.Nacked():
-                return Nacked(lease, validators.clean(outcome.reason))
-            case sdk.Cancelled():
-                return CancelledByWorker(lease)
+    def _reports_of(
+        self, run: sdk.RunningAttempt, outcome: sdk.Outcome | sdk.StepRecord
+    ) -> list[Report]:
+        """Converts an outcome as the server converts a worker's report."""
+        if isinstance(outcome, sdk.Completed):
+            output, limit = outcome.output, self.max_output_bytes
+            if len(output) <= limit:
+                content_type = validators.clean(outcome.content_type, validators.LABEL_MAX)
+                return [Completed(run.lease, output, content_type)]
+            outcome = sdk.Failed(f"output too large ({len(output)} > {limit} bytes)", True)
+            log.error("task %d failed: %s", run.task_id, outcome.message)
+            if run.journal is not None:
+                outcome = run.journal.explain(outcome)
+        message = sdk.workers_pb2.Reports()
+        sdk.fill_report(message.reports.add(), run.lease, outcome)
+        return self._report_reader.reports(cast(Any, message))
 
     # --- what handlers ask for -------------------------------------------------------------------
 
@@ -326,16 +317,9 @@ class Executor:
         job = self._leases.get(run.lease)
         if job is None or job.run is not run:
             return
-        message = workers_pb2.StepRecord(
-            lease=run.lease,
-            name=record.name,
-            output=record.output,
-            content_type=record.content_type,
-            failure=record.failure or None,
-        )
         self._reports += 1
         self._unconfirmed.append((self._reports, record.on_durable))
-        job.session.reported(self._reports, [self._journals.record(message)])
+        job.session.reported(self._reports, self._reports_of(run, record))
 
     def open_feeds(self, _run: sdk.RunningAttempt) -> None:
         """There are no feeds: log lines go to `logging` alone."""

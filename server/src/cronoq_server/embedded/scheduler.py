@@ -20,7 +20,7 @@ from typing import Any, Final, Self, Unpack, cast
 import msgspec
 
 import cronoq
-from cronoq._embedding import seconds
+from cronoq._embedding import JournalLimits, seconds
 from cronoq.errors import OutputUnavailableError
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2, tasks_pb2
@@ -127,7 +127,9 @@ class Scheduler:
             TypeError: A store, pool or handler has the wrong type.
         """
         check_types(pools, store)
-        config = configuration.read(document(pools, store, settings or {}), "scheduler")
+        config = configuration.within_store_limits(
+            configuration.read(document(pools, store, settings or {}), "scheduler")
+        )
         self._config = config
         self._clock = clock or SystemClock()
         self._codec = codec or DefaultCodec()
@@ -153,6 +155,9 @@ class Scheduler:
                 Handlers(pool.name, pool.handler, self._codec, interceptors),
                 api.engine,
                 JournalReader(api.reader, ANONYMOUS, pool.name),
+                journal_limits=JournalLimits(
+                    config.limits.max_journal_rows, config.limits.max_journal_bytes
+                ),
                 slots=pool.slots,
                 clock=self._clock,
                 use_threads=clock is None,

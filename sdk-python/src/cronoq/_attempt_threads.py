@@ -1,0 +1,90 @@
+"""Runs an attempt's `asyncio.to_thread` calls in daemon threads that count toward its slot.
+
+Cancelling `to_thread` abandons its thread. Without this, the next attempt would run beside it under
+the same permit, and the interpreter would wait for it at exit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import functools
+import inspect
+import os
+import weakref
+from collections.abc import Callable
+from typing import Any, ParamSpec, TypeVar
+
+from ._running import CURRENT, FIRST_USE, RunningAttempt
+from ._running_steps import INSIDE, RunningStep, Wake, waker
+from ._threads import HandlerThreads
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# As many as asyncio's default executor has.
+THREADS_MAX = min(32, (os.cpu_count() or 1) + 4)
+_POOLS: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, HandlerThreads] = (
+    weakref.WeakKeyDictionary()
+)
+
+
+def thread_call_of(value: object) -> functools.partial[Any] | None:
+    """Takes over the call of an `asyncio.to_thread` that has not been awaited yet."""
+    if not inspect.iscoroutine(value) or value.cr_code is not _TO_THREAD:
+        return None
+    function, args, kwargs = list(inspect.getcoroutinelocals(value).values())[:3]
+    value.close()
+    return functools.partial(function, *args, **kwargs)
+
+
+_TO_THREAD = asyncio.to_thread.__code__
+
+
+def start_in_thread(run: RunningAttempt, call: Callable[[], T]) -> concurrent.futures.Future[T]:
+    """Starts a call in a copy of the current context; needs a running loop."""
+    loop = asyncio.get_running_loop()
+    future: concurrent.futures.Future[T] = concurrent.futures.Future()
+    with FIRST_USE:
+        if (pool := _POOLS.get(loop)) is None:
+            pool = _POOLS[loop] = HandlerThreads(THREADS_MAX)
+            weakref.finalize(loop, pool.close)
+        if run.threads is None:
+            run.threads = {}
+    run.threads[future] = INSIDE.get()
+    future.add_done_callback(run.threads.pop)
+    pool.submit(functools.partial(_fulfil, future, call))
+    return future
+
+
+def _fulfil(future: concurrent.futures.Future[T], call: Callable[[], T]) -> None:
+    if future.set_running_or_notify_cancel():
+        try:
+            future.set_result(call())
+        except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
+            future.set_exception(error)
+
+
+async def threads_ended(run: RunningAttempt, step: RunningStep | None = None) -> None:
+    """Waits for the threads of one step, or of all steps; after a stop, for the others too."""
+    for future, owner in (run.threads or {}).copy().items():
+        if owner is step if step else owner or run.stop:
+            ended, wake = waker()
+            future.add_done_callback(functools.partial(_call, wake))
+            await ended
+
+
+def _call(wake: Wake, _future: object) -> None:
+    wake()
+
+
+class AttemptExecutor(concurrent.futures.ThreadPoolExecutor):
+    """The default executor of a loop that the SDK runs, which sees every `to_thread` on it."""
+
+    def submit(
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
+        """Gives the calls of attempts to their own threads."""
+        if (attempt := CURRENT.get()) is None or asyncio._get_running_loop() is None:
+            return super().submit(function, *args, **kwargs)
+        return start_in_thread(attempt._run, functools.partial(function, *args, **kwargs))

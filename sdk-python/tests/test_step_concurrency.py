@@ -1,0 +1,269 @@
+"""Steps under asyncio's task groups, timeouts and threads."""
+
+import asyncio
+import concurrent.futures
+import gc
+import logging
+import sys
+import threading
+import weakref
+
+import pytest
+from scripted_server import PATIENCE_S, make_lease
+
+from cronoq import Attempt, Cancel, Permanent, Retryable, Step, StepFailedError, Worker
+from cronoq._proto import workers_pb2
+from cronoq.testing import run_handler, run_handler_blocking
+
+
+def decline():
+    """A step that fails for good."""
+    raise Permanent("declined")
+
+
+async def turns(count):
+    """Lets the loop run."""
+    for _ in range(count):
+        await asyncio.sleep(0)
+    return count
+
+
+@pytest.mark.parametrize("failing", ["branch", "nested group", "body", "slow cleanup"])
+async def test_a_sibling_is_never_cancelled_inside_a_step_whenever_it_begins(failing):
+    """It begins before, while or after the failure travels to the task group."""
+
+    async def fail(task):
+        if failing == "nested group":
+            async with asyncio.TaskGroup() as inner:
+                inner.create_task(task.step("bad", decline))
+        else:
+            try:
+                await task.step("bad", decline)
+            finally:
+                await turns(50 if failing == "slow cleanup" else 0)
+
+    async def handler(delay: int, task: Attempt):
+        began = []
+
+        async def sibling():
+            await turns(delay)
+            await task.step("slow", lambda: began.append(1) or turns(200))
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(sibling())
+                await fail(task) if failing == "body" else group.create_task(fail(task))
+        except* StepFailedError:
+            await task.step("fallback", int)
+        return bool(began)
+
+    for delay in range(16):
+        outcome = await run_handler(handler, delay)
+        assert list(outcome.journal) == ["bad", *["slow"] * outcome.value(), "fallback"]
+
+
+@pytest.mark.parametrize("through", ["await", "gather"])
+async def test_a_timeout_around_a_fallback_reaches_it(through):
+    """The earlier failure does not shield it, and catching the timeout does not help."""
+
+    async def handler(task: Attempt):
+        try:
+            failing = task.step("bad", decline)
+            await (asyncio.gather(failing) if through == "gather" else failing)
+        except StepFailedError:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(task.step("slow", asyncio.Event().wait), 0.05)
+
+    outcome = await run_handler(handler)
+    assert "step timeout" in outcome.failure
+    assert (outcome.is_permanent, list(outcome.journal)) == (False, ["bad"])
+
+
+async def test_the_handlers_own_error_follows_a_cancelled_step():
+    """Here that of a sibling that is no step."""
+
+    async def handler(task: Attempt):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(task.step("slow", asyncio.Event().wait))
+            await turns(1)
+            decline()
+
+    outcome = await run_handler(handler)
+    assert (outcome.failure, outcome.is_permanent) == ("declined", True)
+
+
+def test_a_failure_in_one_thread_waits_for_a_step_in_another():
+    """So that the fallback may wait."""
+    entered, failed = threading.Event(), threading.Event()
+
+    def slow():
+        entered.set()
+        failed.wait(PATIENCE_S)
+
+    def handler(task: Attempt):
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            pool.submit(task.step_blocking, "slow", slow)
+            entered.wait(PATIENCE_S)
+            with pytest.raises(StepFailedError):
+                task.step_blocking("bad", lambda: failed.set() or decline())
+            task.subtask_blocking("undo")
+
+    assert list(run_handler_blocking(handler).waits) == ["undo"]
+
+
+def caused(error, cause):
+    """As `raise error from cause`."""
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "ending"),
+    [
+        (ExceptionGroup("", [KeyError(), ExceptionGroup("", [Permanent("a")])]), "permanent"),
+        (ExceptionGroup("", [Retryable("b", retry_after=3), Permanent("a")]), "permanent"),
+        (ExceptionGroup("", [KeyError(), Cancel()]), "cancelled"),
+        (ExceptionGroup("", [KeyError(), Retryable("b", retry_after=3)]), "later"),
+        (caused(RuntimeError(), Permanent("a")), "permanent"),
+        (caused(Retryable("b", retry_after=3), Permanent("a")), "later"),
+    ],
+)
+async def test_outcomes_keep_their_meaning_in_groups_and_causes(error, ending):
+    """The outermost one counts, also without steps."""
+
+    async def handler():
+        raise error
+
+    outcome = await run_handler(handler)
+    assert {
+        "permanent": (outcome.failure, outcome.is_permanent) == ("a", True),
+        "cancelled": outcome.is_cancelled,
+        "later": (outcome.failure, outcome.retry_after_s) == ("b", 3),
+    }[ending]
+
+
+@pytest.mark.parametrize("ending", ["suspension", "step error", "step failure", "group", "restart"])
+async def test_an_ended_attempt_frees_the_handlers_variables_at_once(ending, monkeypatch):
+    """Without the cycle collector."""
+    monkeypatch.setattr(logging.getLogger("cronoq.worker"), "disabled", True)
+    references = []
+
+    async def handler(task: Attempt):
+        large = threading.Event()
+        references.append(weakref.ref(large))
+        match ending:
+            case "suspension":
+                await task.sleep("nap", 1)
+            case "step error":
+                await task.step("a", lambda: large.missing)
+            case "step failure":
+                await task.step("a", lambda _: decline(), large)
+            case "group":
+                async with asyncio.TaskGroup() as group:
+                    _child = group.create_task(task.step("a", lambda _: decline(), large))
+            case "restart":
+                await task.restart()
+
+    gc.disable()
+    try:
+        await run_handler(handler)
+        await turns(2)
+        assert references[0]() is None
+    finally:
+        gc.enable()
+
+
+async def test_a_steps_timeout_reaches_a_thread_and_its_late_value_is_recorded():
+    """The handler itself is not told to stop."""
+
+    async def handler(task: Attempt):
+        late = await task.step(Step("a", timeout=0.01), asyncio.to_thread, task.wait_cancelled)
+        return [late, task.is_cancelled]
+
+    def in_thread(task: Attempt):
+        return [task.step_blocking(Step("a", timeout=0.01), task.wait_cancelled), task.is_cancelled]
+
+    assert (await run_handler(handler)).value() == [True, False]
+    assert (await run_handler(in_thread)).value() == [True, False]
+
+
+async def test_an_aborted_step_keeps_its_slot_until_its_thread_ends(server):
+    """Heartbeats go on naming the lease, and the next one waits."""
+    worker = Worker(endpoint=server.endpoint)
+    events, entered, release = [], threading.Event(), threading.Event()
+    unwound = asyncio.Event()
+
+    def work(task):
+        events.append(task.task_id)
+        entered.set()
+        release.wait(PATIENCE_S)
+        events.append("ended")
+
+    @worker.handler("echo")
+    async def handler(task: Attempt):
+        try:
+            await task.step("a", lambda: asyncio.to_thread(work, task))
+        finally:
+            unwound.set()
+
+    async with worker:
+        stream = await server.stream()
+        await stream.accept(protocol_version=6)
+        await stream.lease(make_lease(1))
+        await asyncio.to_thread(entered.wait, PATIENCE_S)
+        await stream.send(abort=workers_pb2.Abort(lease=1))
+        await unwound.wait()
+        await stream.lease(make_lease(2))
+        await asyncio.to_thread(int)
+        await turns(20)
+        worker._worker_run.connection.note_progress()
+        assert list((await stream.expect("heartbeats")).leases) == [1, 2]
+        release.set()
+        kinds = [report.WhichOneof("report") for report in await stream.reports(3)]
+        stream.end()
+    assert (kinds, events) == (["cancelled", "record", "complete"], [1001, "ended", 1002, "ended"])
+
+
+STUCK_WORKER = """
+import asyncio, sys, threading
+from cronoq import Attempt, Worker
+
+worker = Worker(endpoint=sys.argv[1], slots=2, drain_timeout=0)
+
+def hang():
+    sys.stdout.write("hanging\\n")
+    sys.stdout.flush()
+    threading.Event().wait()
+
+@worker.handler("step")
+async def step(task: Attempt):
+    await task.step("a", asyncio.to_thread, hang)
+
+@worker.handler("plain")
+async def plain():
+    await asyncio.to_thread(hang)
+
+worker.run_forever()
+"""
+
+
+async def test_a_stuck_thread_does_not_keep_a_stopping_worker_alive(server):
+    """With or without a step; both count as handlers that do not end."""
+    command = (sys.executable, "-c", STUCK_WORKER, server.endpoint)
+    pipe = asyncio.subprocess.PIPE
+    program = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
+    try:
+        stream = await server.stream()
+        await stream.accept(protocol_version=6)
+        await stream.lease(make_lease(1, kind="step"), make_lease(2, kind="plain"))
+        assert [await program.stdout.readline() for _ in "12"] == [b"hanging\n"] * 2
+        program.terminate()
+        await stream.expect("set_slots")
+        assert all(report.fail.interrupted for report in await stream.reports(2))
+        await stream.end_of_worker()
+        stream.end()
+        _, log = await asyncio.wait_for(program.communicate(), PATIENCE_S)
+        assert (program.returncode, log) == (0, b"handlers of tasks 1001, 1002 do not end\n")
+    finally:
+        if program.returncode is None:
+            program.kill()
