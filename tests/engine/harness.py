@@ -113,6 +113,7 @@ class World:
         published: Status events, in order.
         scaled: The last number of slots each pool was said to want.
         releases: Whether the engine is told at once that its effects are out.
+        reads: Journals that the engine has asked for, until `read_journals` answers.
     """
 
     def __init__(
@@ -139,6 +140,7 @@ class World:
         self.watching: dict[int, effects.Watching] = {}
         self.scaled: dict[str, int] = {}
         self.releases = True
+        self.reads: list[effects.ReadJournal] = []
         self.checks = checks
         self._chance = chance or Highest()
         self._calls = 0
@@ -177,6 +179,14 @@ class World:
             self.release(step.number)
         return step
 
+    def read_journals(self) -> None:
+        """Gives the engine the journals that it has asked for."""
+        reads, self.reads = self.reads, []
+        rows = self.ledger.journals
+        self.step(
+            *(events.JournalRead(r.task_id, r.number, rows[r.task_id][: r.rows]) for r in reads)
+        )
+
     def _take(self, happened: Iterable[events.Event], step: Step) -> None:
         self.taken.append(Taken(tuple(happened), self.now, step))
         self.ledger.commit(step.mutations)
@@ -212,6 +222,8 @@ class World:
                 self.published += published
             case effects.Watching():
                 self.watching[effect.call] = effect
+            case effects.ReadJournal():
+                self.reads.append(effect)
             case effects.Scaled(pool, desired):
                 self.scaled[pool] = desired
 
@@ -542,6 +554,7 @@ class World:
             high_water=self.ledger.high_water,
             **changed,
         )
+        self.reads = []
         self.out.clear()
         self.leases.clear()
         self.joined.clear()

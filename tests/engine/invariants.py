@@ -24,6 +24,7 @@ def check(engine: Engine) -> None:
     _check_waits(state)
     _check_starts(state)
     _check_journals(state)
+    _check_guardians(state)
 
 
 def _check_counts(state: State) -> None:
@@ -218,21 +219,43 @@ def _is_suspended(state: State, task: Task) -> bool:
     return task.id in state.journals and state.journals[task.id].suspended
 
 
+def _check_guardians(state: State) -> None:
+    lingering: Counter[int] = Counter()
+    for expiries in state.lease_lists.values():
+        node = expiries._head
+        while node is not None:
+            if isinstance(node, HeldPermits) and node.guardian:
+                lingering[node.guardian] += 1
+            node = node.after
+    assert state.lingering == lingering
+
+
 def _check_journals(state: State) -> None:
     suspended: Counter[str] = Counter()
     protected: Counter[tuple[str, int]] = Counter()
     subtasks = {}
+    awaited = {}
     for task_id, journal in state.journals.items():
         task, waits = state.tasks[task_id], journal.waits.values()
-        assert journal.suspended == bool(waits)
+        assert journal.suspended == bool(waits or journal.ending or journal.restarting)
         suspended[task.spec.pool] += journal.suspended
-        protected[task.spec.pool, task.priority] += journal.used and task.status in PENDING
+        if journal.ending or journal.restarting:
+            assert task.status == Status.BLOCKED
+            is_waiting = waits or journal.awaited or task_id in state.lingering
+            assert is_waiting or journal.reading, "nothing would move it on"
+        assert not journal.first or waits
+        awaited |= dict.fromkeys(journal.awaited or (), task)
         if waits:
             only_time = not any(wait.signal or wait.subtask for wait in waits)
             assert task.status == (Status.SCHEDULED if only_time else Status.BLOCKED)
             assert task.id not in state.booked
             assert not {wait.signal for wait in waits} & {name for _, name, _ in journal.unread}
         subtasks |= {wait.subtask: (task, wait) for wait in waits if wait.subtask}
+    for task in state.tasks.values():
+        is_protected = task.status in PENDING and task.id not in state.sheddable
+        protected[task.spec.pool, task.priority] += is_protected
+    assert state.awaited_subtasks == awaited
+    assert all(state.journals[subtask].ending for subtask in awaited)
     assert state.subtasks == subtasks
     assert subtasks.keys() <= state.tasks.keys()
     for name, pool in state.pools.items():

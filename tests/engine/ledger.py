@@ -9,11 +9,13 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterable
 
+from cronoq_server.engine.events import Histories
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, Status, TaskRef
 from cronoq_server.engine.mutations import (
     JournalAppended,
     JournalEntry,
     Mutation,
+    Output,
     OutputStored,
     PoolPaused,
     RecoveredChunk,
@@ -72,7 +74,7 @@ class Ledger:
         batch = Batch(self.position + 1)
         for mutation in mutations:
             if isinstance(mutation, JournalAppended):
-                rows = self.journals.get(mutation.task_id, ())
+                rows = () if mutation.row == 1 else self.journals.get(mutation.task_id, ())
                 assert mutation.row == len(rows) + 1, "journals are appended to"
                 self.journals[mutation.task_id] = (*rows, mutation.entry)
             else:
@@ -143,6 +145,12 @@ class Ledger:
             if key in wanted:
                 found[key] = self.stored(task_id)
         return found
+
+    def histories(self) -> Histories:
+        """Every journal, subtask and output; the driver loads those that a redrive needs."""
+        subtasks = {i: self.stored(i) for i, row in self.rows.items() if row.spec.starter}
+        outputs = {i: Output(row.output, row.content_type) for i, row in self.outputs.items()}
+        return Histories(dict(self.journals), subtasks, outputs)
 
     def recovered(self, horizon: Instant) -> list[RecoveredChunk]:
         """What a new leader gets: live tasks, their ended parents, and recent ends."""

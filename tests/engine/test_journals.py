@@ -1,4 +1,4 @@
-"""Steps, waits, signals and subtasks. After every step a second leader recovers and must agree."""
+"""Steps, waits, signals and subtasks."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ import pytest
 
 from cronoq_server.engine import effects, events, parse_cron
 from cronoq_server.engine.effects import Done
-from cronoq_server.engine.events import AttemptsReported, Recorded, Suspended, WaitSpec
+from cronoq_server.engine.events import AttemptsReported, Recorded, Suspended
 from cronoq_server.engine.model import (
     SECOND,
-    EntryKind,
-    EntryState,
     ErrorReason,
     Overflow,
     PoolSettings,
@@ -19,94 +17,22 @@ from cronoq_server.engine.model import (
     ScheduleSpec,
     Status,
 )
-from cronoq_server.engine.steps.journal import fold
+from cronoq_server.engine.steps.fold import fold
 from tests.engine.harness import World, after, spec
-
-DAY = 86_400 * SECOND
-OPEN, DONE, TIMED_OUT, FAILED = EntryState
-
-
-def sleep(name="nap", length=DAY):
-    """A wait for time."""
-    return WaitSpec(name, limit_in=length)
-
-
-def receive(name="go", timeout=None):
-    """A wait for the signal `go`."""
-    return WaitSpec(name, "go", limit_in=timeout)
+from tests.engine.journals import (
+    DAY,
+    DONE,
+    FAILED,
+    OPEN,
+    TIMED_OUT,
+    Journals,
+    receive,
+    sleep,
+    subtask,
+)
 
 
-def subtask(name="sub", **fields):
-    """A wait for a subtask that inherits all it can."""
-    return WaitSpec(name, subtask=spec(name, **{"pool": "", "priority": 0, **fields}))
-
-
-def _summary(world):
-    state = world.engine._state
-    return {
-        task.id: (task.status, task.attempt, task.attempts_max, journal.stored(True))
-        for task in state.tasks.values()
-        if (journal := state.journals.get(task.id))
-    }
-
-
-class Journals(World):
-    """A world with one worker and one task under test."""
-
-    def step(self, *happened):
-        """One step, then the comparison with a new leader."""
-        step = super().step(*happened)
-        if self.checks:
-            assert _summary(self.heir()) == _summary(self)
-        return step
-
-    def start(self, slots=1, **fields):
-        """Adds the worker and the task."""
-        self.worker = self.join(slots, protocol=5)
-        self.task = self.add(spec(**fields))
-        return self
-
-    @property
-    def held(self):
-        """The task's last lease."""
-        return self.lease_of(self.task).lease
-
-    @property
-    def subtasks(self):
-        """Ids of all subtasks."""
-        return [i for i, row in self.ledger.rows.items() if row.spec.starter]
-
-    def record(self, name, output=b"", **fields):
-        """The handler reports a step."""
-        report = Recorded(self.held, name, output, **fields)
-        number = self.engine._state.sessions[self.worker].reports_seen + 1
-        return self.step(AttemptsReported(self.worker, [report], number))
-
-    def suspend(self, *waits):
-        """The handler waits."""
-        return self.report(self.worker, Suspended(self.held, waits))
-
-    def signal(self, payload=b"", name="go", **fields):
-        """Signals the task; returns the answer."""
-        return self.ask(events.Signal(self.call(), self.task, name, payload, **fields))
-
-    def redrive(self):
-        """Redrives the task."""
-        found = self.ledger.find([self.task], [])
-        assert self.ask(events.Redrive(self.call(), self.task, found=found)) == Done(True)
-
-    def fail_over(self, gap=0):
-        """Replaces leader and worker."""
-        self.crash(gap)
-        self.worker = self.join(protocol=5)
-
-    def entries(self):
-        """State and content of the committed steps and waits."""
-        folded = fold(self.ledger.journals.get(self.task, ()))
-        return {e.name: (e.state, e.content) for e in folded if e.kind != EntryKind.SIGNAL}
-
-
-def test_steps_outlast_a_failed_attempt_and_renew_no_budget():
+def test_steps_outlast_a_failed_attempt():
     """EN-160."""
     world = Journals().start(retry=RetryPolicy(max_attempts=2))
     assert world.lease(world.worker).journal_rows == 0
@@ -117,9 +43,6 @@ def test_steps_outlast_a_failed_attempt_and_renew_no_budget():
 
     assert world.lease(world.worker).journal_rows == 2
     assert world.entries() == {"charge": (DONE, b"paid"), "mail": (FAILED, b"")}
-    world.record("pack")
-    world.fail(world.worker)
-    assert world.status(world.task) == Status.DEAD_LETTERED
 
 
 def test_step_reported_to_two_leaders_is_one_entry_and_extends_no_timeout():
@@ -372,28 +295,6 @@ def test_result_past_the_limit_fails_the_starter_and_cancels_the_other_subtasks(
     assert world.status(world.subtasks[1]) == Status.CANCELLED
 
 
-def test_redrive_keeps_only_what_is_done():
-    """EN-169."""
-    world = Journals().start()
-    world.record("paid")
-    world.record("declined", failure="no")
-    world.signal(b"taken")
-    world.suspend(subtask("bad"), subtask("good"), receive(), receive("late", 0), sleep("slept", 0))
-    world.fail(world.worker, permanent=True)
-    assert world.status(world.task) == Status.BLOCKED
-    world.complete(world.worker)
-    world.suspend(sleep())
-    world.signal(b"unread", signal_id="a")
-    world.cancel(world.task)
-    world.redrive()
-
-    assert list(world.entries()) == ["paid", "good", "go", "slept"]
-    world.suspend(receive("late"))
-    world.leap(DAY)
-    assert world.signal(b"again", signal_id="a") == Done(True)
-    assert world.entries()["late"] == (DONE, b"again")
-
-
 @pytest.mark.parametrize(
     ("blamed", "steps", "kept"),
     [
@@ -422,7 +323,7 @@ def test_redrive_with_an_outdated_journal_is_refused():
     world = Journals().start(delay=DAY)
     world.signal()
     world.cancel(world.task)
-    late = events.Redrive(world.call(), world.task, found=world.ledger.find([world.task], []))
+    late = world.redrive_event()
     world.leap(SECOND)
     world.redrive()
     world.cancel(world.task)

@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
 from cronoq_server.engine import unit_of_work
-from cronoq_server.engine.events import CancelledByWorker, Suspended, WaitSpec, WorkerJoined
+from cronoq_server.engine.events import (
+    AttemptsReported,
+    CancelledByWorker,
+    Recorded,
+    Redrive,
+    SlotsSet,
+    Suspended,
+    WaitSpec,
+    WorkerJoined,
+)
 from cronoq_server.engine.lifecycle import TRANSITIONS, Cause, InvariantError, next_status
 from cronoq_server.engine.model import (
     SECOND,
@@ -212,6 +222,35 @@ def _ready_failed() -> None:
     _fails_at_its_start(World())
 
 
+def _compensates(status: Status) -> None:
+    world, session, task = _running()
+    lease = world.lease(session).lease
+    world.step(AttemptsReported(session, [Recorded(lease, "undo", compensation=spec())]))
+    if status == RET:
+        world.fail(session)
+    elif status != RUN:
+        world.step(SlotsSet(session, 0))
+        world.report(session, Suspended(lease, (WaitSpec("nap", limit_in=SECOND * (status == S)),)))
+    world.cancel(task)
+
+
+def _dead_lettered_after_compensation() -> None:
+    world, session, _ = _running(retry=RetryPolicy(max_attempts=1))
+    undo = Recorded(world.lease(session).lease, "undo", compensation=spec())
+    world.step(AttemptsReported(session, [undo]))
+    world.fail(session)
+    world.read_journals()
+    world.complete(session)
+
+
+def _redriven_with_its_subtask() -> None:
+    world, session, task = _running()
+    world.report(session, Suspended(world.lease(session).lease, (WaitSpec("sub", subtask=spec()),)))
+    world.cancel(task)
+    found = world.ledger.find([task], [])
+    world.ask(Redrive(world.call(), task, found=found, histories=world.ledger.histories()))
+
+
 STORIES: dict[Row, Callable[[], None]] = {
     (None, Cause.WAITS_FOR_PARENTS): _admitted_blocked,
     (None, Cause.WAITS_FOR_TIME): _admitted_scheduled,
@@ -245,6 +284,9 @@ STORIES: dict[Row, Callable[[], None]] = {
     (B, Cause.FAILED_PERMANENTLY): _blocked_failed,
     (S, Cause.FAILED_PERMANENTLY): _scheduled_failed,
     (R, Cause.FAILED_PERMANENTLY): _ready_failed,
+    (None, Cause.WAITS_FOR_EVENT): _redriven_with_its_subtask,
+    (B, Cause.ATTEMPTS_USED_UP): _dead_lettered_after_compensation,
+    **{(status, Cause.COMPENSATES): partial(_compensates, status) for status in (S, R, RUN, RET)},
 }
 """For each row of the table, events that make an engine take it."""
 

@@ -35,6 +35,7 @@ from cronoq_server.engine.mutations import StatusChanged, TaskDeleted
 from tests.engine.harness import World, after, spec
 
 DONE = effects.Done(changed=True)
+REDRIVEN = effects.Redriven(changed=True)
 ONCE = RetryPolicy(max_attempts=1, jitter=False)
 HOUR = 3600 * SECOND
 
@@ -104,7 +105,7 @@ def test_ended_task_runs_again_with_a_fresh_budget(status: Status, by_key: bool)
     """EN-110: same id, key and spec; numbers go on; it may dead-letter again."""
     world, task = ended(status)
     before = world.view(task)
-    assert redrive(world, "k" if by_key else task) == DONE
+    assert redrive(world, "k" if by_key else task) == REDRIVEN
     view = world.view("k")
     assert (view.task_id, view.spec, view.status) == (task, before.spec, Status.READY)
     assert (view.attempt, view.attempts_max) == (before.attempt, before.attempt + 1)
@@ -113,14 +114,14 @@ def test_ended_task_runs_again_with_a_fresh_budget(status: Status, by_key: bool)
     assert world.lease(session).attempt == before.attempt + 1
     world.fail(session)
     assert world.status(task) == Status.DEAD_LETTERED
-    assert redrive(world, task) == DONE
+    assert redrive(world, task) == REDRIVEN
     assert world.lease(session).attempt == before.attempt + 2
 
 
 def test_success_is_not_put_back() -> None:
     """EN-110: asking does no harm."""
     world, task = ended(Status.SUCCEEDED)
-    assert redrive(world, task) == effects.Done(changed=False)
+    assert redrive(world, task) == effects.Redriven(changed=False)
     assert world.status(task) == Status.SUCCEEDED
 
 
@@ -133,7 +134,7 @@ def test_live_and_unknown_tasks_are_refused() -> None:
     refused(redrive(world, "none"), ErrorReason.TASK_UNKNOWN)
     world.cancel(live)
     refused(redrive(world, live, frozenset("b")), ErrorReason.TASK_UNKNOWN)
-    assert redrive(world, live, frozenset("a")) == DONE
+    assert redrive(world, live, frozenset("a")) == REDRIVEN
 
 
 def test_key_that_another_live_task_has_forbids_it() -> None:
@@ -145,7 +146,7 @@ def test_key_that_another_live_task_has_forbids_it() -> None:
     new = world.add(spec(key="k"))
     refused(redrive(world, old), ErrorReason.KEY_IN_USE)
     world.cancel(new)
-    assert redrive(world, old) == DONE
+    assert redrive(world, old) == REDRIVEN
     assert world.view("k").task_id == old
 
 
@@ -160,11 +161,11 @@ def test_edges_are_judged_again(condition: EdgeCondition) -> None:
     if condition == EdgeCondition.ON_SUCCESS:
         refused(redrive(world, child), ErrorReason.DEPENDENCY_IMPOSSIBLE)
     else:
-        assert redrive(world, child) == DONE
+        assert redrive(world, child) == REDRIVEN
         assert world.status(child) == Status.READY
         world.cancel(child)
-    assert redrive(world, parent) == DONE
-    assert redrive(world, child) == DONE
+    assert redrive(world, parent) == REDRIVEN
+    assert redrive(world, child) == REDRIVEN
     assert world.status(child) == Status.BLOCKED
     world.crash()
     assert world.status(child) == Status.BLOCKED
@@ -184,8 +185,8 @@ def test_parents_that_nobody_knows_count_as_satisfied() -> None:
     other = world.add(spec(dependencies=after(failed)))
     world.leap(20 * SECOND)
     assert world.status(child) == world.status(other) == Status.SKIPPED
-    assert redrive(world, child) == DONE
-    assert redrive(world, other) == DONE
+    assert redrive(world, child) == REDRIVEN
+    assert redrive(world, other) == REDRIVEN
     assert world.status(child) == world.status(other) == Status.READY
     world.crash(gap=HOUR)
     world.step()
@@ -202,7 +203,7 @@ def test_child_that_is_past_an_edge_stays_past_it(by_key: bool, ends_again: bool
     child = world.add(spec(dependencies=edges + after(gate)))
     session = world.join(kinds=("parent",))
     world.fail(session, permanent=True)
-    assert redrive(world, parent) == DONE
+    assert redrive(world, parent) == REDRIVEN
     later = world.add(spec(dependencies=edges))
     if ends_again:
         world.complete(session)
@@ -227,9 +228,9 @@ def test_child_put_back_after_its_parent_waits_for_it_after_a_failover() -> None
     world.fail(session, permanent=True)
     world.cancel(waits)
     world.cancel(past)
-    assert redrive(world, past) == DONE
-    assert redrive(world, parent) == DONE
-    assert redrive(world, waits) == DONE
+    assert redrive(world, past) == REDRIVEN
+    assert redrive(world, parent) == REDRIVEN
+    assert redrive(world, waits) == REDRIVEN
     for _ in range(2):
         assert world.engine._state.tasks[past].unmet == 1
         assert world.engine._state.tasks[waits].unmet == 2
@@ -241,7 +242,7 @@ def test_numbers_of_redrives_are_never_ids() -> None:
     world = World(epoch=70_000)
     task = world.add(spec())
     world.cancel(task)
-    assert redrive(world, task) == DONE
+    assert redrive(world, task) == REDRIVEN
     world.crash()
     assert world.add(spec()) > world.ledger.changes[task].put_back > task
 
@@ -251,7 +252,7 @@ def test_key_that_came_after_a_redrive_is_not_waited_for_after_a_failover() -> N
     world = World(PoolSettings("default", await_unknown_dependencies=10 * SECOND))
     task = world.add(spec(dependencies=after("never")))
     world.leap(20 * SECOND)
-    assert redrive(world, task) == DONE
+    assert redrive(world, task) == REDRIVEN
     world.add(spec("other", key="never"))
     world.crash()
     assert world.status(task) == Status.READY
@@ -281,10 +282,10 @@ def test_skipped_children_stay_skipped() -> None:
     parent = world.add(spec())
     child = world.add(spec(dependencies=after(parent)))
     world.cancel(parent)
-    assert redrive(world, parent) == DONE
+    assert redrive(world, parent) == REDRIVEN
     world.complete(world.join())
     assert world.status(child) == Status.SKIPPED
-    assert redrive(world, child) == DONE
+    assert redrive(world, child) == REDRIVEN
     assert world.status(child) == Status.RUNNING
 
 
@@ -296,8 +297,8 @@ def test_past_start_is_dropped_and_a_future_one_is_kept() -> None:
     world.leap(10 * SECOND)
     world.cancel(delayed)
     assert world.status(missed) == Status.MISSED
-    assert redrive(world, missed) == DONE
-    assert redrive(world, delayed) == DONE
+    assert redrive(world, missed) == REDRIVEN
+    assert redrive(world, delayed) == REDRIVEN
     for _ in range(2):
         assert world.status(missed) == Status.READY
         assert world.status(delayed) == Status.SCHEDULED
@@ -347,7 +348,7 @@ def test_two_redrives_in_one_step_put_a_task_back_once() -> None:
     world, task = ended(Status.FAILED)
     first, second = redrive_of(world, task), redrive_of(world, task)
     world.step(first, second)
-    assert world.replies[first.call] == DONE
+    assert world.replies[first.call] == REDRIVEN
     refused(world.replies[second.call], ErrorReason.NOT_TERMINAL)
 
 
@@ -362,7 +363,7 @@ def test_look_up_that_was_overtaken_is_not_believed(good: bool) -> None:
     world.complete(session) if good else world.fail(session)
     world.step(late, bulk)
     if good:
-        assert world.replies[late.call] == effects.Done(changed=False)
+        assert world.replies[late.call] == effects.Redriven(changed=False)
     else:
         refused(world.replies[late.call], ErrorReason.NOT_TERMINAL)
     assert world.replies[bulk.call].changed == 0
@@ -559,7 +560,8 @@ def test_bulk_retry_puts_back_what_it_may(dry_run: bool) -> None:
     world.cancel(other)
     event = _bulk(world, BulkAction.RETRY, dry_run=dry_run, filter=TaskFilter(kinds=("work",)))
     answer = world.ask(event)
-    assert answer == effects.Bulked(2, 0 if dry_run else 2, 0)
+    # A dry run checks each task alone, and the child needs its parent to be redriven first.
+    assert answer == (effects.Bulked(2, 0, 0, refused=1) if dry_run else effects.Bulked(2, 2, 0))
     if dry_run:
         assert world.status(failed) == Status.FAILED
         return
@@ -579,6 +581,6 @@ def test_bulk_retry_counts_only_what_it_changed() -> None:
     world.cancel(child)
     world.complete(world.join())
     failing = world.add(spec(dependencies=after(parent, on=EdgeCondition.ON_FAILURE)))
-    assert world.ask(_bulk(world, BulkAction.RETRY)) == effects.Bulked(2, 1, 0)
+    assert world.ask(_bulk(world, BulkAction.RETRY)) == effects.Bulked(2, 1, 0, refused=1)
     assert world.status(child) == Status.RUNNING
     assert world.status(failing) == Status.SKIPPED

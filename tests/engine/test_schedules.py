@@ -351,7 +351,7 @@ def test_success_of_one_put_back_does_not_mend_a_broken_chain(ends: bool) -> Non
     (first,) = world.ledger.rows
     world.fail(session, permanent=True)
     found = world.ledger.find([first], [])
-    assert world.ask(Redrive(world.call(), first, found=found)) == DONE
+    assert world.ask(Redrive(world.call(), first, found=found)) == effects.Redriven(True)
     if ends:
         world.complete(session)
     world.advance(MINUTE)

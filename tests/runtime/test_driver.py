@@ -35,7 +35,6 @@ from cronoq_server.engine.events import (
 from cronoq_server.engine.model import ErrorReason, Now
 from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime import Ending, Inbox, Refused, ShutdownNotice, WatchFilter, WatchStream
-from cronoq_server.runtime.effect_delivery import EffectDelivery
 from cronoq_server.stores.base import Batch, Leadership
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.faults import Fault, FaultyStore, ManualClock
@@ -805,8 +804,7 @@ class TestTime:
 async def test_every_effect_of_the_engine_is_known() -> None:
     """One that nobody handles would take the leadership down when it first comes."""
     async with scripted() as rig:
-        driver = rig.driver
-        delivery = EffectDelivery(driver.inbox, driver.sessions, driver.watchers)
+        delivery = rig.driver._delivery
         for kind in get_args(Effect):
             assert delivery.handles(kind), kind
 

@@ -22,6 +22,7 @@ from cronoq_server.engine.effects import (
     Lease,
     Page,
     Receipt,
+    Redriven,
     Result,
     TaskDetail,
     TaskView,
@@ -374,7 +375,7 @@ class TestPutBack:
             session = await joined(rig)
             task_id = await failed(rig, session, task(key="a", payload=b"in"))
             target = "a" if by_key else task_id
-            assert await done(rig.ask(lambda call: Redrive(call, target))) == Done(True)
+            assert await done(rig.ask(lambda call: Redrive(call, target))) == Redriven(True)
             (lease,) = await leases(session)
             assert (lease.task_id, lease.attempt, lease.spec.payload) == (task_id, 2, b"in")
 
@@ -391,7 +392,7 @@ class TestPutBack:
             await settle()
             assert rig.store.searches == []
             rig.store.let_go()
-            assert await done(call) == Done(True)
+            assert await done(call) == Redriven(True)
 
     async def test_a_deleted_task_is_gone(self) -> None:
         """For the store as well."""
@@ -460,7 +461,7 @@ class TestForgottenParents:
             else:
                 only = TaskFilter(keys=("c",))
                 bulk = functools.partial(Bulk, filter=only, action=BulkAction.RETRY, limit=9)
-                assert await done(rig.ask(bulk)) == Bulked(1, 0, 0)
+                assert await done(rig.ask(bulk)) == Bulked(1, 0, 0, refused=1)
             assert rig.disk.live_ids() == []
 
     async def test_output_of_one_that_succeeded_can_be_read_again(self) -> None:
@@ -474,7 +475,7 @@ class TestForgottenParents:
             (lease,) = await leases(session)
             session.reported(2, [Failed(lease.lease, "no", permanent=True)])
             await settle()
-            assert await done(rig.ask(lambda call: Redrive(call, task_id))) == Done(True)
+            assert await done(rig.ask(lambda call: Redrive(call, task_id))) == Redriven(True)
             (lease,) = await leases(session)
             assert (lease.task_id, lease.parents) == (task_id, (parent,))
             answer = await done(
@@ -504,7 +505,7 @@ class TestForgottenParents:
             await settle()
             calls = [rig.ask(functools.partial(Redrive, target=key)) for key in ("p", "c")]
             await settle()
-            assert [await call for call in calls] == [Done(True), Done(True)]
+            assert [await call for call in calls] == [Redriven(True), Redriven(True)]
             assert (await leases(session))[0].spec.payload == b"in"
             assert (await view(rig, "c")).status == Status.BLOCKED
 
@@ -533,7 +534,7 @@ class TestOvertaken:
     async def overtake(self, rig: Rig, session: Session, question: asyncio.Task[Any]) -> Lease:
         """Puts the task back while the store is asked for its end; the lease it then has."""
         await settle()
-        assert await done(rig.ask(lambda call: Redrive(call, "a"))) == Done(True)
+        assert await done(rig.ask(lambda call: Redrive(call, "a"))) == Redriven(True)
         (lease,) = await leases(session)
         assert not question.done()
         rig.store.let_go()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cronoq_server.engine import reports, suspension, workers
+from cronoq_server.engine import reports, workers
 from cronoq_server.engine.model import EntryKind
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps import suspension
 from cronoq_server.runtime import Session, loading
 from tests.sim.journals.oracle import ASLEEP, RECEIPT, SIGNAL, STEP, SUBTASK, WAIT
 
@@ -35,8 +36,12 @@ def _not_recovered(**lost):
 
 
 def _not_loaded(kind):
-    fold = loading.fold
-    return lambda patch: patch(loading, "fold", lambda r: [e for e in fold(r) if e.kind != kind])
+    load = loading.Loader._entries
+
+    async def without(*args, **kwargs):
+        return tuple(entry for entry in await load(*args, **kwargs) if entry.kind != kind)
+
+    return lambda patch: patch(loading.Loader, "_entries", without)
 
 
 def _subtasks_outlive_starter(patch):

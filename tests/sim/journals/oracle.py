@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from cronoq_server.engine.model import FIRST_TERMINAL, EntryKind, EntryState, Status
-from cronoq_server.engine.steps.journal import REDRIVE_MARKER
+from cronoq_server.engine.steps.fold import REDRIVE_MARKER
 from tests.engine.invariants import permits_of_aborted
 
 RECEIPT = "no receipt before its commit"

@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 
+from msgspec.structs import replace
+
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access import audit, tenancy
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
 from cronoq_server.api.backend import Call, Messages, Stream
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient, Specs
-from cronoq_server.api.messages import columns, journal, validators, write
+from cronoq_server.api.messages import columns, journal, redrive, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
 from cronoq_server.engine import (
     SECOND,
@@ -29,7 +31,9 @@ from cronoq_server.engine import (
     GetJournal,
     JournalView,
     Redrive,
+    Redriven,
     Refusal,
+    Rewind,
     Signal,
     SubmitMode,
     TaskDetail,
@@ -63,6 +67,8 @@ class TaskCalls:
             "Signal": self.signal,
             "Cancel": self.cancel,
             "Retry": self.retry,
+            "Redrive": self.redrive,
+            "RedriveMany": self.redrive_many,
             "Delete": self.delete,
             "Bulk": self.bulk,
             "Get": self.get,
@@ -159,18 +165,36 @@ class TaskCalls:
         return tasks_pb2.SignalResponse(duplicate=not done.changed)
 
     async def cancel(self, request: tasks_pb2.CancelRequest) -> tasks_pb2.CancelResponse:
-        """Ends a task."""
-        who, target = await self._own(request.task)
-        done = await self._engine.ask(Done, lambda call: Cancel(call, target, who.pools))
-        return tasks_pb2.CancelResponse(cancelled=done.changed)
+        """Ends a task, at once or after its compensations."""
+        who, target = await (self._own_id if request.force else self._own)(request.task)
+        done = await self._engine.ask(
+            Done, lambda call: Cancel(call, target, who.pools, request.force)
+        )
+        if request.force:
+            audit.record(who, Operation.CANCEL, task=target, force=True)
+        return tasks_pb2.CancelResponse(cancelled=done.changed, compensating=done.compensating)
 
     async def retry(self, request: tasks_pb2.RetryRequest) -> tasks_pb2.RetryResponse:
         """Redrives an ended task."""
-        who, task_id = await self._own_id(request.task)
-        done = await self._engine.ask(Done, lambda call: Redrive(call, task_id, who.pools))
-        if done.changed:
-            audit.record(who, Operation.RETRY, task=task_id)
+        done = await self._redrive(request.task, None, dry_run=False)
         return tasks_pb2.RetryResponse(retried=done.changed)
+
+    async def redrive(self, request: tasks_pb2.RedriveRequest) -> tasks_pb2.RedriveResponse:
+        """Redrives an ended task from where the caller says, and lists what it forgets."""
+        rewind = redrive.read_rewind(request)
+        done = await self._redrive(request.task, rewind, dry_run=request.dry_run)
+        return redrive.redrive_response(done, self._bytes_max)
+
+    async def _redrive(
+        self, task: task_pb2.TaskRef, rewind: Rewind | None, *, dry_run: bool
+    ) -> Redriven:
+        who, task_id = await self._own_id(task)
+        done = await self._engine.ask(
+            Redriven, lambda call: Redrive(call, task_id, who.pools, None, rewind, dry_run)
+        )
+        if done.changed and not dry_run:
+            audit.record(who, Operation.RETRY, task=task_id, **_audited(rewind))
+        return done
 
     async def delete(self, request: tasks_pb2.DeleteRequest) -> tasks_pb2.DeleteResponse:
         """Deletes an ended task."""
@@ -232,11 +256,15 @@ class TaskCalls:
         """One page of tasks."""
         who, wanted = self._own_filter(request)
         loop, after = asyncio.get_running_loop(), request.after
+        if not request.newest_first:
+            after = max(after, wanted.starter)  # subtasks have higher ids than their starter
         until = loop.time() + SEARCH_FOR_S
         while True:
             page = await self._engine.list_tasks(
                 wanted, after, request.limit, newest_first=request.newest_first, scope=who.pools
             )
+            if request.newest_first and page.next_after <= wanted.starter:
+                page = replace(page, next_after=0)
             after = page.next_after
             if page.tasks or not after or loop.time() >= until:
                 break
@@ -249,17 +277,38 @@ class TaskCalls:
         action = BulkAction(
             validators.choice(request.action or request.search_action, tuple(BulkAction), "action")
         )
+        return await self._bulk(request, action, force=request.force)
+
+    async def redrive_many(self, request: tasks_pb2.RedriveManyRequest) -> tasks_pb2.BulkResponse:
+        """Redrives one page of tasks from where the caller says."""
+        return await self._bulk(request, BulkAction.RETRY, redrive.read_rewind(request))
+
+    async def _bulk(
+        self,
+        request: tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest,
+        action: BulkAction,
+        rewind: Rewind | None = None,
+        *,
+        force: bool = False,
+    ) -> tasks_pb2.BulkResponse:
         who, wanted = self._own_filter(request.filter)
-        size, after = self._engine.page_size(request.limit), request.after
+        size, after, dry_run = self._engine.page_size(request.limit), request.after, request.dry_run
         done = await self._engine.ask(
-            Bulked, lambda call: Bulk(call, wanted, action, size, after, request.dry_run, who.pools)
+            Bulked,
+            lambda call: Bulk(
+                call, wanted, action, size, after, dry_run, who.pools, rewind=rewind, force=force
+            ),
         )
-        if not request.dry_run:
-            audit.record(
-                who, Operation.BULK, action=action.name.lower(), after=after, changed=done.changed
-            )
+        if not dry_run:
+            how = {"force": True} if force else _audited(rewind)
+            name = action.name.lower()
+            audit.record(who, Operation.BULK, action=name, after=after, changed=done.changed, **how)
         return tasks_pb2.BulkResponse(
-            matched=done.matched, changed=done.changed, next_after=done.next_after
+            matched=done.matched,
+            changed=done.changed,
+            next_after=done.next_after,
+            skipped_subtasks=done.skipped_subtasks,
+            refused=done.refused,
         )
 
     def _own_filter(
@@ -372,6 +421,13 @@ class TaskCalls:
                 batch, self._bytes_max, with_cursors=request.bookmarks
             ):
                 yield message
+
+
+def _audited(rewind: Rewind | None) -> dict[str, str | bool]:
+    """The fields that the audit log adds for a redrive that repeats finished work."""
+    if rewind is None:
+        return {}
+    return {"from_entry": rewind.entry} if rewind.entry else {"from_start": True}
 
 
 async def submit_as_rows(

@@ -1,7 +1,8 @@
 """The `Testing` service, which controls the clock of a test server.
 
 Time moves from timer to timer, and at each the server does all that is due before it moves on.
-Workers are other processes: their reactions are not waited for.
+Workers are other processes, so it also waits, for a bounded real time, for the attempts that
+started on the way: their leases would otherwise expire before a worker had read them.
 """
 
 from __future__ import annotations
@@ -23,6 +24,16 @@ from cronoq_server.runtime.manual_clock import ManualClock, settle
 ROUNDS = 2
 """Engine round trips after which all due work, and its consequences, is done."""
 
+PAUSE_S = 2.0
+"""Real time for which one stop waits for attempts; tests may hold handlers on purpose."""
+
+PAUSES_S = 20.0
+"""Real time for which all stops of one advance wait together."""
+
+SETTLE_S = 10.0
+SETTLE_MAX_S = 3600
+POLL_S = 0.002
+
 
 class ClockService:
     """The service `cronoq.v1.Testing`."""
@@ -40,7 +51,11 @@ class ClockService:
 
     def handler(self, authenticator: Authenticator) -> grpc.GenericRpcHandler:
         """The service's handler."""
-        bodies: dict[str, Body] = {"Advance": self.advance, "Settle": self.settle}
+        bodies: dict[str, Body] = {
+            "Advance": self.advance,
+            "Settle": self.settle,
+            "SettleAttempts": self.settle_attempts,
+        }
         return service_handler(testing_pb2.DESCRIPTOR, "Testing", bodies, authenticator)
 
     async def advance(
@@ -52,7 +67,18 @@ class ClockService:
             text = f"must be above 0 and at most a year ({YEAR // SECOND} s), not {seconds:g}"
             raise validators.invalid("seconds", text)
         async with self._moving:
-            await self._clock.advance(round(seconds * SECOND))
+            loop, driver = asyncio.get_running_loop(), self._leader()
+            ignored, left_s = set(driver.leases()), PAUSES_S
+
+            async def pause() -> None:
+                nonlocal left_s
+                began = loop.time()
+                running = await _await_attempts(driver, ignored, min(PAUSE_S, left_s))
+                if running is not None:
+                    ignored.update(running)
+                    left_s -= loop.time() - began
+
+            await self._clock.advance(round(seconds * SECOND), pause=pause)
             await self._rest()
         return task_pb2.Empty()
 
@@ -62,8 +88,35 @@ class ClockService:
             await self._rest()
         return task_pb2.Empty()
 
+    async def settle_attempts(
+        self, request: testing_pb2.SettleAttemptsRequest, _context: Context
+    ) -> testing_pb2.SettleAttemptsResponse:
+        """`settle`, which also waits until no attempt runs."""
+        if not 0 <= request.timeout_s <= SETTLE_MAX_S:
+            text = f"must be from 0 to {SETTLE_MAX_S}, not {request.timeout_s:g}"
+            raise validators.invalid("timeout_s", text)
+        async with self._moving:
+            await self._rest()
+            running = await _await_attempts(self._leader(), set(), request.timeout_s or SETTLE_S)
+            await self._rest()
+        return testing_pb2.SettleAttemptsResponse(running=len(running or ()))
+
     async def _rest(self) -> None:
         for _ in range(ROUNDS):
             await settle()
             # Its answer leaves when all steps before it are durable and their effects are out.
             await self._leader().inbox.ask(SnapshotQuery)
+
+
+async def _await_attempts(driver: Driver, ignored: set[int], timeout_s: float) -> set[int] | None:
+    """Waits until only ignored leases are held; returns the others, or None if there were none."""
+    loop = asyncio.get_running_loop()
+    until, running = loop.time() + timeout_s, None
+    await settle()
+    while not ignored.issuperset(driver.leases()):
+        if loop.time() >= until:
+            return set(driver.leases()) - ignored
+        running = set[int]()
+        await asyncio.sleep(POLL_S)
+        await settle()  # an attempt's end may start the next one after a read of the store
+    return running

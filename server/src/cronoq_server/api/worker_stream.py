@@ -102,7 +102,7 @@ class WorkApi:
         journals = None
         if registration.version >= worker_frames.JOURNALS_SINCE:
             journals = JournalReader(self._reader, who, registration.pool)
-        return ReportReader(self._engine.limits.max_message_bytes, journals)
+        return ReportReader(self._engine.limits.max_message_bytes, journals, registration.version)
 
     def _join(self, who: Principal, registration: Registration) -> Session:
         """Opens a worker's session; the engine's answer comes by its outbound queue.

@@ -1,6 +1,6 @@
 """The engine: a pure state machine that makes every decision and performs no IO.
 
-Rules forevery module in this package:
+Rules for every module in this package:
 
 1. `Engine.step` never raises for bad input: a refusal is a value with an `ErrorReason`. It raises
    only on a broken invariant, and then its leader stops.
@@ -27,6 +27,7 @@ from cronoq_server.engine.effects import (
     Dropped,
     Joined,
     JournalView,
+    LastAttempt,
     Lease,
     LoadView,
     NotJoined,
@@ -34,6 +35,7 @@ from cronoq_server.engine.effects import (
     ParentView,
     PoolView,
     Receipt,
+    Redriven,
     ResourceView,
     Result,
     Results,
@@ -77,10 +79,12 @@ from cronoq_server.engine.events import (
     RemoveSchedule,
     Report,
     ResizeResource,
+    Restarted,
     Resume,
     SetPoolPaused,
     Signal,
     SnapshotQuery,
+    StepRetry,
     Submit,
     SubmitMode,
     Suspended,
@@ -118,18 +122,24 @@ from cronoq_server.engine.model import (
     Refusal,
     ResourceSettings,
     RetryPolicy,
+    Rewind,
     ScheduleSpec,
     Status,
     TaskFilter,
     TaskRef,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import JournalEntry, StoredSchedule
+from cronoq_server.engine.mutations import JournalEntry, StoredSchedule, Unhandled
 from cronoq_server.engine.policies import Chance
 from cronoq_server.engine.quality import Spread
 from cronoq_server.engine.timers import NEVER
 
 __all__ = [
+    "MILLISECOND",
+    "NEVER",
+    "SCHEDULE_TAG",
+    "SECOND",
+    "YEAR",
     "Admitted",
     "AutoscaleSettings",
     "BackfillSchedule",
@@ -171,15 +181,14 @@ __all__ = [
     "Joined",
     "JournalEntry",
     "JournalView",
+    "LastAttempt",
     "Lease",
     "ListResources",
     "ListSchedules",
     "ListTasks",
     "ListWorkers",
     "LoadView",
-    "MILLISECOND",
     "MissPolicy",
-    "NEVER",
     "Nacked",
     "NotJoined",
     "Now",
@@ -200,18 +209,19 @@ __all__ = [
     "RecordRefused",
     "Recorded",
     "Redrive",
+    "Redriven",
     "Refusal",
     "RemoveSchedule",
     "Report",
     "ResizeResource",
     "ResourceSettings",
     "ResourceView",
+    "Restarted",
     "Result",
     "Results",
     "Resume",
     "RetryPolicy",
-    "SCHEDULE_TAG",
-    "SECOND",
+    "Rewind",
     "ScheduleSpec",
     "ScheduleView",
     "SetPoolPaused",
@@ -222,6 +232,7 @@ __all__ = [
     "Status",
     "StatusEvent",
     "Step",
+    "StepRetry",
     "StoredSchedule",
     "Submit",
     "SubmitMode",
@@ -234,12 +245,12 @@ __all__ = [
     "TotalsView",
     "TriggerSchedule",
     "Triggered",
+    "Unhandled",
     "Wait",
     "WaitSpec",
     "WorkerGroupView",
     "WorkerJoined",
     "WorkerView",
-    "YEAR",
     "headline",
     "parse_cron",
     "signature",

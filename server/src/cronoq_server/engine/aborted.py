@@ -2,24 +2,31 @@
 
 Both are released when the worker reports on the lease, stops naming it in heartbeats, or closes its
 session. Permits are also released after a lease TTL without a heartbeat, so that a dead worker
-cannot hold them forever.
+cannot hold them forever. A compensation waits for the handler as long as its permits do.
 """
 
 from __future__ import annotations
 
+from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.records import HeldPermits, Session, Task
-from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.guardians import await_handler, awaited_handler_ended, guardian_of
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 
 def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits | None:
-    """Takes a task's permits on behalf of its handler; None if it uses no semaphore."""
-    if all(account.is_bucket for account, _ in task.demand.needs):
-        return None
+    """Takes a task's permits on behalf of its handler; None if nothing waits for that to end."""
     state = unit.state
-    needs = state.resources.needs(task.spec.resources)
-    state.resources.occupy(needs)
+    guardian = guardian_of(unit, task) if state.journals else None
+    needs: Needs = ()
+    if not all(account.is_bucket for account, _ in task.demand.needs):
+        needs = state.resources.needs(task.spec.resources)
+        state.resources.occupy(needs)
+    elif guardian is None:
+        return None
     held = HeldPermits(pool=task.spec.pool, session=task.session, lease=task.lease, needs=needs)
+    if guardian is not None:
+        held.guardian = guardian.id
+        await_handler(unit, guardian)
     state.pools[held.pool].leases.renew(held, unit.lease_now)
     return held
 
@@ -36,7 +43,7 @@ def handler_ended(unit: UnitOfWork, session: Session, lease: int) -> None:
     held = session.stuck.pop(lease)
     session.unrecorded.pop(lease, None)
     if held is not None:
-        _release(unit.state, held)
+        _release(unit, held)
     if not session.stuck:
         session.unresponsive = False  # it owes no message any more that could clear this
     unit.touched[session.number] = session
@@ -44,7 +51,7 @@ def handler_ended(unit: UnitOfWork, session: Session, lease: int) -> None:
 
 def permits_expired(unit: UnitOfWork, held: HeldPermits) -> None:
     """No heartbeat named the handler in time: it keeps only its slot."""
-    _release(unit.state, held)
+    _release(unit, held)
     session = unit.state.sessions.get(held.session)
     if session is not None:
         session.stuck[held.lease] = None
@@ -52,7 +59,10 @@ def permits_expired(unit: UnitOfWork, held: HeldPermits) -> None:
         unit.touched[session.number] = session
 
 
-def _release(state: State, held: HeldPermits) -> None:
+def _release(unit: UnitOfWork, held: HeldPermits) -> None:
+    state = unit.state
     state.pools[held.pool].leases.remove(held)
     state.resources.give(held.needs)
     state.resources.unneed(held.needs)
+    if held.guardian:
+        awaited_handler_ended(unit, held.guardian)

@@ -42,6 +42,7 @@ from cronoq_server.engine.records import (
     TimerKind,
     Total,
 )
+from cronoq_server.engine.steps.budget import last_attempt, renew_after_steps
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 EXCLUDE_AFTER_ABORT = SECOND
@@ -100,9 +101,10 @@ def dispatch(unit: UnitOfWork) -> None:
         pool = pools[spec.pool]
         by_pool[spec.pool].append(task)
         waited = mono - task.since
-        journal_rows = 0
-        if journals and (journal := journals.get(task.id)) and journal.used:
-            journal_rows = journal.rows
+        journal_rows = journal_bytes = generation = 0
+        if journals and (journal := journals.get(task.id)):
+            journal_rows = journal.rows if journal.used else 0
+            journal_bytes, generation = journal.size, journal.generation
             if journal.woke:
                 journal.woke = False
                 pool.quality.woke.count(waited)
@@ -118,6 +120,9 @@ def dispatch(unit: UnitOfWork) -> None:
             waited,
             journal_rows,
             state.journal_cache.entries(task.id) if journal_rows else (),
+            journal_bytes,
+            generation,
+            last_attempt(state, task) if task.attempt >= task.attempts_max else None,
         )
         offers = dispatches.get(number)
         if offers is None:
@@ -188,6 +193,7 @@ def fail_retryable(
     outcome: Outcome,
     message: str,
     retry_after: Duration | None = None,
+    place: str = "",
 ) -> None:
     """Ends an attempt that may be tried again, if its budget allows.
 
@@ -198,16 +204,18 @@ def fail_retryable(
         outcome: How, for the history.
         message: Human-readable reason.
         retry_after: Wait asked for by the worker; replaces the backoff, up to 24 h.
+        place: Where the handler failed, if its worker said so.
     """
     end_attempt(unit, session, attempt)
     record_attempt(unit, attempt.task, session.name, outcome, message)
-    retry_or_dead_letter(unit, attempt.task, message, retry_after)
+    retry_or_dead_letter(unit, attempt.task, message, retry_after, place)
 
 
 def retry_or_dead_letter(
-    unit: UnitOfWork, task: Task, message: str, retry_after: Duration | None = None
+    unit: UnitOfWork, task: Task, message: str, retry_after: Duration | None = None, place: str = ""
 ) -> None:
     """Schedules the next attempt of a task whose attempt failed, if its budget has one."""
+    renew_after_steps(unit.state, task, place)
     if task.attempt >= task.attempts_max:
         finish(unit, task, Cause.ATTEMPTS_USED_UP, message)
         return

@@ -43,6 +43,30 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     """The answer to a change: whether the requested state now holds."""
 
     changed: bool
+    compensating: bool = False
+    """Of a cancel: whether the task stays live until its compensations have ended."""
+
+
+class Redriven(msgspec.Struct, frozen=True, gc=False):
+    """The answer to a redrive: what it did, or would do.
+
+    Attributes:
+        changed: False if the task has succeeded.
+        forgotten: The entries that its journal loses, oldest first.
+        dropped_signals: Names of the signals that those had taken.
+        unread_signals: Names of the signals that it keeps for later.
+        redriven_subtasks: Subtasks at any depth that are redriven with it.
+        cancelled_subtasks: Live subtasks that it forgets.
+        repeats_failure: Whether a handler will replay to the same recorded failure.
+    """
+
+    changed: bool
+    forgotten: tuple[JournalEntry, ...] = ()
+    dropped_signals: tuple[str, ...] = ()
+    unread_signals: tuple[str, ...] = ()
+    redriven_subtasks: tuple[int, ...] = ()
+    cancelled_subtasks: tuple[int, ...] = ()
+    repeats_failure: bool = False
 
 
 class TaskView(msgspec.Struct, frozen=True, gc=False):
@@ -63,6 +87,7 @@ class TaskView(msgspec.Struct, frozen=True, gc=False):
     waiting_for: tuple[str, ...] = ()
     journal_rows: int = 0
     worker: str = ""
+    compensating: bool = False
 
 
 class QueuePosition(msgspec.Struct, frozen=True, gc=False):
@@ -109,11 +134,16 @@ class Page(msgspec.Struct, frozen=True, gc=False):
 
 
 class Bulked(msgspec.Struct, frozen=True, gc=False):
-    """Answer to a bulk action: one page's counts, and where the next one begins (0 = done)."""
+    """Answer to a bulk action: one page's counts, and where the next one begins (0 = done).
+
+    A redrive also counts the subtasks that it skipped and the matched tasks that it refused.
+    """
 
     matched: int
     changed: int
     next_after: int
+    skipped_subtasks: int = 0
+    refused: int = 0
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):
@@ -298,7 +328,7 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
 
 
 class TotalsView(msgspec.Struct, frozen=True, gc=False):
-    """Counts since this leadership began; `entries` are by kind, `signals` by outcome."""
+    """Counts since this leadership began; `entries` are by kind, the rest by outcome."""
 
     submitted: int
     dispatched: int
@@ -315,6 +345,7 @@ class TotalsView(msgspec.Struct, frozen=True, gc=False):
     stale_completions: int
     entries: tuple[tuple[str, int], ...] = ()
     signals: tuple[tuple[str, int], ...] = ()
+    compensations: tuple[tuple[str, int], ...] = ()
 
 
 class SnapshotView(msgspec.Struct, frozen=True, gc=False):
@@ -363,6 +394,7 @@ class LoadView(msgspec.Struct, frozen=True, gc=False):
 Answer: TypeAlias = (
     Admitted
     | Done
+    | Redriven
     | TaskView
     | TaskDetail
     | LoadView
@@ -413,12 +445,19 @@ class Results(msgspec.Struct, frozen=True, gc=False):
     timed_out: bool = False
 
 
+class LastAttempt(msgspec.Struct, frozen=True, gc=False):
+    """Whether a recorded step would give a task another attempt, unless it fails at `place`."""
+
+    renewable: bool
+    place: str = ""
+
+
 class Lease(msgspec.Struct, frozen=True, gc=False):
     """One attempt handed to a worker; `spec` carries payload, kind, key, tags and so on.
 
     `waited` says for how long the task had been ready, nanoseconds. `journal_rows` is 0 unless a
     handler has written to the journal. `entries` are all its steps and waits, or none: then the
-    worker fetches them.
+    worker fetches them. `last_attempt` is set if the budget has no attempt after this one.
     """
 
     lease: int
@@ -432,6 +471,9 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     waited: int = 0
     journal_rows: int = 0
     entries: tuple[JournalEntry, ...] = ()
+    journal_bytes: int = 0
+    generation: int = 0
+    last_attempt: LastAttempt | None = None
 
 
 class Dispatch(msgspec.Struct, frozen=True, gc=False):
@@ -465,6 +507,8 @@ class Joined(msgspec.Struct, frozen=True, gc=False):
     token: bytes
     adopted: tuple[int, ...] = ()
     reports_seen: int = 0
+    journal_limits: tuple[int, int] = (0, 0)
+    """Most rows and bytes in one journal."""
 
 
 class NotJoined(msgspec.Struct, frozen=True, gc=False):
@@ -508,6 +552,14 @@ class JournalNearlyFull(msgspec.Struct, frozen=True, gc=False):
     size: int
 
 
+class ReadJournal(msgspec.Struct, frozen=True, gc=False):
+    """Asks for a journal's first rows; the event `JournalRead` with this number brings them."""
+
+    task_id: int
+    number: int
+    rows: int
+
+
 class Publish(msgspec.Struct, frozen=True, gc=False):
     """This step's transitions in order, for watchers."""
 
@@ -540,5 +592,6 @@ Effect: TypeAlias = (
     | Publish
     | Scaled
     | JournalNearlyFull
+    | ReadJournal
     | Watching
 )

@@ -17,7 +17,9 @@ from cronoq_server.engine.model import EdgeCondition, ErrorReason, Overlap, Stat
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.records import Finished, Task
 from cronoq_server.engine.state import State
-from cronoq_server.engine.steps.waits import close_journal, subtask_ended
+from cronoq_server.engine.steps.closing import close_journal, defer_end
+from cronoq_server.engine.steps.guardians import awaited_ended
+from cronoq_server.engine.steps.waits import subtask_ended
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 _READY = Status.READY
@@ -44,7 +46,7 @@ def finish(
     message: str = "",
     output: OutputStored | None = None,
 ) -> None:
-    """Ends a live task.
+    """Ends a live task, or has it compensate first.
 
     Args:
         unit: The step.
@@ -76,10 +78,12 @@ def _end_one(
         state.placement.unhold(task)
     state.held.discard(task_id)
     state.unbook(task)
-    if task.schedule:
-        _end_occurrence(unit, task, cause)
     if task.status != _RUNNING:
         state.disarm(task)
+    if cause != _COMPLETED and defer_end(unit, task, cause, message):
+        return []
+    if task.schedule:
+        _end_occurrence(unit, task, cause)
     task.message = message
     task.retry_at = None
     unit.transition(task, cause)
@@ -107,6 +111,8 @@ def _end_one(
             close_journal(unit, task)
         if task_id in state.subtasks:
             subtask_ended(unit, task_id, status, message, output)
+        elif task_id in state.awaited_subtasks:
+            awaited_ended(unit, task_id)
     if task_id in state.waiters:
         _tell_waiters(unit, task, output)
     if spec.dependencies:

@@ -18,7 +18,9 @@ import msgspec
 from cronoq_server.engine import (
     admission,
     attempts,
+    bulk,
     capacity,
+    deletion,
     events,
     insight_load,
     queries,
@@ -36,7 +38,7 @@ from cronoq_server.engine.model import SECOND, EngineSettings, Now
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk
 from cronoq_server.engine.policies import Chance
 from cronoq_server.engine.state import State
-from cronoq_server.engine.steps import signals, suspension
+from cronoq_server.engine.steps import recording, signals, suspension
 from cronoq_server.engine.timers import NEVER
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
@@ -101,11 +103,12 @@ class Engine:
             events.ListWorkers: queries.list_workers,
             events.GetOutput: queries.get_output,
             events.Signal: signals.signal,
-            events.GetJournal: suspension.get_journal,
-            events.JournalUnreadable: suspension.journal_unreadable,
+            events.GetJournal: recording.get_journal,
+            events.JournalUnreadable: recording.journal_unreadable,
+            events.JournalRead: suspension.journal_read,
             events.Redrive: redrive.redrive,
-            events.Delete: redrive.delete,
-            events.Bulk: redrive.bulk,
+            events.Delete: deletion.delete,
+            events.Bulk: bulk.bulk,
             events.PutSchedule: schedules.put,
             events.RemoveSchedule: schedules.remove,
             events.GetSchedule: schedules.get,
@@ -186,6 +189,10 @@ class Engine:
     def remembers_more(self) -> bool:
         """Whether it has room for more ended tasks."""
         return len(self._state.finished) < self._state.settings.finished_max
+
+    def leases(self) -> list[int]:
+        """The leases of all running attempts, durable or not; for a test clock."""
+        return [lease for session in self._state.sessions.values() for lease in session.leases]
 
     def orphans(self) -> list[views.Orphan]:
         """Pools and resources that tasks or schedules use and the configuration lacks."""

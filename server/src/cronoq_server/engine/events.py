@@ -12,6 +12,7 @@ them). Reads of tasks that only the store holds are completed after the step, by
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import TypeAlias
 
@@ -25,12 +26,14 @@ from cronoq_server.engine.model import (
     Instant,
     Pairs,
     Progress,
+    RetryPolicy,
+    Rewind,
     ScheduleSpec,
     TaskFilter,
     TaskRef,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import StoredTask
+from cronoq_server.engine.mutations import JournalEntry, Output, StoredTask, Unhandled
 
 Scope: TypeAlias = frozenset[str] | None
 Found: TypeAlias = dict[TaskRef, StoredTask] | None
@@ -71,11 +74,12 @@ class Submit(msgspec.Struct, frozen=True, gc=False):
 
 
 class Cancel(msgspec.Struct, frozen=True, gc=False):
-    """Cancels a task."""
+    """Cancels a task; `force` skips its compensations."""
 
     call: int
     target: TaskRef
     scope: Scope = None
+    force: bool = False
 
 
 class Get(msgspec.Struct, frozen=True, gc=False):
@@ -105,6 +109,20 @@ class ListTasks(msgspec.Struct, frozen=True, gc=False):
     scope: Scope = None
 
 
+class Histories(msgspec.Struct, frozen=True):
+    """What the store holds of the journals of tasks to be redriven, and of their subtasks.
+
+    Attributes:
+        journals: The rows of each task that has any; a damaged journal is left out.
+        subtasks: The subtasks that the redrives would reopen, at any depth.
+        outputs: The outputs of those that have succeeded.
+    """
+
+    journals: dict[int, Sequence[JournalEntry]] = {}
+    subtasks: dict[int, StoredTask] = {}
+    outputs: dict[int, Output] = {}
+
+
 class Redrive(msgspec.Struct, frozen=True, gc=False):
     """Requeues a task that ended without success, with a fresh attempt budget.
 
@@ -115,6 +133,9 @@ class Redrive(msgspec.Struct, frozen=True, gc=False):
     target: TaskRef
     scope: Scope = None
     found: Found = None
+    rewind: Rewind | None = None
+    dry_run: bool = False
+    histories: Histories | None = None
 
 
 class Delete(msgspec.Struct, frozen=True, gc=False):
@@ -140,6 +161,9 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         found: For `RETRY`: the page of finished tasks, whole, in id order.
         found_next: The store's cursor after them; 0 = no more.
         parents: Those of their parents that have ended, by the id or key that refers to them.
+        histories: For `RETRY`: their journals and subtasks.
+        rewind: For `RETRY`: where each task continues.
+        force: For `CANCEL`: whether compensations are skipped.
     """
 
     call: int
@@ -152,6 +176,9 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     found: tuple[StoredTask, ...] | None = None
     found_next: int = 0
     parents: Found = None
+    histories: Histories | None = None
+    rewind: Rewind | None = None
+    force: bool = False
 
 
 class PutSchedule(msgspec.Struct, frozen=True):
@@ -344,6 +371,14 @@ class JournalUnreadable(msgspec.Struct, frozen=True, gc=False):
     lease: int
 
 
+class JournalRead(msgspec.Struct, frozen=True, gc=False):
+    """The rows that the effect `ReadJournal` with this number asked for; None if damaged."""
+
+    task_id: int
+    number: int
+    rows: Sequence[JournalEntry] | None
+
+
 class Resume(msgspec.Struct, frozen=True, gc=False):
     """A worker's previous session: its token, and the leases that have no receipt."""
 
@@ -361,7 +396,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
         name: What it calls itself; identifies nothing.
         labels: Labels it has, as sorted pairs.
         kinds: Kinds it serves; empty = any.
-        protocol: Version spoken on this stream, 3 to 5.
+        protocol: Version spoken on this stream, 3 to 6.
         credential: Who it authenticated as; a token adopts only under the same one.
         token: The token of the new session (v4), made by the runtime.
         sdk: What the worker's SDK calls itself.
@@ -402,10 +437,25 @@ class Completed(msgspec.Struct, frozen=True, gc=False):
     content_type: str
 
 
-class Failed(msgspec.Struct, frozen=True, gc=False):
-    """A handler's failure; `retry_after` (nanoseconds) replaces the backoff.
+class StepRetry(msgspec.Struct, frozen=True, gc=False):
+    """A step's own retry policy, whose zeros are the task's, and its number of failed tries."""
 
-    `interrupted` says that the worker's own stop ended the attempt, which then does not count.
+    policy: RetryPolicy
+    tries: int
+
+
+class Failed(msgspec.Struct, frozen=True, gc=False):
+    """A handler's failure.
+
+    Attributes:
+        lease: The lease that ends.
+        message: Human-readable error.
+        permanent: Whether the task fails without a retry.
+        retry_after: Nanoseconds that replace the backoff.
+        interrupted: Whether the worker's own stop ended the attempt, which then does not count.
+        unhandled: What a redrive forgets after a permanent failure; None before protocol 6.
+        place: Where the handler failed; empty = unknown.
+        step_retry: Set if the failure counts against a step and not against the task.
     """
 
     lease: int
@@ -413,6 +463,9 @@ class Failed(msgspec.Struct, frozen=True, gc=False):
     permanent: bool = False
     retry_after: int | None = None
     interrupted: bool = False
+    unhandled: Unhandled | None = None
+    place: str = ""
+    step_retry: StepRetry | None = None
 
 
 class Nacked(msgspec.Struct, frozen=True, gc=False):
@@ -429,13 +482,23 @@ class CancelledByWorker(msgspec.Struct, frozen=True, gc=False):
 
 
 class Recorded(msgspec.Struct, frozen=True, gc=False):
-    """A step's result, or the message of its permanent `failure`. The attempt goes on."""
+    """A step's result or `failure`, or the registration of a compensation. The attempt goes on.
+
+    With `will_retry` only a try has failed. `JournalEntry` describes the other attributes.
+    """
 
     lease: int
     name: str
     output: bytes = b""
     content_type: str = ""
     failure: str | None = None
+    duration: Duration | None = None
+    overlaps: int = 0
+    withheld: int = 0
+    tries: int = 0
+    will_retry: bool = False
+    error_type: str = ""
+    compensation: TaskSpec | None = None
 
 
 class RecordRefused(msgspec.Struct, frozen=True, gc=False):
@@ -465,14 +528,33 @@ class WaitSpec(msgspec.Struct, frozen=True, gc=False):
 
 
 class Suspended(msgspec.Struct, frozen=True, gc=False):
-    """An attempt ends without failing; the next one starts when all waits are over."""
+    """An attempt ends without failing; the next one starts when all waits are over.
+
+    With the name of a `first`, it starts when one of them is over.
+    """
 
     lease: int
     waits: tuple[WaitSpec, ...] = ()
+    first: str = ""
+
+
+class Restarted(msgspec.Struct, frozen=True, gc=False):
+    """An attempt ends without failing; the next one has this payload and an empty journal."""
+
+    lease: int
+    payload: bytes = b""
+    content_type: str = ""
 
 
 Report: TypeAlias = (
-    Completed | Failed | Nacked | CancelledByWorker | Recorded | RecordRefused | Suspended
+    Completed
+    | Failed
+    | Nacked
+    | CancelledByWorker
+    | Recorded
+    | RecordRefused
+    | Suspended
+    | Restarted
 )
 
 
@@ -595,6 +677,7 @@ Event: TypeAlias = (
     | Signal
     | GetJournal
     | JournalUnreadable
+    | JournalRead
     | WorkerJoined
     | WorkerLost
     | AttemptsReported

@@ -1,4 +1,4 @@
-"""Which tasks pass a filter, and the tag that names an occurrence's schedule."""
+"""Which tasks pass a filter, and the tags that the engine sets."""
 
 from __future__ import annotations
 
@@ -7,6 +7,14 @@ from cronoq_server.engine.model import Instant, TaskFilter, TaskSpec
 
 SCHEDULE_TAG = "cronoq.schedule"
 """Tag that names the schedule of an occurrence."""
+
+COMPENSATION_TAG = "cronoq.compensation"
+"""Tag with the name under which a compensation was registered."""
+
+
+def is_compensation(spec: TaskSpec) -> bool:
+    """Whether a task was submitted to compensate for its starter."""
+    return bool(spec.starter) and any(name == COMPENSATION_TAG for name, _ in spec.tags)
 
 
 def passes(
@@ -26,6 +34,7 @@ def passes(
         and (not wanted.tenants or spec.tenant in wanted.tenants)
         and (not wanted.tags or all(pair in spec.tags for pair in wanted.tags))
         and (not wanted.schedule or (SCHEDULE_TAG, wanted.schedule) in spec.tags)
+        and (not wanted.starter or spec.starter == wanted.starter)
         and (since is None or (ended_at is not None and ended_at >= since))
         and (before is None or (ended_at is not None and ended_at < before))
         and (not wanted.resource or _needs(spec, wanted.resource))

@@ -43,6 +43,8 @@ class Cause(IntEnum):
     """It was pushed out of a full queue."""
     WAITS_FOR_EVENT = 13
     """Its handler waits for a signal or a subtask."""
+    COMPENSATES = 14
+    """It will not succeed, and has compensations to run first."""
 
 
 class InvariantError(AssertionError):
@@ -54,10 +56,12 @@ def _table() -> dict[tuple[Status | None, Cause], Status]:
     table: dict[tuple[Status | None, Cause], Status] = {
         (None, Cause.WAITS_FOR_PARENTS): Status.BLOCKED,
         (None, Cause.WAITS_FOR_TIME): Status.SCHEDULED,
+        (None, Cause.WAITS_FOR_EVENT): Status.BLOCKED,
         (None, Cause.BECAME_READY): Status.READY,
         (Status.BLOCKED, Cause.WAITS_FOR_TIME): Status.SCHEDULED,
         (Status.BLOCKED, Cause.BECAME_READY): Status.READY,
         (Status.BLOCKED, Cause.PARENT_IMPOSSIBLE): Status.SKIPPED,
+        (Status.BLOCKED, Cause.ATTEMPTS_USED_UP): Status.DEAD_LETTERED,
         (Status.SCHEDULED, Cause.BECAME_READY): Status.READY,
         (Status.RETRYING, Cause.BECAME_READY): Status.READY,
         (Status.READY, Cause.STARTED): Status.RUNNING,
@@ -77,6 +81,8 @@ def _table() -> dict[tuple[Status | None, Cause], Status]:
     for status in (Status.BLOCKED, Status.SCHEDULED, Status.READY):
         table[status, Cause.MISSED] = Status.MISSED
         table[status, Cause.FAILED_PERMANENTLY] = Status.FAILED
+    for status in (Status.SCHEDULED, Status.READY, Status.RUNNING, Status.RETRYING):
+        table[status, Cause.COMPENSATES] = Status.BLOCKED
     return table
 
 

@@ -118,15 +118,28 @@ class EntryKind(IntEnum):
     RECEIVE = 3
     SUBTASK = 4
     SIGNAL = 5
+    COMPENSATION = 6
+    RESTART = 7
 
 
 class EntryState(IntEnum):
-    """The state of a journal entry. A signal is open until a receive takes it."""
+    """The state of a journal entry.
+
+    A signal is open until a receive takes it, a step between its tries, and a compensation until
+    it has run.
+    """
 
     OPEN = 1
     DONE = 2
     TIMED_OUT = 3
     FAILED = 4
+    LOST = 5
+
+
+class Rewind(msgspec.Struct, frozen=True, gc=False):
+    """Where a redrive continues: at the journal entry of this name, or else at the start."""
+
+    entry: str = ""
 
 
 class BulkAction(IntEnum):
@@ -337,6 +350,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
         ended_before: Only tasks that ended before this wall instant.
         signature: Of the message, see `insight_signature`.
         resource: Only tasks that need this resource, or any value of it.
+        starter: Only subtasks and compensations of this task.
     """
 
     pools: tuple[str, ...] = ()
@@ -351,6 +365,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
     ended_before: Instant | None = None
     signature: str = ""
     resource: str = ""
+    starter: int = 0
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

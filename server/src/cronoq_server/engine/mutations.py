@@ -42,7 +42,7 @@ class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_
 
     Attributes:
         kind: An `EntryKind`; in a row also 0, which marks a redrive.
-        name: Unique among the task's steps, or among its waits.
+        name: Unique among the task's steps and compensations, its waits, or those of a `first`.
         state: An `EntryState`.
         at: Wall instant at which it got this state.
         attempt: The task's last attempt at that time.
@@ -54,6 +54,18 @@ class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_
         signal_row: The row of the signal that a receive took, which holds the content.
         subtask: The id of the subtask.
         status: The subtask's terminal status.
+        began_at: Wall instant at which a step's function was called or a wait opened, if known.
+        overlaps: How many records before this one had not reached the handler when it began.
+        withheld: How many failed steps had not reached the handler when it was recorded.
+        generation: The journal's generation, which is part of a step's idempotency key.
+        first: The `first` that a wait is part of.
+        digest: Of a signal's id.
+        tries: Tries of a step with its own retry policy.
+        error_type: Name of the type of the error that failed a step.
+        limit_in: The relative limit of a wait in a `first`, which a redrive starts anew.
+        opened_in: The attempt that first opened a wait that a redrive reopened; else 0.
+        spec: The subtask that a compensation registers.
+        forgets: The rows whose entries a redrive forgets.
     """
 
     kind: int
@@ -69,6 +81,18 @@ class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_
     signal_row: int = 0
     subtask: int = 0
     status: int = 0
+    began_at: Instant | None = None
+    overlaps: int = 0
+    withheld: int = 0
+    generation: int = 0
+    first: str = ""
+    digest: bytes = b""
+    tries: int = 0
+    error_type: str = ""
+    limit_in: Duration | None = None
+    opened_in: int = 0
+    spec: TaskSpec | None = None
+    forgets: tuple[int, ...] = ()
 
 
 class JournalAppended(msgspec.Struct, frozen=True, gc=False):
@@ -86,6 +110,37 @@ class OpenWait(msgspec.Struct, frozen=True, gc=False, array_like=True):
     limit_at: Instant | None = None
     signal: str = ""
     subtask: int = 0
+    compensates: bool = False
+
+
+class Unhandled(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What a handler had not acted on when it failed permanently, by the names of its calls.
+
+    Attributes:
+        steps: Failed steps.
+        waits: Waits that failed or timed out.
+        signal: The wait whose signal could not be decoded.
+    """
+
+    steps: tuple[str, ...] = ()
+    waits: tuple[str, ...] = ()
+    signal: str = ""
+
+
+class Ending(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """How a task will end once its compensations have run.
+
+    Attributes:
+        status: Its terminal status.
+        message: Why it does not succeed.
+        failed: Name and task id of the first compensations that failed.
+        failures: How many have failed.
+    """
+
+    status: int
+    message: str
+    failed: tuple[tuple[str, int], ...] = ()
+    failures: int = 0
 
 
 class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -99,6 +154,17 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
         waits: The open waits.
         unread: Row, name and id digest of each signal not yet received, oldest first.
         signal_ids: Digests of the last signal ids.
+        unhandled: What a permanent failure left unhandled; None if its worker could not say.
+        progressed: Whether the last attempt recorded a step, which may renew the budget.
+        place: Where the handler last failed, in its worker's words.
+        generation: How often the task was restarted, or redriven from an entry or its start.
+        extended: Whether it has rows that only workers of protocol 6 understand.
+        first: The name of the `first` whose waits are open.
+        restarting: Whether its last restart still has to replace the earlier rows.
+        compensations: How many are registered and not yet submitted.
+        ending: Set while the task only waits for its compensations.
+        awaited: Cancelled subtasks at any depth that have to compensate before it does.
+        lingering: Whether an aborted handler has to return before it compensates.
     """
 
     rows: int
@@ -108,6 +174,17 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
     waits: tuple[OpenWait, ...] = ()
     unread: tuple[tuple[int, str, bytes], ...] = ()
     signal_ids: tuple[bytes, ...] = ()
+    unhandled: Unhandled | None = None
+    progressed: bool = False
+    place: str = ""
+    generation: int = 0
+    extended: bool = False
+    first: str = ""
+    restarting: bool = False
+    compensations: int = 0
+    ending: Ending | None = None
+    awaited: tuple[int, ...] = ()
+    lingering: bool = False
 
 
 class StatusChanged(msgspec.Struct, frozen=True, gc=False):

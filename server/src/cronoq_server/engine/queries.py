@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cronoq_server.engine.attempts import end_from_outside
+from cronoq_server.engine.cancellation import cancel_task
 from cronoq_server.engine.effects import (
     Done,
     FromStore,
@@ -19,7 +19,7 @@ from cronoq_server.engine.effects import (
     Wanted,
     Watching,
 )
-from cronoq_server.engine.ending import finish, refuse_unknown
+from cronoq_server.engine.ending import refuse_unknown
 from cronoq_server.engine.events import (
     Cancel,
     Forget,
@@ -35,10 +35,8 @@ from cronoq_server.engine.events import (
     Watch,
 )
 from cronoq_server.engine.insight_queue import position
-from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import (
     ErrorReason,
-    Outcome,
     Status,
     TaskFilter,
     TaskRef,
@@ -102,27 +100,21 @@ def within(wanted: TaskFilter, scope: Scope) -> TaskFilter:
 
 
 def cancel(unit: UnitOfWork, event: Cancel) -> None:
-    """Ends a task now, whatever it is doing."""
+    """Ends a task now, or as soon as its compensations have run."""
     state = unit.state
     found = state.resolve(event.target, event.scope)
     if isinstance(found, Task):
-        cancel_task(unit, found)
-        unit.reply(event.call, Done(True))
+        cancel_task(unit, found, force=event.force)
+        journal = state.journals.get(found.id)
+        ending = None if journal is None else journal.ending
+        status = found.status if ending is None else ending.status
+        unit.reply(event.call, Done(status == Status.CANCELLED, compensating=ending is not None))
     elif found is not None:
         unit.reply(event.call, Done(found.status == Status.CANCELLED))
     elif is_hidden(state, event.target):
         refuse_unknown(unit, event.call, event.target)
     else:
         unit.reply(event.call, FromStore(event.target, Wanted.CANCELLED, event.scope))
-
-
-def cancel_task(unit: UnitOfWork, task: Task, message: str = "cancelled by a client") -> None:
-    """Cancels a live task; a running handler is told to stop."""
-    if task.status == Status.RUNNING:
-        attempt = unit.state.sessions[task.session].leases[task.lease]
-        end_from_outside(unit, attempt, Outcome.CANCELLED_BY_CLIENT, message, Cause.CANCELLED)
-    else:
-        finish(unit, task, Cause.CANCELLED, message)
 
 
 def wait(unit: UnitOfWork, event: Wait) -> None:

@@ -144,13 +144,15 @@ class Timeout(Node, gc=False, eq=False, kw_only=True):
 class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     """Permits of a handler that may outlive its attempt; a node of its pool's lease deadlines.
 
-    `session` and `lease` are 0 where the handler's worker is unknown.
+    `session` and `lease` are 0 where the handler's worker is unknown. `guardian` is the task whose
+    compensation waits for the handler, or 0.
     """
 
     pool: str
     session: int
     lease: int
     needs: Needs
+    guardian: int = 0
 
 
 class Finished(msgspec.Struct, gc=False, eq=False):

@@ -30,6 +30,7 @@ from cronoq_server.engine.runs import is_plain, outside_runs, recover_like
 from cronoq_server.engine.schedules import restore_schedules
 from cronoq_server.engine.starts import book_again
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.guardians import await_unknown_handlers, awaited_ended
 from cronoq_server.engine.steps.suspension import restore_waits
 from cronoq_server.engine.takeover import take_over
 from cronoq_server.engine.unit_of_work import UnitOfWork
@@ -83,10 +84,23 @@ class Restoration:
         self._put_back[task_id] = number
         self._state.ids.pass_over(number)
 
+    def _restore_guardians(self, unit: UnitOfWork) -> None:
+        state = unit.state
+        for task_id in state.journals:
+            change = self._changes.get(task_id)
+            if change is not None and change.journal is not None and change.journal.lingering:
+                await_unknown_handlers(unit, state.tasks[task_id])
+        # These are left only by tasks that the store could not read.
+        for subtask in [each for each in state.awaited_subtasks if each not in state.tasks]:
+            awaited_ended(unit, subtask)
+        for subtask in self._subtasks:
+            if subtask not in state.subtasks:
+                starter = state.tasks[subtask].spec.starter
+                unit.abandoned.append((subtask, f"its starter, task {starter}, has ended"))
+
     def settle(self, unit: UnitOfWork) -> None:
         """Derives the status of everything that was loaded."""
-        # Only a starter that the store could not read leaves subtasks behind.
-        unit.abandoned += [each for each in self._subtasks if each not in unit.state.subtasks]
+        self._restore_guardians(unit)
         restore_capacity(unit, self._settings)
         restore_schedules(unit, self._settings)
         for stored in sorted(self._ended, key=_ended_at):
@@ -354,7 +368,8 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     unit.transition(task, Cause.BECAME_READY)
     unit.transition(task, Cause.STARTED)
     if change.status == Status.READY:
-        if change.journal is not None and change.journal.waits:
+        journal = change.journal
+        if journal is not None and (journal.waits or journal.ending or journal.restarting):
             restore_waits(unit, task)
         else:
             became_ready(unit, task, now.mono - max(0, now.wall - change.at))

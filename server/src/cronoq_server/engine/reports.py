@@ -16,23 +16,29 @@ from cronoq_server.engine.events import (
     Recorded,
     RecordRefused,
     Report,
+    Restarted,
+    StepRetry,
     Suspended,
 )
 from cronoq_server.engine.lifecycle import Cause
-from cronoq_server.engine.model import Outcome
+from cronoq_server.engine.model import Duration, Outcome
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.policies import (
+    backoff,
     effective_retry,
     learned_mean,
 )
 from cronoq_server.engine.records import (
     Attempt,
     Session,
+    Task,
     TimerKind,
     Total,
 )
 from cronoq_server.engine.runs import complete, outside_runs
-from cronoq_server.engine.steps.suspension import recorded, refuse_record, suspended
+from cronoq_server.engine.steps.budget import renew_after_steps
+from cronoq_server.engine.steps.recording import recorded, refuse_record
+from cronoq_server.engine.steps.suspension import restarted, suspended
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 NACKS_MAX = 5
@@ -71,6 +77,8 @@ def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
             recorded(unit, session, attempt, report)
         elif type(report) is Suspended:
             suspended(unit, session, attempt, report)
+        elif type(report) is Restarted:
+            restarted(unit, session, attempt, report)
         elif type(report) is RecordRefused:
             refuse_record(unit, session, attempt, report.message)
         elif type(report) is Nacked:
@@ -109,16 +117,33 @@ def _completed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Com
 
 
 def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
+    task, message, wait = attempt.task, report.message, report.retry_after
     if report.permanent:
+        if task.id in unit.state.journals:
+            unit.state.journals[task.id].unhandled = report.unhandled
         end_attempt(unit, session, attempt)
-        record_attempt(unit, attempt.task, session.name, Outcome.FAILED_PERMANENTLY, report.message)
-        finish(unit, attempt.task, Cause.FAILED_PERMANENTLY, report.message)
-    elif report.interrupted or (session.is_draining and report.message == WORKER_STOPPED):
-        # Attempt numbers are fencing tokens and must rise, so the budget grows instead.
-        attempt.task.attempts_max += 1
-        fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, report.message, 0)
+        record_attempt(unit, task, session.name, Outcome.FAILED_PERMANENTLY, message)
+        finish(unit, task, Cause.FAILED_PERMANENTLY, message)
+    elif report.interrupted or (session.is_draining and message == WORKER_STOPPED):
+        _refund(unit, task)
+        fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, message, 0)
+    elif report.step_retry is not None:
+        _refund(unit, task)
+        wait = _step_backoff(unit, task, report.step_retry) if wait is None else wait
+        fail_retryable(unit, session, attempt, Outcome.FAILED, message, wait)
     else:
-        fail_retryable(unit, session, attempt, Outcome.FAILED, report.message, report.retry_after)
+        fail_retryable(unit, session, attempt, Outcome.FAILED, message, wait, report.place)
+
+
+def _refund(unit: UnitOfWork, task: Task) -> None:
+    """Keeps an attempt from counting. Its number is a fencing token, so the budget grows."""
+    renew_after_steps(unit.state, task, "")
+    task.attempts_max += 1
+
+
+def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
+    of_task = effective_retry(task.spec.retry, unit.state.pools[task.spec.pool].retry)
+    return backoff(effective_retry(retry.policy, of_task), retry.tries, unit.state.chance)
 
 
 def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 
 from cronoq_server.engine import ids
 from cronoq_server.engine.events import Scope, Submit
-from cronoq_server.engine.filters import SCHEDULE_TAG
+from cronoq_server.engine.filters import SCHEDULE_TAG, is_compensation
 from cronoq_server.engine.index import IdIndex, Postings
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -41,7 +41,7 @@ from cronoq_server.engine.placement import (
     ResourceRules,
     Resources,
 )
-from cronoq_server.engine.placement.worker_index import JOURNAL_LABEL
+from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.policies import Chance
 from cronoq_server.engine.records import (
     CHILDREN_SHOWN,
@@ -70,7 +70,7 @@ DELETED_MAX = 50_000
 
 
 class _Sheddable:
-    """The live tasks that a full queue may shed: all but those with a used journal."""
+    """The live tasks that a full queue may shed: all but compensations and used journals."""
 
     def __init__(self, tasks: dict[int, Task], journals: dict[int, Journal]) -> None:
         self._tasks = tasks
@@ -78,8 +78,8 @@ class _Sheddable:
 
     def __contains__(self, task_id: object) -> bool:
         assert isinstance(task_id, int)
-        journal = self._journals.get(task_id)
-        return task_id in self._tasks and (journal is None or not journal.used)
+        task, journal = self._tasks.get(task_id), self._journals.get(task_id)
+        return not (task is None or is_compensation(task.spec) or (journal and journal.used))
 
 
 class State:
@@ -105,6 +105,9 @@ class State:
         self.held: set[int] = set()
         self.journal_cache = JournalCache()
         self.subtasks: dict[int, tuple[Task, OpenWait]] = {}  # with the starter that waits
+        self.awaited_subtasks: dict[int, Task] = {}  # with their guardians
+        self.lingering: dict[int, int] = {}  # aborted handlers that each guardian waits for
+        self.journal_reads = 0
         self.sheddable = _Sheddable(self.tasks, self.journals)
         self.index = IdIndex(self.tasks)
         self.postings = Postings(self.tasks)
@@ -140,6 +143,7 @@ class State:
         self.totals = [0] * len(Total)
         self.entries: Counter[EntryKind] = Counter()
         self.signals: Counter[str] = Counter()
+        self.compensations: Counter[str] = Counter()
         self.wall_timers: TimerHeap[Task | str] = TimerHeap(self._wall_alive)
         self.mono_timers: TimerHeap[Task | int] = TimerHeap(self._mono_alive)
         # Timeouts of odd lengths: of an earlier leader's attempts, and put off after a stall.
@@ -177,7 +181,7 @@ class State:
         self.index.add(task.id)
         self.postings.add(task.id, task.spec)
         by_class = self.pools[task.spec.pool].by_class
-        if by_class:
+        if by_class and not is_compensation(task.spec):
             by_class[task.priority].add(task.id)
         if task.spec.key:
             self.keys[task.spec.key] = task.id
@@ -243,33 +247,35 @@ class State:
             labels += tuple(f"{name}={value}" for name, value in spec.labels)
         return self.placement.demand(spec.pool, labels, spec.kind, spec.resources, spec.tenant)
 
-    def use_journal(self, task: Task) -> Journal:
+    def use_journal(self, task: Task, *, extended: bool = False) -> Journal:
         """The journal for a handler to write to; the task must not be pending.
 
-        From now on the task goes only to workers that read journals, and is never shed.
+        From now on the task goes only to workers that understand its journal, and is never shed.
         """
         journal = self.journals.get(task.id)
         if journal is None:
             journal = self.journals[task.id] = Journal()
-        if not journal.used:
-            journal.used = True
-            before, task.demand = task.demand, self.demand(task.spec, (JOURNAL_LABEL,))
-            self.placement.release(before)
-            by_class = self.pools[task.spec.pool].by_class
-            if by_class:
-                by_class[task.priority].left(task.id)
+        if journal.used and (journal.extended or not extended):
+            return journal
+        by_class = self.pools[task.spec.pool].by_class
+        was_listed = by_class and task.id in self.sheddable
+        journal.used, journal.extended = True, extended
+        label = EXTENDED_LABEL if extended else JOURNAL_LABEL
+        before, task.demand = task.demand, self.demand(task.spec, (label,))
+        self.placement.release(before)
+        if was_listed:
+            by_class[task.priority].left(task.id)
         return journal
 
     def restore_journal(self, task: Task, stored: JournalState) -> Journal:
         """Gives an adopted task its stored journal back, before its status is decided."""
-        journal = self.journals[task.id] = Journal(
-            stored.rows, stored.size, unread=stored.unread, signal_ids=stored.signal_ids
-        )
+        journal = self.journals[task.id] = Journal.restored(stored)
         for wait in stored.waits:
-            journal.waits[wait.name] = wait
             if wait.subtask:
                 self.subtasks[wait.subtask] = (task, wait)
-        return self.use_journal(task) if stored.used else journal
+        for subtask in stored.awaited:
+            self.awaited_subtasks[subtask] = task
+        return self.use_journal(task, extended=stored.extended) if stored.used else journal
 
     def journal_rows(self, task_id: int) -> int:
         """How many rows the journal of a live task has."""
@@ -476,6 +482,7 @@ class State:
             self.tasks,
             self.journals,
             self.subtasks,
+            self.awaited_subtasks,
             self.finished,
             self.children,
             self.child_ids,

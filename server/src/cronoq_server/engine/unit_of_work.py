@@ -15,6 +15,7 @@ from cronoq_server.engine.effects import (
     JournalNearlyFull,
     Lease,
     Publish,
+    ReadJournal,
     Receipt,
     Reply,
     Result,
@@ -64,7 +65,9 @@ class UnitOfWork:
         regrant: Pools in which slots were given back.
         touched: Sessions whose free slots may have changed.
         waits_changed: Suspended tasks of which a wait has ended, by id.
-        abandoned: Subtasks whose starter has ended.
+        abandoned: Subtasks to cancel at the end of the step, each with the reason.
+        guardians: For those, the task whose compensation waits for them, if any.
+        forced: Tasks whose compensations are skipped.
         closed_journals: The journals of tasks that ended in this step.
     """
 
@@ -78,6 +81,8 @@ class UnitOfWork:
         "due_schedules",
         "effects",
         "events",
+        "forced",
+        "guardians",
         "inserted",
         "lease_now",
         "may_dispatch",
@@ -122,7 +127,9 @@ class UnitOfWork:
         self.overdue: list[int] = []
         self.regrant: dict[str, Pool] = {}
         self.waits_changed: dict[int, Task] = {}
-        self.abandoned: list[int] = []
+        self.abandoned: list[tuple[int, str]] = []
+        self.guardians: dict[int, Task] = {}
+        self.forced: set[int] = set()
         self.closed_journals: dict[int, Journal] = {}
         self.room_made = False
         self.may_dispatch = True
@@ -200,6 +207,12 @@ class UnitOfWork:
             journal.warned = True
             self.effects.append(JournalNearlyFull(task.id, journal.rows, journal.size))
 
+    def read_journal(self, task: Task, journal: Journal) -> None:
+        """Asks for a journal's rows, which come back once this step is durable."""
+        self.state.journal_reads += 1
+        journal.reading = self.state.journal_reads
+        self.effects.append(ReadJournal(task.id, journal.reading, journal.rows))
+
     def reply(self, call: int, answer: Answer) -> None:
         """Answers a call."""
         self.replies.append(Reply(call, answer))
@@ -236,7 +249,8 @@ class UnitOfWork:
             status = task.status
             at, stored = wall, None
             if (journals or closed) and (journal := journals.get(task.id) or closed.get(task.id)):
-                stored = journal.stored(started=task.attempt > 0 and not task.unmet)
+                started = task.attempt > 0 and not task.unmet
+                stored = journal.stored(started, task.id in self.state.lingering)
                 if status == Status.READY:
                     at -= self.now.mono - task.since  # so that it keeps its place after a failover
             holder = b""

@@ -39,21 +39,29 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.mutations import OpenWait, StoredTask
-from cronoq_server.engine.placement.worker_index import JOURNAL_LABEL
+from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.quality import efficiency
 from cronoq_server.engine.records import CHILDREN_SHOWN, Pool, Session, Task, Total
 from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.journal import Journal
 
 LOOKED_AT_MAX = 10_000
 """A page looks at no more than this many tasks; it may then be short."""
 
 HEARTBEAT_GRACE = 2 * SECOND
 
-_PLAIN_WORDS = {f"label {JOURNAL_LABEL}": f"a worker that reads journals ({JOURNAL_LABEL})"}
+WAITS_LISTED_MAX = 10
+"""More waits of one kind than this are summarized."""
+
+_PLAIN_WORDS = {
+    f"label {JOURNAL_LABEL}": f"a worker that reads journals ({JOURNAL_LABEL})",
+    f"label {EXTENDED_LABEL}": f"a worker with an SDK of version 0.4 or newer ({EXTENDED_LABEL})",
+}
 
 
 def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) -> TaskView:
     """A live task; `lacks` is its `waiting_for`, if the caller knows that."""
+    journal = state.journals.get(task.id)
     return TaskView(
         task.id,
         task.spec,
@@ -68,8 +76,9 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
         task.due_at if task.status == Status.SCHEDULED else task.retry_at,
         task.progress,
         waiting_for(state, task) if lacks is None else lacks,
-        state.journal_rows(task.id),
+        0 if journal is None else journal.rows,
         worker=state.sessions[task.session].name if task.status == Status.RUNNING else "",
+        compensating=journal is not None and journal.ending is not None,
     )
 
 
@@ -85,7 +94,7 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
     journal = state.journals.get(task.id)
     if journal is not None and journal.suspended:
         unread = dict.fromkeys(f"(unread signal {name})" for _, name, _ in journal.unread)
-        return (*map(_describe, journal.waits.values()), *unread)
+        return (*_suspended_for(state, task, journal), *unread)
     if task.status == Status.BLOCKED:
         return tuple(
             f"dependency {parent.target}"
@@ -103,7 +112,33 @@ def _worker_trouble(state: State, session: Session) -> tuple[str, ...]:
     return ()
 
 
+def _suspended_for(state: State, task: Task, journal: Journal) -> list[str]:
+    if journal.restarting:
+        return ["its restart"]
+    waits = list(journal.waits.values())
+    subtasks = [wait.subtask for wait in waits if wait.subtask]
+    found = []
+    if len(subtasks) > WAITS_LISTED_MAX:
+        running = sum(state.tasks[each].status == Status.RUNNING for each in subtasks)
+        found.append(f"{len(subtasks)} subtasks, {running} running")
+        waits = [wait for wait in waits if not wait.subtask]
+    found += map(_describe, waits[:WAITS_LISTED_MAX])
+    if len(waits) > WAITS_LISTED_MAX:
+        found.append(f"{len(waits) - WAITS_LISTED_MAX} more waits")
+    if journal.first:
+        return [f"the first of: {'; '.join(found)}"]
+    if journal.ending is not None:
+        if journal.awaited:
+            found.append(f"the compensations of {len(journal.awaited)} cancelled subtasks")
+        if task.id in state.lingering:
+            found.append("an aborted handler to return, before it compensates")
+        return found or ["its compensations"]
+    return found
+
+
 def _describe(wait: OpenWait) -> str:
+    if wait.compensates:
+        return f"compensation {wait.name} (task {wait.subtask})"
     if wait.subtask:
         return f"subtask {wait.subtask}"
     return f"signal {wait.signal}" if wait.signal else f"sleep {wait.name}"
@@ -297,6 +332,7 @@ def _totals(state: State, pools: Sequence[Pool], scope: Scope) -> TotalsView:
         totals[Total.STALE_REPORTS],
         tuple((kind.name.lower(), count) for kind, count in state.entries.items() if scope is None),
         tuple(state.signals.items()) if scope is None else (),
+        tuple(state.compensations.items()) if scope is None else (),
     )
 
 

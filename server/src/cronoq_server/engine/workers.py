@@ -16,10 +16,10 @@ from cronoq_server.engine.effects import Dropped, Joined, NotJoined
 from cronoq_server.engine.events import SlotsSet, WorkerJoined, WorkerLost
 from cronoq_server.engine.ids import last_lease_after
 from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
-from cronoq_server.engine.placement.worker_index import JOURNAL_LABEL
+from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.records import RESUMABLE_PROTOCOL, Attempt, Pool, Session, TimerKind
 from cronoq_server.engine.state import State
-from cronoq_server.engine.steps.journal import JOURNAL_PROTOCOL
+from cronoq_server.engine.steps.journal import EXTENDED_PROTOCOL, JOURNAL_PROTOCOL
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
 REPORT_GRACE = 2 * SECOND
@@ -56,6 +56,8 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
     labels = [f"{name}={value}" for name, value in session.labels]
     if event.protocol >= JOURNAL_PROTOCOL:
         labels.append(JOURNAL_LABEL)
+    if event.protocol >= EXTENDED_PROTOCOL:
+        labels.append(EXTENDED_LABEL)
     state.placement.session_joined(
         session.number, session.pool, labels, session.kinds, session.free
     )
@@ -67,6 +69,7 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
             session.token if event.protocol >= RESUMABLE_PROTOCOL else b"",
             adopted,
             session.reports_seen,
+            (state.settings.max_journal_rows, state.settings.max_journal_bytes),
         )
     )
 

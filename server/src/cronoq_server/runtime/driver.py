@@ -148,8 +148,10 @@ class Driver:
         self._wakeup = self.inbox.wakeup
         self.recovering = Recovering(engine, store, leadership)
         self._engine = engine
-        self._delivery = EffectDelivery(self.inbox, self.sessions, self.watchers)
         self._lookups = Lookups(engine, store, self.inbox, clock)
+        self._delivery = EffectDelivery(
+            self.inbox, self.sessions, self.watchers, self._lookups.read_journal
+        )
         self._writer = Writer(store, leadership, clock, settings.commit_timeout, self._wakeup)
         self._open_batch = Batch(leadership.position + 1)
         self._unreleased_steps: list[_UnreleasedStep] = []
@@ -193,6 +195,10 @@ class Driver:
         """Each pool's latest desired slots."""
         return self._delivery.desired
 
+    def leases(self) -> list[int]:
+        """See `Engine.leases`."""
+        return self._engine.leases()
+
     def on_scaled(self, tell: Callable[[str, int], object]) -> None:
         """Registers `tell` to be called with a pool and its desired slots when they change."""
         self._delivery.on_scaled = tell
@@ -233,6 +239,7 @@ class Driver:
         finally:
             await self._writer.abandon()
             if not self._recovered:
+                await self._lookups.abandon()
                 await self.recovering.abandon()
         return self.recovering.live
 
@@ -262,6 +269,8 @@ class Driver:
         assert self._recovered, "recover comes first"
         ending: Ending | None = None
         self.recovering.go_on(self._wakeup.set)
+        if len(self._lookups):
+            self._wakeup.set()  # a journal that recovery asked for may have been read already
         try:
             while not self._is_done():
                 await self._rest()

@@ -19,6 +19,7 @@ from cronoq_server.engine.effects import (
     JournalNearlyFull,
     NotJoined,
     Publish,
+    ReadJournal,
     Receipt,
     Reply,
     Results,
@@ -42,7 +43,13 @@ class EffectDelivery:
 
     __slots__ = ("_handlers", "desired", "on_scaled")
 
-    def __init__(self, inbox: Inbox, sessions: Sessions, watchers: Watchers) -> None:
+    def __init__(
+        self,
+        inbox: Inbox,
+        sessions: Sessions,
+        watchers: Watchers,
+        read_journal: Callable[[ReadJournal], None],
+    ) -> None:
         self.desired: dict[str, int] = {}
         self.on_scaled: Callable[[str, int], object] | None = None
 
@@ -57,6 +64,7 @@ class EffectDelivery:
             JournalNearlyFull: _warn_of_journal,
             NotJoined: to_session,
             Publish: watchers.publish,
+            ReadJournal: read_journal,
             Receipt: to_session,
             Reply: lambda effect: inbox.resolve(effect.call, effect.answer),
             Results: inbox.push,

@@ -34,6 +34,7 @@ from cronoq_server.engine.events import (
     HeartbeatsRead,
     Recorded,
     Report,
+    Restarted,
     Scope,
     Signal,
     Submit,
@@ -88,7 +89,9 @@ def size_of(event: Event) -> int:
 def _size(report: Report) -> int:
     if isinstance(report, Suspended):
         return sum(len(wait.subtask.payload) for wait in report.waits if wait.subtask is not None)
-    return len(report.output) if isinstance(report, Recorded) else 0
+    if isinstance(report, Recorded):
+        return len(report.compensation.payload if report.compensation else report.output)
+    return len(report.payload) if isinstance(report, Restarted) else 0
 
 
 class _Call:

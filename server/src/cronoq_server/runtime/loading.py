@@ -7,6 +7,7 @@ its caller, so that a slow look-up delays no other call.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import cast
 
@@ -28,7 +29,7 @@ from cronoq_server.engine.events import JournalUnreadable, Scope
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.model import EntryKind, ErrorReason, Refusal, Status, TaskRef
 from cronoq_server.engine.mutations import Damage, JournalEntry, StoredTask
-from cronoq_server.engine.steps.journal import fold
+from cronoq_server.engine.steps.fold import Fold
 from cronoq_server.engine.steps.signals import answer_after_end
 from cronoq_server.engine.views import (
     merge_page,
@@ -46,6 +47,9 @@ from cronoq_server.stores.base import (
     Unavailable,
     Unreadable,
 )
+
+FOLDED_AT_ONCE = 500
+"""Rows of a journal that are folded before other calls get their turn."""
 
 
 class Loader:
@@ -177,7 +181,9 @@ class Loader:
             raise _damaged("output", task.task_id)
         return result
 
-    async def _entries(self, task_id: int, rows: int) -> tuple[JournalEntry, ...] | None:
+    async def _entries(
+        self, task_id: int, rows: int, *, may_be_replaced: bool = False
+    ) -> tuple[JournalEntry, ...] | None:
         """A journal as it was when it had so many rows; None if one is damaged or missing."""
         if not rows:
             return ()
@@ -187,10 +193,21 @@ class Loader:
             raise unreachable(error) from error
         except Unreadable:
             return None
-        return fold(loaded[:rows]) if len(loaded) >= rows else None
+        # A restart may have replaced the rows since the engine counted them.
+        was_replaced = may_be_replaced and loaded and loaded[0].generation
+        if len(loaded) < rows and not was_replaced:
+            return None
+        journal = Fold()
+        for start in range(0, min(rows, len(loaded)), FOLDED_AT_ONCE):
+            if start:
+                await asyncio.sleep(0)
+            journal.extend(loaded[start : min(start + FOLDED_AT_ONCE, rows)])
+        return tuple(journal.entries.values())
 
     async def _with_journal(self, detail: TaskDetail) -> TaskDetail:
-        entries = await self._entries(detail.view.task_id, detail.view.journal_rows)
+        entries = await self._entries(
+            detail.view.task_id, detail.view.journal_rows, may_be_replaced=True
+        )
         if entries is None:
             raise _damaged("journal", detail.view.task_id)
         return replace(detail, journal=entries) if entries else detail

@@ -3,26 +3,30 @@
 A store may know finished tasks by keys and ids that the engine has forgotten, and only it has their
 payloads. An event that needs such a one (`Engine.wants`) waits here while the steps go on; one
 query asks for all that wait. A redrive is looked up only after all earlier steps are durable, so
-that it finds any outcome that a caller may have seen.
+that it finds any outcome that a caller may have seen. The journals that the engine asks for are
+read here too, and enter as events.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, get_args
 
 from msgspec.structs import replace
 
+from cronoq_server.engine.effects import ReadJournal
 from cronoq_server.engine.engine import Engine
-from cronoq_server.engine.events import Bulk, Delete, Event, Prune, Redrive
+from cronoq_server.engine.events import Bulk, Delete, Event, Histories, JournalRead, Prune, Redrive
 from cronoq_server.engine.model import BulkAction, Instant, TaskRef
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.queries import within
 from cronoq_server.engine.redrive import REDRIVABLE
 from cronoq_server.runtime.clock import Clock, after
+from cronoq_server.runtime.histories import ROWS_AT_ONCE, HistoryLoader, load_rows
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.writer import BACKOFF_MAX, BACKOFF_MIN
 from cronoq_server.stores.base import FinishedQuery, Store, Unavailable
@@ -31,8 +35,11 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Found: TypeAlias = dict[TaskRef, StoredTask]
-Page: TypeAlias = tuple[list[StoredTask], int, Found]
-"""Whole tasks, the cursor after them, and their parents that have ended."""
+Page: TypeAlias = tuple[list[StoredTask], int, Found, Histories]
+"""Whole tasks, the cursor after them, their parents that have ended, and their journals."""
+
+Findings: TypeAlias = tuple[Found, dict[int, Histories]]
+"""Tasks by name, and the histories of redrives by call."""
 
 LOOKED_UP: Final = frozenset(
     kind for kind in get_args(Event) if "found" in kind.__struct_fields__ and kind is not Bulk
@@ -44,6 +51,8 @@ AFTER_COMMIT: Final = frozenset({Bulk, Delete, Redrive})
 
 PARENTS_AT_ONCE: Final = 1000
 """Parents of tasks to be redriven that one query looks for."""
+
+JOURNALS_AT_ONCE: Final = 20
 
 
 class Lookups:
@@ -57,13 +66,38 @@ class Lookups:
         self._held: list[tuple[int, Any]] = []
         self._asked: list[Any] = []
         self._names: set[TaskRef] = set()
-        self._query: asyncio.Task[Found] | None = None
+        self._query: asyncio.Task[Findings] | None = None
         self._pages: dict[asyncio.Task[Page], Bulk] = {}
+        self._unread: deque[ReadJournal] = deque()
+        self._reading: asyncio.Task[list[JournalRead]] | None = None
         self._pruned_before: Instant | None = None  # of a prune that overtook a held event
 
     def __len__(self) -> int:
-        """How many events are held back."""
-        return len(self._held) + len(self._asked) + len(self._pages)
+        """How many events are held back or being read."""
+        reads = len(self._unread) + (self._reading is not None)
+        return len(self._held) + len(self._asked) + len(self._pages) + reads
+
+    def read_journal(self, wanted: ReadJournal) -> None:
+        """Begins to read a journal for the engine, after those that it asked for earlier."""
+        self._unread.append(wanted)
+        if self._reading is None:
+            self._read_on()
+
+    def _read_on(self) -> None:
+        some: list[ReadJournal] = []
+        rows = 0
+        while self._unread and rows < ROWS_AT_ONCE and len(some) < JOURNALS_AT_ONCE:
+            some.append(self._unread.popleft())
+            rows += some[-1].rows
+        self._reading = self._begin(partial(self._read, some)) if some else None
+
+    async def _read(self, some: list[ReadJournal]) -> list[JournalRead]:
+        return [
+            JournalRead(
+                one.task_id, one.number, await load_rows(self._store, one.task_id, one.rows)
+            )
+            for one in some
+        ]
 
     def hold_back(self, events: list[Event], made: int, durable: int) -> list[Event]:
         """Removes events that need a lookup, and prepends those whose lookup is done.
@@ -79,6 +113,9 @@ class Lookups:
         if not len(self):
             self._pruned_before = None
         entering = self._answered() if self._asked or self._pages else []
+        if self._reading is not None and self._reading.done():
+            entering += self._reading.result()
+            self._read_on()
         for event in events:
             if self._is_held(event):
                 self._inbox.set_entered(event.call, False)  # type: ignore[union-attr]
@@ -109,14 +146,14 @@ class Lookups:
                 ready.append(event)
         if ready:
             names: dict[TaskRef, None] = {}
-            whole: dict[TaskRef, None] = {}
+            redrives: list[Redrive] = []
             for event in ready:
                 ids, keys = self._engine.wants(event)
                 names |= dict.fromkeys((*ids, *keys))
-                if type(event) is Redrive:
-                    whole |= dict.fromkeys((*ids, *keys))
+                if type(event) is Redrive and (ids or keys):
+                    redrives.append(event)
             self._asked, self._names = ready, set(names)
-            self._query = self._begin(partial(self._find, names, whole))
+            self._query = self._begin(partial(self._find, names, redrives))
 
     def _begin(self, ask: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(self._until_answered(ask))
@@ -136,16 +173,22 @@ class Lookups:
             await self._clock.sleep_until(after(self._clock.now(), backoff))
             backoff = min(2 * backoff, BACKOFF_MAX)
 
-    async def _find(self, names: dict[TaskRef, None], whole: dict[TaskRef, None]) -> Found:
+    async def _find(self, names: dict[TaskRef, None], redrives: list[Redrive]) -> Findings:
         page = await self._store.find_finished(_query(names))
         found = _by_name(page.tasks, names)
-        wanted = [found[name].task_id for name in whole if name in found]
+        redrives = [event for event in redrives if event.target in found]
+        wanted = list({found[event.target].task_id: None for event in redrives})
         if wanted:
             tasks = await self._store.load_tasks(wanted)
             found |= _by_name(tasks, names)
             # A parent may be put back by another of these calls: what is whole stays whole.
             found = await self._parents_of(tasks) | found
-        return found
+        histories: dict[int, Histories] = {}
+        for event in redrives:
+            loader = HistoryLoader(self._store)
+            await loader.add(found[event.target], event.rewind)
+            histories[event.call] = loader.histories
+        return found, histories
 
     async def _parents_of(self, tasks: Sequence[StoredTask]) -> Found:
         """Loads the finished parents of tasks to be redriven, whose edges are checked again."""
@@ -164,43 +207,62 @@ class Lookups:
         if event.action is BulkAction.DELETE:
             query = FinishedQuery(filter=wanted, after=event.after, limit=event.limit)
             page = await self._store.find_finished(query)
-            return list(page.tasks), page.next_after, {}
+            return list(page.tasks), page.next_after, {}, Histories()
         statuses = tuple(s for s in REDRIVABLE if not wanted.statuses or s in wanted.statuses)
         if not statuses:
-            return [], 0, {}
+            return [], 0, {}, Histories()
         query = FinishedQuery(
             filter=replace(wanted, statuses=statuses), after=event.after, limit=event.limit
         )
         page = await self._store.find_finished(query)
         whole = await self._store.load_tasks([task.task_id for task in page.tasks])
-        parents = {} if event.dry_run else await self._parents_of(whole)
-        return sorted(whole, key=lambda task: task.task_id), page.next_after, parents
+        whole.sort(key=lambda task: task.task_id)
+        loader, following = HistoryLoader(self._store), page.next_after
+        for index, task in enumerate(whole):
+            if loader.is_full:
+                whole, following = whole[:index], whole[index - 1].task_id
+                break
+            if not task.spec.starter:
+                await loader.add(task, event.rewind)
+        return whole, following, await self._parents_of(whole), loader.histories
 
     def _answered(self) -> list[Event]:
         """Takes the events whose look-up is done, with what was found."""
         entering: list[Event] = []
         if self._query is not None and self._query.done():
-            found, asked, names = self._query.result(), self._asked, self._names
+            (found, histories), asked, names = self._query.result(), self._asked, self._names
             self._query, self._asked = None, []
             for event in asked:
                 ids, keys = self._engine.wants(event)
-                if names.issuperset((*ids, *keys)):
+                is_partial = type(event) is Redrive and event.call not in histories
+                if names.issuperset((*ids, *keys)) and not (
+                    is_partial and any(name in found for name in (*ids, *keys))
+                ):
                     mine = {name: found[name] for name in (*ids, *keys) if name in found}
                     if type(event) is Redrive:
                         mine = {name: t for name, t in mine.items() if self._is_retained(t)}
                         mine = _with_parents(mine, found)
-                    entering += self._released(replace(event, found=mine))
+                    answered = replace(event, found=mine)
+                    if event.call in histories:
+                        answered = replace(
+                            answered, histories=self._retained(histories[event.call])
+                        )
+                    entering += self._released(answered)
                 else:
-                    # The engine forgot one more task meanwhile.
+                    # The engine forgot one more task meanwhile, or the task to redrive has ended.
                     self._held.append((0, event))
         for task in [task for task in self._pages if task.done()]:
             bulk = self._pages.pop(task)
-            tasks, following, parents = task.result()
+            tasks, following, parents, of_page = task.result()
             if bulk.action is not BulkAction.DELETE:
                 tasks = list(filter(self._is_retained, tasks))
             page = replace(bulk, found=tuple(tasks), found_next=following, parents=parents)
-            entering += self._released(page)
+            entering += self._released(replace(page, histories=self._retained(of_page)))
         return entering
+
+    def _retained(self, histories: Histories) -> Histories:
+        subtasks = {i: task for i, task in histories.subtasks.items() if self._is_retained(task)}
+        return replace(histories, subtasks=subtasks)
 
     def _is_retained(self, task: StoredTask) -> bool:
         """False if it may have been pruned since it was read: a store would reject its redrive."""
@@ -217,8 +279,9 @@ class Lookups:
     async def abandon(self) -> None:
         """Forgets everything that is held back."""
         running: list[asyncio.Task[Any]] = [*self._pages]
-        if self._query is not None:
-            running.append(self._query)
+        running += [task for task in (self._query, self._reading) if task is not None]
+        self._unread.clear()
+        self._reading = None
         self._held.clear()
         self._asked.clear()
         self._pages.clear()

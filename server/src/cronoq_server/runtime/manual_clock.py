@@ -9,7 +9,7 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
@@ -81,7 +81,13 @@ class ManualClock(Clock):
         self._ring_due()
 
     async def advance(
-        self, by: Duration = 0, *, hours: float = 0, minutes: float = 0, seconds: float = 0
+        self,
+        by: Duration = 0,
+        *,
+        hours: float = 0,
+        minutes: float = 0,
+        seconds: float = 0,
+        pause: Callable[[], Awaitable[None]] = settle,
     ) -> None:
         """Lets time pass, stopping at each alarm on the way until everything has come to rest.
 
@@ -90,6 +96,7 @@ class ManualClock(Clock):
             hours: Hours.
             minutes: Minutes.
             seconds: Seconds.
+            pause: Awaited at each stop; it must `settle`.
         """
         by += round((hours * 3600 + minutes * 60 + seconds) * SECOND)
         end = self._mono + by
@@ -98,7 +105,7 @@ class ManualClock(Clock):
             step = min(end - self._mono, self._next_alarm())
             self._pass(step)
             self._ring_due()
-            await settle()
+            await pause()
             if self._mono >= end:
                 return
 

@@ -18,12 +18,17 @@ _decode = msgspec.msgpack.Decoder(JournalEntry).decode
 
 def journal_rows(appended: Sequence[JournalAppended], base: int) -> list[tuple[int, int, bytes]]:
     """Signed id, number and entry of each row, in the order of the primary key."""
-    last = {(signed(each.task_id), each.row): each.entry for each in appended}
+    starts = {each.task_id: index for index, each in enumerate(appended) if each.row == 1}
+    last = {
+        (signed(each.task_id), each.row): each.entry
+        for index, each in enumerate(appended)
+        if index >= starts.get(each.task_id, 0)  # a row 1 also replaces the rows of its own batch
+    }
     return [(*key, _encode(shift_entry(last[key], base))) for key in sorted(last)]
 
 
 def begun(appended: Sequence[JournalAppended]) -> list[int]:
-    """Signed ids whose journal begins; a quarantined task may have rows of an earlier one."""
+    """Signed ids whose journal begins; a restarted task has the rows of an earlier one."""
     return [signed(each.task_id) for each in appended if each.row == 1]
 
 

@@ -46,7 +46,15 @@ def _shift_attempt(attempt: PastAttempt, by: int) -> PastAttempt:
 
 def shift_entry(entry: JournalEntry, by: int) -> JournalEntry:
     """A journal entry moved by `by` nanoseconds."""
-    return replace(entry, at=entry.at + by, limit_at=_moved(entry.limit_at, by)) if by else entry
+    if not by:
+        return entry
+    return replace(
+        entry,
+        at=entry.at + by,
+        limit_at=_moved(entry.limit_at, by),
+        began_at=_moved(entry.began_at, by),
+        spec=None if entry.spec is None else shift_spec(entry.spec, by),
+    )
 
 
 def _shift_journal(state: JournalState, by: int) -> JournalState:

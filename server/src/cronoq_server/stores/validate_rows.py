@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from math import isfinite
 
+from msgspec.structs import replace
+
 from cronoq_server.engine.model import (
     YEAR,
     EdgeCondition,
@@ -99,6 +101,9 @@ def is_valid_history(history: tuple[PastAttempt, ...], progress: Progress | None
     )
 
 
+_COMPENSATED_ENDS = (Status.FAILED, Status.DEAD_LETTERED, Status.CANCELLED)
+
+
 def is_valid_journal(state: JournalState) -> bool:
     """Whether this may be the state of a journal."""
     return (
@@ -106,6 +111,8 @@ def is_valid_journal(state: JournalState) -> bool:
         and 0 <= state.size < COUNT_BOUND
         and all(is_instant(wait.limit_at) and wait.subtask >= 0 for wait in state.waits)
         and all(1 <= row <= state.rows for row, _, _ in state.unread)
+        and all(0 <= count < 1 << 32 for count in (state.generation, state.compensations))
+        and (state.ending is None or state.ending.status in _COMPENSATED_ENDS)
     )
 
 
@@ -118,6 +125,11 @@ def is_valid_entry(entry: JournalEntry) -> bool:
         and min(entry.attempt, entry.signal_row, entry.subtask) >= 0
         and is_instant(entry.at)
         and is_instant(entry.limit_at)
+        and is_instant(entry.began_at)
+        and all(0 <= count < 1 << 32 for count in (entry.generation, entry.tries))
+        and min(entry.overlaps, entry.withheld) >= 0
+        # A compensation may leave its pool and its priority to its starter.
+        and (entry.spec is None or is_valid_spec(replace(entry.spec, pool="-", priority=1)))
     )
 
 

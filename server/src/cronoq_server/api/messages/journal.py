@@ -14,20 +14,31 @@ from cronoq_server.api.access.auth import Principal
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
+    SECOND,
+    YEAR,
+    EntryKind,
+    EntryState,
     Failed,
     JournalEntry,
     JournalView,
     Recorded,
     RecordRefused,
     Report,
+    Restarted,
     Suspended,
     TaskSpec,
+    Unhandled,
     WaitSpec,
 )
 from cronoq_server.runtime.refusals import Refused
 
 WAITS_MAX = 10_000
 """More waits than any configuration allows; the engine applies `max_waits`."""
+
+_WAITS = (EntryKind.SLEEP, EntryKind.RECEIVE, EntryKind.SUBTASK)
+
+PART_BYTES = 256 * 1024
+"""A long journal is sent in parts of about this size, so that building one holds up no call."""
 
 _FIELD_BYTES = 8
 """What a field's tag and length take at most."""
@@ -42,26 +53,53 @@ class JournalReader:
         self._pool = pool
 
     def record(self, message: workers_pb2.StepRecord) -> Report:
-        """The outcome of a step."""
+        """The outcome of a step or of a try, or the registration of a compensation."""
         output, most = message.output, self._reader.task_bytes_max
         try:
             name = validators.word(message.name, "step name")
             if len(output) > most:
                 raise validators.too_large(f"result of step {name!r}", len(output), most)
+            compensation = None
+            if message.HasField("compensation"):
+                compensation = self._subtask(message.compensation, f"compensation {name!r}")
         except Refused as refused:
             return RecordRefused(message.lease, refused.refusal.message)
         content_type = validators.clean(message.content_type, validators.LABEL_MAX)
         failure = validators.clean(message.failure) if message.HasField("failure") else None
-        return Recorded(message.lease, name, output, content_type, failure)
+        seconds = message.duration_s
+        is_timed = message.HasField("duration_s") and 0 <= seconds <= YEAR / SECOND
+        return Recorded(
+            message.lease,
+            name,
+            output,
+            content_type,
+            failure,
+            round(seconds * SECOND) if is_timed else None,
+            message.overlaps,
+            message.withheld,
+            message.tries,
+            message.will_retry and failure is not None,
+            message.error_type and validators.clean(message.error_type, validators.LABEL_MAX),
+            compensation,
+        )
+
+    def restart(self, message: workers_pb2.Restart) -> Report:
+        """The end of an attempt that restarts its task."""
+        payload, most = message.payload, self._reader.task_bytes_max
+        if len(payload) > most:
+            return _failed(message.lease, validators.too_large("restart", len(payload), most))
+        content_type = validators.clean(message.content_type, validators.LABEL_MAX)
+        return Restarted(message.lease, payload, content_type)
 
     def suspend(self, message: workers_pb2.Suspend) -> Report:
         """The end of an attempt that waits."""
         try:
             if len(message.waits) > WAITS_MAX:
                 raise validators.invalid("waits", f"{len(message.waits)} exceed max_waits")
-            return Suspended(message.lease, tuple(map(self._wait, message.waits)))
+            first = validators.word(message.first, "name of first", empty=True)
+            return Suspended(message.lease, tuple(map(self._wait, message.waits)), first)
         except Refused as refused:
-            return Failed(message.lease, validators.clean(refused.refusal.message), permanent=True)
+            return _failed(message.lease, refused)
 
     def _wait(self, message: workers_pb2.JournalWait) -> WaitSpec:
         name = validators.word(message.name, "wait name")
@@ -97,15 +135,21 @@ class JournalReader:
         return replace(spec, pool=pool, priority=message.priority)
 
 
+def _failed(lease: int, refused: Refused) -> Failed:
+    """The failure for an invalid report. The handler had gone on, so a redrive forgets nothing."""
+    message = validators.clean(refused.refusal.message)
+    return Failed(lease, message, permanent=True, unhandled=Unhandled())
+
+
 def journal_messages(
     entries: Sequence[JournalEntry], bytes_max: int, others: Sequence[JournalView] = ()
 ) -> Iterator[task_pb2.Journal]:
-    """A journal in as few messages as possible, then each of `others` that fits into one."""
+    """A journal in parts, then each of `others` that fits into one message."""
     message, size = task_pb2.Journal(), 0
     for entry in entries:
         written = _without_content(entry)
         length = written.ByteSize() + len(entry.content) + 2 * _FIELD_BYTES
-        if size and size + length > bytes_max:
+        if size and size + length > min(bytes_max, PART_BYTES):
             yield message
             message, size = task_pb2.Journal(), 0
         written.content = entry.content
@@ -167,4 +211,13 @@ def _without_content(entry: JournalEntry) -> task_pb2.JournalEntry:
         status=entry.status,  # type: ignore[arg-type]
         message=entry.message,
         signal=entry.signal,
+        began_unix_ns=entry.at if _is_open_wait(entry) else entry.began_at,
+        first=entry.first,
+        tries=entry.tries,
+        error_type=entry.error_type,
+        generation=entry.generation,
     )
+
+
+def _is_open_wait(entry: JournalEntry) -> bool:
+    return entry.state == EntryState.OPEN and entry.kind in _WAITS

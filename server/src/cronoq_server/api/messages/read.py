@@ -146,6 +146,7 @@ class SpecReader:
             resource=request.resource and validators.resource(request.resource, "resource"),
             ended_since=_instant(request, "ended_since_unix_ns"),
             ended_before=_instant(request, "ended_before_unix_ns"),
+            starter=_starter(request),
         )
 
     def references(
@@ -332,7 +333,14 @@ class SpecReader:
 def is_search(request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter) -> bool:
     """Whether a filter has a search field, which older servers ignore."""
     by_time = request.HasField("ended_since_unix_ns") or request.HasField("ended_before_unix_ns")
-    return by_time or bool(request.text or request.signature or request.resource)
+    return by_time or bool(
+        request.text or request.signature or request.resource or _starter(request)
+    )
+
+
+def _starter(request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter) -> int:
+    """Only listings have this field: a bulk action on an older server would ignore it."""
+    return request.starter if isinstance(request, tasks_pb2.ListTasksRequest) else 0
 
 
 def _instant(request: Message, field: str) -> int | None:

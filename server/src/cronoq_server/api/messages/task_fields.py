@@ -68,6 +68,11 @@ def fill_reference(target: task_pb2.TaskRef, ref: TaskRef) -> None:
 
 
 def _read_retry(value: task_pb2.RetryPolicy, field: str, _limits: LimitsConfig) -> RetryPolicy:
+    return read_retry_policy(value, field)
+
+
+def read_retry_policy(value: task_pb2.RetryPolicy, field: str) -> RetryPolicy:
+    """Validates the retry policy of a task or a step."""
     multiplier = value.multiplier
     if not math.isfinite(multiplier) or not 0 <= multiplier <= MULTIPLIER_MAX:
         text = f"must be from 0 to {MULTIPLIER_MAX:g}, not {multiplier:g}"

@@ -19,6 +19,7 @@ from cronoq_server.api.errors import PROTOCOL
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.journal import JournalReader, entry_message
 from cronoq_server.api.messages.read import RESERVED_BYTES, SpecReader
+from cronoq_server.api.messages.task_fields import read_retry_policy
 from cronoq_server.api.messages.write import fill_pairs, fill_progress
 from cronoq_server.engine import (
     SECOND,
@@ -34,20 +35,26 @@ from cronoq_server.engine import (
     Receipt,
     Report,
     Resume,
+    StepRetry,
+    Unhandled,
 )
+from cronoq_server.runtime.refusals import Refused
 
 UNSTATED_VERSION = 3
 BATCHES_SINCE = 4
 JOURNALS_SINCE = 5
+EXTENDED_SINCE = 6
 COLUMNS_MIN = 4
 """Fewer leases than this are cheaper in rows."""
 
 KINDS_MAX = 10_000
 TYPES_KEPT = 1000
-_LEASE_BYTES = 3584
+PLACE_MAX = 300
+UNHANDLED_MAX = 10_000
+_LEASE_BYTES = 3648
 _ABORT_BYTES = 64
 _ROW_BYTES = 48
-_ENTRY_BYTES = 80
+_ENTRY_BYTES = 120
 _WORST_CHARACTER = 4
 
 
@@ -114,9 +121,12 @@ def read_register(
 class ReportReader:
     """Reads what workers report, made storable."""
 
-    def __init__(self, message_bytes_max: int, journals: JournalReader | None = None) -> None:
+    def __init__(
+        self, message_bytes_max: int, journals: JournalReader | None = None, version: int = PROTOCOL
+    ) -> None:
         """Without `journals`, as before version 5, journal reports are of no known kind."""
         self._journals = journals
+        self._version = version
         self._output_max = message_bytes_max - RESERVED_BYTES
         self._types: dict[str, str] = {"": ""}
 
@@ -128,7 +138,7 @@ class ReportReader:
             if which == "complete":
                 read.append(self.complete(entry.complete))
             elif which == "fail":
-                read.append(fail(entry.fail))
+                read.append(fail(entry.fail, self._version))
             elif which == "nack":
                 read.append(nack(entry.nack))
             elif which == "cancelled":
@@ -139,6 +149,8 @@ class ReportReader:
                 read.append(self._journals.record(entry.record))
             elif which == "suspend" and self._journals is not None:
                 read.append(self._journals.suspend(entry.suspend))
+            elif which == "restart" and self._journals is not None:
+                read.append(self._journals.restart(entry.restart))
         return read
 
     def _completes(self, message: workers_pb2.CompleteColumns) -> Iterator[Report]:
@@ -159,7 +171,7 @@ class ReportReader:
         output, said = message.output, message.content_type
         if len(output) > self._output_max:
             text = f"output too large ({len(output)} > {self._output_max} bytes)"
-            return Failed(message.lease, text, permanent=True)
+            return Failed(message.lease, text, permanent=True, unhandled=Unhandled())
         content_type = self._types.get(said)
         if content_type is None:
             content_type = self._remember(said)
@@ -173,7 +185,7 @@ class ReportReader:
         return content_type
 
 
-def fail(message: workers_pb2.Fail) -> Failed:
+def fail(message: workers_pb2.Fail, version: int = UNSTATED_VERSION) -> Failed:
     """A failure, cleaned."""
     after = message.retry_after_s if message.HasField("retry_after_s") else None
     return Failed(
@@ -182,7 +194,26 @@ def fail(message: workers_pb2.Fail) -> Failed:
         message.permanent,
         validators.clean_delay(after),
         message.interrupted,
+        _unhandled(message) if message.permanent and version >= EXTENDED_SINCE else None,
+        message.place and validators.clean(message.place, PLACE_MAX),
+        _step_retry(message.step_retry) if message.HasField("step_retry") else None,
     )
+
+
+def _unhandled(message: workers_pb2.Fail) -> Unhandled:
+    def names(listed: Sequence[str]) -> tuple[str, ...]:
+        return tuple(name[: validators.LABEL_MAX] for name in listed[:UNHANDLED_MAX])
+
+    signal = message.undecodable_signal[: validators.LABEL_MAX]
+    return Unhandled(names(message.unhandled_steps), names(message.unhandled_waits), signal)
+
+
+def _step_retry(message: workers_pb2.StepRetry) -> StepRetry | None:
+    """None if the policy is invalid: the failure then counts against the task."""
+    try:
+        return StepRetry(read_retry_policy(message.policy, "step_retry"), message.tries)
+    except Refused:
+        return None
 
 
 def nack(message: workers_pb2.Nack) -> Nacked:
@@ -215,6 +246,8 @@ def registered(joined: Joined, version: int, message_bytes_max: int) -> workers_
         target.session_token = joined.token
         target.adopted.extend(joined.adopted)
         target.reports_seen = joined.reports_seen
+    if version >= EXTENDED_SINCE:
+        target.max_journal_rows, target.max_journal_bytes = joined.journal_limits
     return message
 
 
@@ -227,7 +260,7 @@ def lease_batches(
     for lease in leases:
         spec = lease.spec
         length = _LEASE_BYTES + len(spec.payload) + _WORST_CHARACTER * len(spec.key)
-        if spec.tags or lease.parents or spec.trace_context or lease.entries:
+        if spec.tags or lease.parents or spec.trace_context or lease.entries or lease.last_attempt:
             length += _marks_bytes(lease)
         if size and size + length > bytes_max:
             yield message
@@ -277,6 +310,9 @@ def _share(target: workers_pb2.LeaseColumns, leases: Sequence[Lease], session_tt
             lease.parents,
             lease.journal_rows,
             lease.entries,
+            lease.journal_bytes,
+            lease.generation,
+            lease.last_attempt,
             spec.kind,
             spec.pool,
             spec.priority,
@@ -367,6 +403,14 @@ def _fill_shared(target: workers_pb2.Lease, lease: Lease, session_ttl: int) -> N
         target.journal = lease.journal_rows
         # The engine attaches only small journals: they fit into `RESERVED_BYTES`.
         target.entries.extend(map(entry_message, lease.entries))
+    if lease.journal_bytes or lease.generation:
+        target.journal_bytes = lease.journal_bytes
+        target.generation = lease.generation
+    if (last := lease.last_attempt) is not None:
+        target.last_attempt.SetInParent()
+        if last.renewable:
+            target.last_attempt.renewable = True
+            target.last_attempt.place = last.place
     if lease.ttl != session_ttl:
         target.lease_ttl_s = lease.ttl / SECOND
     if spec.timeout is not None:
@@ -388,9 +432,11 @@ def _marks_bytes(lease: Lease) -> int:
     spec = lease.spec
     characters = sum(len(name) + len(value) for name, value in spec.tags)
     characters += sum(len(name) + len(value) for name, value in spec.trace_context)
+    characters += len(lease.last_attempt.place) if lease.last_attempt else 0
     entries = len(spec.tags) + len(spec.trace_context)
     journal = 0
     for entry in lease.entries:
         characters += sum(map(len, (entry.name, entry.content_type, entry.message, entry.signal)))
+        characters += len(entry.first) + len(entry.error_type)
         journal += _ENTRY_BYTES + len(entry.content)
     return journal + _WORST_CHARACTER * characters + 16 * entries + 11 * len(lease.parents)

@@ -92,6 +92,7 @@ def _fill_marks(target: task_pb2.TaskInfo, view: TaskView) -> None:
         target.starter = spec.starter
     if view.journal_rows:
         target.journal = view.journal_rows
+        target.compensating = view.compensating
     if spec.tenant:
         target.tenant = spec.tenant
     for name, value in spec.tags:

@@ -32,6 +32,7 @@ LOOKUPS_AT_ONCE: Final = 50
 _WHILE_WAITING: Final = {
     "Wait": ErrorReason.WAIT_TIMEOUT,
     "Retry": ErrorReason.NOT_TERMINAL,
+    "Redrive": ErrorReason.NOT_TERMINAL,
     "Delete": ErrorReason.NOT_TERMINAL,
 }
 """Refusals of calls whose row still waits. Other calls get `store_unavailable`, to be retried."""
@@ -59,7 +60,7 @@ class OutboxTaskCalls:
         calls, streams = dict(self._inner.calls), dict(self._inner.streams)
         for method in filter(_names_a_task, calls):
             calls[method] = partial(self._by_key, method)
-        for method in ("ListTasks", "Bulk"):
+        for method in ("ListTasks", "Bulk", "RedriveMany"):
             calls[method] = partial(self._by_filter, method)
         for method in ("Watch", "WatchBatches", "WaitMany"):
             streams[method] = partial(self._stream, method)
@@ -138,7 +139,7 @@ class OutboxTaskCalls:
     # Many tasks
 
     async def _by_filter(self, method: str, request: Any) -> Any:
-        keys = (request.filter if method == "Bulk" else request).keys
+        keys = (request if method == "ListTasks" else request.filter).keys
         if 0 < len(keys) <= NAMES_MAX and self._applies(method):
             await self._lookup.settle(await self._only_in_outboxes(keys), HOLD_S)
         return await self._inner.calls[method](request)

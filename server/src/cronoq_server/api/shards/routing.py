@@ -46,6 +46,8 @@ def all_shards(shards: ShardClient) -> Backend:
         "Describe": _by_task,
         "Cancel": partial(_by_task, changes=True),
         "Retry": partial(_by_task, changes=True),
+        "Redrive": partial(_by_task, changes=True),
+        "RedriveMany": _by_cursor,
         "Delete": partial(_by_task, changes=True),
         "Wait": _wait,
         "ReadFeed": _read_feed,
@@ -256,21 +258,30 @@ async def _list_failures(shards: ShardClient, _method: str, request: Any) -> Any
 async def _bulk(
     shards: ShardClient, method: str, request: tasks_pb2.BulkRequest
 ) -> tasks_pb2.BulkResponse:
-    """A call works on one shard; its cursor leads to the next."""
-    route = shards.fan_out(OnAll(shards.reader.filter(request.filter).pools))
-    left = _from_cursor(route.ask, request.after, newest_first=False)
-    response = tasks_pb2.BulkResponse()
     if request.action and is_search(request.filter):
         # An older server must refuse this, not ignore the search and change every task.
         request.search_action = request.action
         request.ClearField("action")
+    return await _by_cursor(shards, method, request)
+
+
+async def _by_cursor(
+    shards: ShardClient,
+    method: str,
+    request: tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest,
+) -> tasks_pb2.BulkResponse:
+    """A call works on one shard; its cursor leads to the next."""
+    route = shards.fan_out(OnAll(shards.reader.filter(request.filter).pools))
+    left = _from_cursor(route.ask, request.after, newest_first=False)
+    response = tasks_pb2.BulkResponse()
     if left:
         if not _holds(left[0], request.after):
             request.after = 0
         try:
             response = await shards.ask(left[0], method, request)
         except Refused as refused:
-            if request.search_action and "action: has no value 0" in refused.refusal.message:
+            is_search_action = isinstance(request, tasks_pb2.BulkRequest) and request.search_action
+            if is_search_action and "action: has no value 0" in refused.refusal.message:
                 message = (
                     f"shard {left[0].name} runs an older server, which cannot filter by text, "
                     "time, signature or resource; none of its tasks were changed"

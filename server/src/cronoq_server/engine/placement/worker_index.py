@@ -27,9 +27,10 @@ HELD_BIT = 1
 FITTING_MAX = 4096  # answers that are remembered
 
 JOURNAL_LABEL = "protocol 5"
-"""Label of the workers that read journals. It has no "=", so no user's label can equal it.
+EXTENDED_LABEL = "protocol 6"
+"""Labels of the workers that read journals. They have no "=", so no user's label can equal them.
 
-It does not count as versatility, or upgraded workers would get work only when the others are full.
+They do not count as versatility, or upgraded workers would get work only when the others are full.
 """
 
 
@@ -128,7 +129,7 @@ class WorkerIndex:
         profile = self._by_traits.get(traits)
         if profile is not None:
             return profile, False
-        rank = len(traits[0] - {JOURNAL_LABEL}), 0 if traits[1] else 1
+        rank = len(traits[0] - {JOURNAL_LABEL, EXTENDED_LABEL}), 0 if traits[1] else 1
         profile = Profile(*traits, self._tier(rank))
         self._by_traits[traits] = profile
         self._place(profile, len(self.profiles))

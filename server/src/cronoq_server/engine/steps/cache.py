@@ -10,14 +10,15 @@ from collections import OrderedDict
 
 from cronoq_server.engine.model import EntryKind
 from cronoq_server.engine.mutations import JournalEntry
-from cronoq_server.engine.steps.journal import fold
+from cronoq_server.engine.steps.fold import fold
+from cronoq_server.engine.steps.journal import size_of
 
 JOURNAL_BYTES_MAX = 16 * 1024
 """Larger journals are always fetched."""
 
 TOTAL_BYTES_MAX = 32 * 1024 * 1024
 
-_ROW_BYTES = 300
+_ROW_BYTES = 350
 """About what a row takes in memory besides its texts; more than it takes on the wire."""
 
 
@@ -32,8 +33,10 @@ class JournalCache:
         """Adds a row, if all rows before it are here."""
         rows, size = self._journals.pop(task_id, ([], 0))
         self._size -= size
-        texts = row.name + row.content_type + row.message + row.signal
-        size += _ROW_BYTES + len(row.content) + len(texts) * (1 if texts.isascii() else 4)
+        if number == 1:
+            rows, size = [], 0
+        texts = row.name + row.content_type + row.message + row.signal + row.first + row.error_type
+        size += _ROW_BYTES + size_of(row) + len(texts) * (1 if texts.isascii() else 4)
         if len(rows) + 1 != number or size > JOURNAL_BYTES_MAX:
             return
         rows.append(row)

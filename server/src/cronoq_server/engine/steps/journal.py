@@ -1,45 +1,41 @@
-"""A task's journal: what the engine keeps of it, and how stored rows fold into entries.
+"""What the engine keeps of a task's journal: counts, open waits and unread signals.
 
-The engine keeps counts, open waits and unread signals; contents are only in the store. Rows are
-appended and never changed: a wait has one when it opens and one when it ends, and a redrive adds a
-marker.
+Contents are only in the store. Rows are appended and never changed: a wait has one when it opens
+and one when it ends, and a redrive adds a marker. Only a restart begins again at row 1.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
 from hashlib import blake2b
 
 import msgspec
-from msgspec.structs import replace
 
-from cronoq_server.engine.model import EngineSettings, EntryKind, EntryState
-from cronoq_server.engine.mutations import JournalEntry, JournalState, OpenWait
+from cronoq_server.engine.model import EngineSettings, EntryKind
+from cronoq_server.engine.mutations import Ending, JournalEntry, JournalState, OpenWait, Unhandled
 
 JOURNAL_PROTOCOL = 5
 """First protocol version whose workers read journals."""
 
-REDRIVE_MARKER = 0
-"""Kind of the row that discards all earlier entries that are not done.
-
-Its name, if any, is that of a receive whose signal the handler could not decode.
-"""
-
-_UNDECODABLE = re.compile(r"the signal for '(.{1,256}?)' is not decodable: ")
+EXTENDED_PROTOCOL = 6
+"""First protocol version with step retries, `first`, compensation and restarts."""
 
 WARN_PERCENT = 80
 """A journal this full is logged."""
 
+UNREADABLE = "the store can't read this task's journal"
+
 
 class Journal(msgspec.Struct, gc=False, eq=False):
-    """The journal of a live task; see `JournalState` for what is stored.
+    """The journal of a live task. `JournalState` describes the attributes that are stored.
 
     Attributes:
         suspended: Whether the task is suspended.
         woke: Whether its waits are over and its next attempt has not started.
         warned: Whether this leader has logged that it is nearly full.
         overfull: Whether the result of a subtask took it past its size limit.
+        reading: Number of the read of its rows that is under way; 0 = none.
+        late_signals: The rows that were appended since that read was requested.
+        registered: The compensations still to run, in order of registration; None until read.
     """
 
     rows: int = 0
@@ -48,24 +44,74 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     waits: dict[str, OpenWait] = {}
     unread: tuple[tuple[int, str, bytes], ...] = ()
     signal_ids: tuple[bytes, ...] = ()
+    unhandled: Unhandled | None = Unhandled()
+    progressed: bool = False
+    place: str = ""
+    generation: int = 0
+    extended: bool = False
+    first: str = ""
+    restarting: bool = False
+    compensations: int = 0
+    ending: Ending | None = None
+    awaited: dict[int, None] | None = None
     suspended: bool = False
     woke: bool = False
     warned: bool = False
     overfull: bool = False
+    reading: int = 0
+    late_signals: tuple[JournalEntry, ...] = ()
+    registered: list[JournalEntry] | None = None
 
-    def stored(self, started: bool) -> JournalState:
+    @classmethod
+    def restored(cls, stored: JournalState) -> Journal:
+        """The journal of a recovered task; `State.use_journal` sets `used` and `extended`."""
+        return cls(
+            stored.rows,
+            stored.size,
+            waits={wait.name: wait for wait in stored.waits},
+            unread=stored.unread,
+            signal_ids=stored.signal_ids,
+            unhandled=Unhandled() if stored.ending is None else stored.unhandled,
+            progressed=stored.progressed,
+            place=stored.place,
+            generation=stored.generation,
+            first=stored.first,
+            restarting=stored.restarting,
+            compensations=stored.compensations,
+            ending=stored.ending,
+            awaited=dict.fromkeys(stored.awaited) or None,
+        )
+
+    def stored(self, started: bool, lingering: bool = False) -> JournalState:
         """What is written with its task."""
-        waits = tuple(self.waits.values())
         return JournalState(
-            self.rows, self.size, self.used, started, waits, self.unread, self.signal_ids
+            self.rows,
+            self.size,
+            self.used,
+            started,
+            tuple(self.waits.values()),
+            self.unread,
+            self.signal_ids,
+            self.unhandled,
+            self.progressed,
+            self.place,
+            self.generation,
+            self.extended,
+            self.first,
+            self.restarting,
+            self.compensations,
+            self.ending,
+            tuple(self.awaited or ()),
+            lingering,
         )
 
     def limit_passed(self, settings: EngineSettings, rows: int, size: int) -> str:
         """Which limit so many more rows and bytes would pass; empty if none.
 
-        The row that will end each open wait counts already.
+        The rows that open waits and registered compensations will write count already.
         """
-        if self.rows + len(self.waits) + rows > settings.max_journal_rows:
+        reserved = len(self.waits) + 2 * self.compensations
+        if self.rows + reserved + rows > settings.max_journal_rows:
             return f"the journal would pass max_journal_rows ({settings.max_journal_rows})"
         if self.size + size > settings.max_journal_bytes:
             return f"the journal would pass max_journal_bytes ({settings.max_journal_bytes})"
@@ -79,9 +125,17 @@ class Journal(msgspec.Struct, gc=False, eq=False):
         )
 
 
+def no_room(settings: EngineSettings, journal: Journal | None, rows: int, size: int) -> str:
+    """Why a task cannot write so many more rows and bytes; empty if it can."""
+    if not settings.store_journals:
+        return "unsupported: this server's store keeps no journals"
+    return (journal or Journal()).limit_passed(settings, rows, size)
+
+
 def size_of(entry: JournalEntry) -> int:
     """What a row counts against `max_journal_bytes`; names are bounded by the number of rows."""
-    return len(entry.content) + len(entry.message)
+    size = len(entry.content) + len(entry.message)
+    return size if entry.spec is None else size + len(entry.spec.payload)
 
 
 def signal_digest(signal_id: str) -> bytes:
@@ -92,40 +146,5 @@ def signal_digest(signal_id: str) -> bytes:
 def kind_of(wait: OpenWait) -> EntryKind:
     """The kind of a wait's entry."""
     if wait.subtask:
-        return EntryKind.SUBTASK
+        return EntryKind.COMPENSATION if wait.compensates else EntryKind.SUBTASK
     return EntryKind.RECEIVE if wait.signal else EntryKind.SLEEP
-
-
-def undecodable_receive(failure: str) -> str:
-    """The receive that a task's failure message blames (WP-54); empty if none."""
-    found = _UNDECODABLE.match(failure)
-    return found[1] if found else ""
-
-
-def fold(rows: Sequence[JournalEntry]) -> tuple[JournalEntry, ...]:
-    """The entries of a journal in the order in which they began: one per step, wait and signal.
-
-    The first outcome under a name stands. A worker may report a step to two leaders in turn.
-    """
-    entries: dict[int | tuple[bool, str], JournalEntry] = {}
-    last_attempt = 0  # that recorded a step or wait
-    for number, row in enumerate(rows, 1):
-        if row.kind == REDRIVE_MARKER:
-            entries = {key: kept for key, kept in entries.items() if kept.state == EntryState.DONE}
-            blamed = entries.get((False, row.name))
-            # If a later attempt recorded anything, the handler may have acted on the signal.
-            if blamed and blamed.kind == EntryKind.RECEIVE and blamed.attempt == last_attempt:
-                del entries[False, row.name]
-            continue
-        if row.kind != EntryKind.SIGNAL:
-            last_attempt = row.attempt
-        key = number if row.kind == EntryKind.SIGNAL else (row.kind == EntryKind.STEP, row.name)
-        if key in entries and entries[key].state != EntryState.OPEN:
-            continue
-        signal = entries.get(row.signal_row)
-        if signal is None:
-            entries[key] = row
-        else:
-            entries[key] = replace(row, content=signal.content, content_type=signal.content_type)
-            entries[row.signal_row] = replace(signal, state=EntryState.DONE, content=b"")
-    return tuple(entries.values())

@@ -63,6 +63,7 @@ def _deliver(unit: UnitOfWork, task: Task, event: Signal) -> Done | Refusal:
         task.attempt,
         event.payload,
         event.content_type,
+        digest=digest,
     )
     full = journal.limit_passed(settings, 1, size_of(entry))
     if wait is None and len(journal.unread) >= settings.max_unread_signals:
@@ -71,6 +72,8 @@ def _deliver(unit: UnitOfWork, task: Task, event: Signal) -> Done | Refusal:
         return Refusal(ErrorReason.MAILBOX_FULL, f"task {task.id} can't take this signal: {full}")
     state.journals[task.id] = journal
     unit.append(task, journal, entry)
+    if journal.reading:
+        journal.late_signals += (entry,)
     state.entries[EntryKind.SIGNAL] += 1
     if digest:
         journal.signal_ids = (*journal.signal_ids, digest)[-SIGNAL_IDS_MAX:]

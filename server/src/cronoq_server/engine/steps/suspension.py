@@ -1,4 +1,4 @@
-"""What handlers do with a journal: record steps, suspend for waits, and start again.
+"""Suspends tasks, and moves them on when what they wait for is over.
 
 Rules a change must keep:
 
@@ -10,128 +10,96 @@ Rules a change must keep:
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
-from cronoq_server.engine.admission import new_task
-from cronoq_server.engine.attempts import end_attempt, end_from_outside, record_attempt
-from cronoq_server.engine.effects import JournalView
+from cronoq_server.engine.attempts import end_attempt, record_attempt
+from cronoq_server.engine.cancellation import cancel_task
 from cronoq_server.engine.ending import finish
-from cronoq_server.engine.events import GetJournal, JournalUnreadable, Recorded, Suspended, WaitSpec
+from cronoq_server.engine.events import JournalRead, Restarted, Suspended, WaitSpec
 from cronoq_server.engine.lifecycle import Cause
-from cronoq_server.engine.model import (
-    FIRST_TERMINAL,
-    EntryKind,
-    EntryState,
-    ErrorReason,
-    Instant,
-    Outcome,
-    Status,
-    TaskSpec,
-)
-from cronoq_server.engine.mutations import JournalEntry, OpenWait
-from cronoq_server.engine.policies import effective_retry
-from cronoq_server.engine.queries import cancel_task
-from cronoq_server.engine.readiness import became_ready, settle
+from cronoq_server.engine.model import FIRST_TERMINAL, Instant, Outcome, Status
+from cronoq_server.engine.mutations import OpenWait
+from cronoq_server.engine.readiness import became_ready
 from cronoq_server.engine.records import Attempt, Session, Task, TimerKind
-from cronoq_server.engine.starts import book_again, miss_if_late
+from cronoq_server.engine.starts import miss_if_late
 from cronoq_server.engine.state import State
-from cronoq_server.engine.steps.journal import Journal, size_of
-from cronoq_server.engine.steps.waits import expire_waits, open_wait, subtask_ended
+from cronoq_server.engine.steps import compensation, restart
+from cronoq_server.engine.steps.budget import renew_after_wait
+from cronoq_server.engine.steps.guardians import await_subtask
+from cronoq_server.engine.steps.journal import Journal, no_room
+from cronoq_server.engine.steps.subtasks import submit_subtask, subtask_problem
+from cronoq_server.engine.steps.waits import expire_waits, is_over_at_once, open_wait, subtask_ended
 from cronoq_server.engine.unit_of_work import UnitOfWork
-from cronoq_server.engine.validation import resources_refusal
-
-
-def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recorded) -> None:
-    """Appends a step's outcome, or fails the task if its journal can't take it."""
-    state, task = unit.state, attempt.task
-    entry = JournalEntry(
-        EntryKind.STEP,
-        report.name,
-        EntryState.DONE if report.failure is None else EntryState.FAILED,
-        unit.now.wall,
-        task.attempt,
-        report.output,
-        report.content_type,
-        report.failure or "",
-    )
-    problem = _no_room(state, task, 1, size_of(entry))
-    if problem:
-        refuse_record(unit, session, attempt, f"step {report.name!r}: {problem}")
-        return
-    unit.append(task, state.use_journal(task), entry)
-    state.entries[EntryKind.STEP] += 1
-
-
-def refuse_record(unit: UnitOfWork, session: Session, attempt: Attempt, message: str) -> None:
-    """Fails a task; the abort keeps its handler from taking the receipt for a durable step."""
-    _fail_running(unit, attempt, message)
-    session.unrecorded[attempt.lease] = None
-
-
-def _no_room(state: State, task: Task, rows: int, size: int) -> str:
-    if not state.settings.store_journals:
-        return "unsupported: this server's store keeps no journals"
-    return (state.journals.get(task.id) or Journal()).limit_passed(state.settings, rows, size)
-
-
-def _fail_running(unit: UnitOfWork, attempt: Attempt, message: str) -> None:
-    end_from_outside(unit, attempt, Outcome.FAILED_PERMANENTLY, message, Cause.FAILED_PERMANENTLY)
 
 
 def suspended(unit: UnitOfWork, session: Session, attempt: Attempt, report: Suspended) -> None:
     """Ends an attempt without a failure, opens its waits and submits their subtasks."""
     state, task = unit.state, attempt.task
-    end_attempt(unit, session, attempt)
-    problem = _waits_problem(state, task, report.waits) if report.waits else ""
-    if problem:
-        record_attempt(unit, task, session.name, Outcome.FAILED_PERMANENTLY, problem)
-        finish(unit, task, Cause.FAILED_PERMANENTLY, problem)
+    if not _end_attempt(unit, session, attempt, _waits_problem(state, task, report)):
         return
-    retry = effective_retry(task.spec.retry, state.pools[task.spec.pool].retry)
-    task.attempts_max = task.attempt + retry.max_attempts
-    task.due_at = task.miss_at = None
-    state.unbook(task)
-    unit.changed[task.id] = task
     if not report.waits:
         state.journals.setdefault(task.id, Journal())  # it tells recovery that the task has started
         became_ready(unit, task, task.since)
         return
-    journal = state.use_journal(task)
-    for wait in report.waits:
+    journal = state.use_journal(task, extended=bool(report.first))
+    journal.first = report.first
+    subtasks = []
+    for wait in _contenders(unit, journal, report.waits) if report.first else report.waits:
         if wait.subtask is None:
-            opened = OpenWait(wait.name, _limit_of(wait, unit.now.wall), wait.signal)
-            open_wait(unit, task, journal, opened)
+            open_wait(unit, task, journal, _opened(wait, unit.now.wall), wait.limit_in)
         else:
-            subtask = new_task(unit, state.ids.take(), _inherit(wait.subtask, task))
-            open_wait(unit, task, journal, OpenWait(wait.name, subtask=subtask.id))
-            book_again(state, subtask)
-            settle(unit, subtask)
-            miss_if_late(unit, subtask)
+            subtasks.append(submit_subtask(unit, task, wait.subtask))
+            open_wait(unit, task, journal, OpenWait(wait.name, subtask=subtasks[-1].id))
+    for subtask in subtasks:
+        miss_if_late(unit, subtask)
     expire_waits(unit, task)
-    _suspend(unit, task, journal)
+    suspend(unit, task, journal)
 
 
-def _limit_of(wait: WaitSpec, wall: Instant) -> Instant | None:
+def restarted(unit: UnitOfWork, session: Session, attempt: Attempt, report: Restarted) -> None:
+    """Ends an attempt without a failure, and continues its task with an empty journal."""
+    problem = no_room(unit.state.settings, None, 1, len(report.payload))
+    if _end_attempt(unit, session, attempt, problem and f"restart: {problem}"):
+        suspend(unit, attempt.task, restart.begin_restart(unit, attempt.task, report))
+
+
+def _end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt, problem: str) -> bool:
+    """Renews the task's budget and returns True, or fails it if there is a problem."""
+    task = attempt.task
+    end_attempt(unit, session, attempt)
+    if problem:
+        record_attempt(unit, task, session.name, Outcome.FAILED_PERMANENTLY, problem)
+        finish(unit, task, Cause.FAILED_PERMANENTLY, problem)
+        return False
+    renew_after_wait(unit.state, task)
+    task.due_at = task.miss_at = None
+    unit.state.unbook(task)
+    unit.changed[task.id] = task
+    return True
+
+
+def _opened(wait: WaitSpec, wall: Instant) -> OpenWait:
+    """A sleep or a receive, with its limit as an instant."""
     if wait.limit_at is not None:
-        return max(wall, wait.limit_at)
+        return OpenWait(wait.name, max(wall, wait.limit_at), wait.signal)
     if wait.limit_in is None and wait.signal:
-        return None
-    return wall + max(0, wait.limit_in or 0)
+        return OpenWait(wait.name, None, wait.signal)
+    return OpenWait(wait.name, wall + max(0, wait.limit_in or 0), wait.signal)
 
 
-def _inherit(spec: TaskSpec, starter: Task) -> TaskSpec:
-    return replace(
-        spec,
-        pool=spec.pool or starter.spec.pool,
-        priority=spec.priority or starter.priority,
-        tenant=spec.tenant or starter.spec.tenant,
-        trace_context=spec.trace_context or starter.spec.trace_context,
-        starter=starter.id,
-    )
+def _contenders(
+    unit: UnitOfWork, journal: Journal, waits: tuple[WaitSpec, ...]
+) -> tuple[WaitSpec, ...]:
+    """The waits that a `first` opens: only the winner, if there is one already."""
+    for wait in waits:
+        if wait.subtask is None and is_over_at_once(unit, journal, _opened(wait, unit.now.wall)):
+            return (wait,)
+    return waits
 
 
-def _waits_problem(state: State, task: Task, waits: tuple[WaitSpec, ...]) -> str:
+def _waits_problem(state: State, task: Task, report: Suspended) -> str:
     """Why these waits can't be opened; empty if they can."""
+    waits = report.waits
+    if not waits:
+        return f"first {report.first!r} has no waits" if report.first else ""
     if len(waits) > state.settings.max_waits:
         return f"{len(waits)} waits at once pass max_waits ({state.settings.max_waits})"
     names: set[str] = set()
@@ -139,23 +107,13 @@ def _waits_problem(state: State, task: Task, waits: tuple[WaitSpec, ...]) -> str
         if wait.name in names:
             return f"wait {wait.name!r}: the name is used twice"
         names.add(wait.name)
-        if wait.subtask is not None and (why := _subtask_problem(state, wait.subtask, len(waits))):
+        if wait.subtask is not None and (why := subtask_problem(state, wait.subtask, len(waits))):
             return f"subtask {wait.name!r}: {why}"
-    return _no_room(state, task, 2 * len(waits), 0)
+    return no_room(state.settings, state.journals.get(task.id), 2 * len(waits), 0)
 
 
-def _subtask_problem(state: State, spec: TaskSpec, ids_needed: int) -> str:
-    if spec.key or spec.dependencies:
-        return "a subtask has no key and no dependencies"
-    if spec.pool and not state.has_pool(spec.pool):
-        return f"pool: there is no pool {spec.pool!r}"
-    if state.ids.left() < ids_needed:
-        return "no task id is left in this range"
-    refusal = resources_refusal(state, spec)
-    return "" if refusal is None else refusal.message
-
-
-def _suspend(unit: UnitOfWork, task: Task, journal: Journal) -> None:
+def suspend(unit: UnitOfWork, task: Task, journal: Journal) -> None:
+    """Suspends a task on what its journal waits for; with nothing left, it is ready."""
     journal.suspended = True
     unit.state.pools[task.spec.pool].suspended += 1
     unit.waits_changed.pop(task.id, None)
@@ -169,42 +127,74 @@ def restore_waits(unit: UnitOfWork, task: Task) -> None:
     for wait in list(journal.waits.values()):
         if wait.subtask in state.subtasks and wait.subtask not in state.tasks:
             subtask_ended(unit, wait.subtask, Status.FAILED, "the store can't read it", None)
-    _suspend(unit, task, journal)
+    if journal.ending is None:
+        suspend(unit, task, journal)
+        return
+    # It goes on at the end of the step, when every recovered task has its status.
+    journal.suspended = True
+    state.pools[task.spec.pool].suspended += 1
+    unit.transition(task, Cause.COMPENSATES)
+    unit.waits_changed[task.id] = task
+
+
+def journal_read(unit: UnitOfWork, event: JournalRead) -> None:
+    """Passes a journal's rows to the compensation or the restart that asked for them."""
+    journal = unit.state.journals.get(event.task_id)
+    if journal is None or journal.reading != event.number:
+        return
+    rows = None if event.rows is None else (*event.rows, *journal.late_signals)
+    journal.reading, journal.late_signals = 0, ()
+    reader = restart if journal.restarting else compensation
+    reader.rows_read(unit, unit.state.tasks[event.task_id], journal, rows)
 
 
 def settle_waits(unit: UnitOfWork) -> None:
-    """Moves on the tasks of which a wait has ended, and cancels the subtasks of ended tasks."""
+    """Moves on the tasks of which a wait has ended, and cancels abandoned subtasks."""
     state = unit.state
     while unit.waits_changed or unit.abandoned:
+        # Cancellations come first: a compensation has to wait for what they abort.
+        _cancel_abandoned(unit)
         changed, unit.waits_changed = unit.waits_changed, {}
         for task in changed.values():
             if task.status < FIRST_TERMINAL and state.journals[task.id].suspended:
                 _settle(unit, task, state.journals[task.id])
-        while unit.abandoned:
-            subtask = state.tasks.get(unit.abandoned.pop())
-            if subtask is not None:
-                cancel_task(unit, subtask, f"its starter, task {subtask.spec.starter}, has ended")
+                _cancel_abandoned(unit)
+
+
+def _cancel_abandoned(unit: UnitOfWork) -> None:
+    while unit.abandoned:
+        subtask_id, reason = unit.abandoned.pop()
+        subtask = unit.state.tasks.get(subtask_id)
+        if subtask is not None:
+            cancel_task(unit, subtask, reason)
+            if subtask.status < FIRST_TERMINAL:
+                await_subtask(unit, subtask)
 
 
 def _settle(unit: UnitOfWork, task: Task, journal: Journal) -> None:
     """Gives a suspended task the status and the timer that its open waits call for."""
     state, waits = unit.state, journal.waits.values()
+    if journal.ending is not None:
+        compensation.advance(unit, task, journal)
+        return
     if journal.overfull:
         message = (
             f"results of subtasks passed max_journal_bytes ({state.settings.max_journal_bytes})"
         )
         finish(unit, task, Cause.FAILED_PERMANENTLY, message)
         return
+    if journal.restarting and not journal.reading:
+        unit.read_journal(task, journal)
     before = task.due_at
     task.due_at = min((wait.limit_at for wait in waits if wait.limit_at is not None), default=None)
-    if not waits:
+    if journal.restarting or any(wait.signal or wait.subtask for wait in waits):
+        if task.status != Status.BLOCKED:
+            unit.transition(task, Cause.WAITS_FOR_EVENT)
+    elif not waits:
         journal.suspended, journal.woke = False, True
         state.pools[task.spec.pool].suspended -= 1
         overdue = 0 if before is None else max(0, unit.now.wall - before)
         became_ready(unit, task, max(state.last_mono, unit.now.mono - overdue))
-    elif any(wait.signal or wait.subtask for wait in waits):
-        if task.status != Status.BLOCKED:
-            unit.transition(task, Cause.WAITS_FOR_EVENT)
     elif task.status != Status.SCHEDULED:
         unit.transition(task, Cause.WAITS_FOR_TIME)
     if task.due_at != before:
@@ -212,21 +202,3 @@ def _settle(unit: UnitOfWork, task: Task, journal: Journal) -> None:
             state.wall_timers.disarmed()
         if task.due_at is not None:
             state.wall_timers.arm(task.due_at, TimerKind.WAIT_LIMIT, task)
-
-
-def get_journal(unit: UnitOfWork, event: GetJournal) -> None:
-    """Answers the holder of a lease from the cache, or tells the loader which rows to fetch."""
-    attempt = unit.state.attempt_of(event.lease)
-    if attempt is None or (event.scope is not None and attempt.task.spec.pool not in event.scope):
-        unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, f"lease {event.lease} is not held")
-        return
-    state, task_id = unit.state, attempt.task.id
-    cached = state.journal_cache.entries(task_id)
-    unit.reply(event.call, JournalView(event.lease, task_id, state.journal_rows(task_id), cached))
-
-
-def journal_unreadable(unit: UnitOfWork, event: JournalUnreadable) -> None:
-    """Fails a task rather than let it repeat a step whose row is damaged."""
-    attempt = unit.state.attempt_of(event.lease)
-    if attempt is not None:
-        _fail_running(unit, attempt, "the store can't read this task's journal")

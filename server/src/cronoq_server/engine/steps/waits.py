@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.model import EntryState
+from cronoq_server.engine.model import Duration, EntryState, Status
 from cronoq_server.engine.mutations import JournalEntry, OpenWait, OutputStored
 from cronoq_server.engine.records import Task
+from cronoq_server.engine.steps.guardians import abandon
 from cronoq_server.engine.steps.journal import Journal, kind_of
 from cronoq_server.engine.unit_of_work import UnitOfWork
 
@@ -26,28 +27,66 @@ def _row(unit: UnitOfWork, task: Task, wait: OpenWait, state: EntryState) -> Jou
         limit_at=wait.limit_at,
         signal=wait.signal,
         subtask=wait.subtask,
+        first=unit.state.journals[task.id].first,
     )
 
 
-def open_wait(unit: UnitOfWork, task: Task, journal: Journal, wait: OpenWait) -> None:
-    """Opens a wait; a receive takes the oldest unread signal of its name at once."""
+def open_wait(
+    unit: UnitOfWork,
+    task: Task,
+    journal: Journal,
+    wait: OpenWait,
+    limit_in: Duration | None = None,
+    opened_in: int = 0,
+) -> None:
+    """Opens a wait; a receive takes the oldest unread signal of its name at once.
+
+    `limit_in` and `opened_in` are recorded for redrives, see `JournalEntry`.
+    """
     journal.waits[wait.name] = wait
-    unit.append(task, journal, _row(unit, task, wait, EntryState.OPEN))
+    row = _row(unit, task, wait, EntryState.OPEN)
+    if journal.first or opened_in:
+        row = replace(row, limit_in=limit_in, opened_in=opened_in)
+    unit.append(task, journal, row)
     unit.state.entries[kind_of(wait)] += 1
     if wait.subtask:
         unit.state.subtasks[wait.subtask] = (task, wait)
-    elif wait.signal:
-        row = next((row for row, name, _ in journal.unread if name == wait.signal), 0)
-        if row:
-            journal.unread = tuple(each for each in journal.unread if each[0] != row)
-            take_signal(unit, task, wait, row)
+    elif wait.signal and (signal_row := _oldest_unread(journal, wait.signal)):
+        journal.unread = tuple(each for each in journal.unread if each[0] != signal_row)
+        take_signal(unit, task, wait, signal_row)
+
+
+def _oldest_unread(journal: Journal, signal: str) -> int:
+    return next((row for row, name, _ in journal.unread if name == signal), 0)
+
+
+def is_over_at_once(unit: UnitOfWork, journal: Journal, wait: OpenWait) -> bool:
+    """Whether a sleep or a receive would end in the step that opens it."""
+    if wait.signal and _oldest_unread(journal, wait.signal):
+        return True
+    return wait.limit_at is not None and wait.limit_at <= unit.now.wall
 
 
 def _close(unit: UnitOfWork, task: Task, row: JournalEntry) -> None:
+    """Ends a wait with its outcome. The other waits of a `first` lose."""
     journal = unit.state.journals[task.id]
     del journal.waits[row.name]
     unit.append(task, journal, row)
     unit.waits_changed[task.id] = task
+    if journal.first:
+        reason = f"wait {row.name!r} of its starter, task {task.id}, was first"
+        drop_waits(unit, task, EntryState.LOST, reason)
+
+
+def drop_waits(unit: UnitOfWork, task: Task, state: EntryState, reason: str) -> None:
+    """Ends all open waits without an outcome, and has their subtasks cancelled for this reason."""
+    journal = unit.state.journals[task.id]
+    for wait in journal.waits.values():
+        unit.append(task, journal, _row(unit, task, wait, state))
+        if unit.state.subtasks.pop(wait.subtask, None) is not None:
+            abandon(unit, task, wait.subtask, reason)
+    journal.waits.clear()
+    journal.first = ""
 
 
 def take_signal(unit: UnitOfWork, task: Task, wait: OpenWait, signal_row: int) -> None:
@@ -56,39 +95,46 @@ def take_signal(unit: UnitOfWork, task: Task, wait: OpenWait, signal_row: int) -
 
 
 def expire_waits(unit: UnitOfWork, task: Task) -> None:
-    """Ends the sleeps and receives of a task whose time is up."""
-    for wait in list(unit.state.journals[task.id].waits.values()):
-        if wait.limit_at is not None and wait.limit_at <= unit.now.wall:
-            state = EntryState.TIMED_OUT if wait.signal else EntryState.DONE
-            _close(unit, task, _row(unit, task, wait, state))
+    """Ends the sleeps and receives of a task whose time is up; of a `first`, the earliest."""
+    journal, wall = unit.state.journals[task.id], unit.now.wall
+    due = [w for w in journal.waits.values() if w.limit_at is not None and w.limit_at <= wall]
+    if journal.first and due:
+        due = [min(due, key=lambda wait: wait.limit_at or 0)]
+    for wait in due:
+        state = EntryState.TIMED_OUT if wait.signal else EntryState.DONE
+        _close(unit, task, _row(unit, task, wait, state))
 
 
 def subtask_ended(
     unit: UnitOfWork, subtask: int, status: int, message: str, output: OutputStored | None
 ) -> None:
     """Copies a subtask's end into the journal of the starter that waits for it."""
-    starter, wait = unit.state.subtasks.pop(subtask)
-    row = replace(_row(unit, starter, wait, EntryState.FAILED), status=status, message=message)
-    if output is not None:
-        content, content_type = output.output, output.content_type
-        row = replace(row, state=EntryState.DONE, content=content, content_type=content_type)
-    _close(unit, starter, row)
+    starter, wait = unit.state.subtasks[subtask]
     journal = unit.state.journals[starter.id]
+    if journal.first:
+        expire_waits(unit, starter)  # its timer may be behind many others
+    if unit.state.subtasks.pop(subtask, None) is None:
+        return
+    state = EntryState.DONE if status == Status.SUCCEEDED else EntryState.FAILED
+    row = replace(_row(unit, starter, wait, state), status=status, message=message)
+    if wait.compensates:
+        compensation_ended(unit, journal, row)
+    elif output is not None:
+        row = replace(row, content=output.output, content_type=output.content_type)
+    _close(unit, starter, row)
     journal.overfull = journal.size > unit.state.settings.max_journal_bytes
 
 
-def close_journal(unit: UnitOfWork, task: Task) -> None:
-    """A task has ended: its open waits fail, and its live subtasks are due to be cancelled."""
-    state = unit.state
-    journal = state.journals[task.id]
-    for wait in list(journal.waits.values()):
-        _close(unit, task, _row(unit, task, wait, EntryState.FAILED))
-        if state.subtasks.pop(wait.subtask, None) is not None:
-            unit.abandoned.append(wait.subtask)
-    if journal.suspended:
-        state.pools[task.spec.pool].suspended -= 1
-        if task.due_at is not None:
-            state.wall_timers.disarmed()
-    unit.waits_changed.pop(task.id, None)
-    state.journal_cache.discard(task.id)
-    unit.closed_journals[task.id] = state.journals.pop(task.id)
+FAILURES_NAMED_MAX = 20
+"""Failed compensations that a task's message names."""
+
+
+def compensation_ended(unit: UnitOfWork, journal: Journal, row: JournalEntry) -> None:
+    """Counts the outcome of a compensation, and notes a failure for the task's message."""
+    ending = journal.ending
+    assert ending is not None
+    has_failed = row.state == EntryState.FAILED
+    unit.state.compensations["failed" if has_failed else "succeeded"] += 1
+    if has_failed:
+        named = (*ending.failed, (row.name, row.subtask))[:FAILURES_NAMED_MAX]
+        journal.ending = replace(ending, failed=named, failures=ending.failures + 1)

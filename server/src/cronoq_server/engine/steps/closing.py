@@ -1,0 +1,69 @@
+"""What the end of a task does to its journal. With compensations, the end is put off."""
+
+from __future__ import annotations
+
+from cronoq_server.engine.lifecycle import Cause, next_status
+from cronoq_server.engine.model import EntryState, Status
+from cronoq_server.engine.mutations import Ending
+from cronoq_server.engine.records import Task
+from cronoq_server.engine.steps.guardians import abandon
+from cronoq_server.engine.steps.waits import drop_waits
+from cronoq_server.engine.unit_of_work import UnitOfWork
+
+ENDS_AFTER_COMPENSATION = {
+    Status.FAILED: Cause.FAILED_PERMANENTLY,
+    Status.DEAD_LETTERED: Cause.ATTEMPTS_USED_UP,
+    Status.CANCELLED: Cause.CANCELLED,
+}
+"""The ways in which a task that has started can end without success."""
+
+
+def defer_end(unit: UnitOfWork, task: Task, cause: Cause, message: str) -> bool:
+    """Keeps a task live if it has compensations to run; returns whether it does.
+
+    The task must hold no lease and no place in a queue. `compensation.advance` takes it from here.
+    """
+    state = unit.state
+    journal = state.journals.get(task.id)
+    if journal is None or not journal.compensations or journal.ending or task.id in unit.forced:
+        return False
+    status = next_status(task.status, cause)
+    if status not in ENDS_AFTER_COMPENSATION:
+        return False
+    journal.ending = Ending(status, message)
+    drop_waits(unit, task, EntryState.FAILED, f"its starter, task {task.id}, will not succeed")
+    if not journal.suspended:
+        journal.suspended = True
+        state.pools[task.spec.pool].suspended += 1
+    elif task.due_at is not None:
+        state.wall_timers.disarmed()
+    task.due_at = task.miss_at = task.retry_at = None
+    task.same_attempt = False
+    task.message = message
+    if task.status != Status.BLOCKED:
+        unit.transition(task, Cause.COMPENSATES)
+    unit.changed[task.id] = unit.waits_changed[task.id] = task
+    return True
+
+
+def close_journal(unit: UnitOfWork, task: Task) -> None:
+    """A task has ended: its open waits fail, and its live subtasks are due to be cancelled."""
+    state = unit.state
+    journal = state.journals[task.id]
+    if journal.waits or journal.awaited:
+        reason = f"its starter, task {task.id}, has ended"
+        drop_waits(unit, task, EntryState.FAILED, reason)
+        for subtask in journal.awaited or ():
+            del state.awaited_subtasks[subtask]
+            abandon(unit, task, subtask, reason)
+    if journal.compensations and task.id in unit.forced:
+        state.compensations["skipped"] += journal.compensations
+    if journal.suspended:
+        state.pools[task.spec.pool].suspended -= 1
+        if task.due_at is not None:
+            state.wall_timers.disarmed()
+    journal.ending = journal.awaited = None
+    journal.restarting = False
+    unit.waits_changed.pop(task.id, None)
+    state.journal_cache.discard(task.id)
+    unit.closed_journals[task.id] = state.journals.pop(task.id)

@@ -1,0 +1,97 @@
+"""Runs the compensations of a task that will not succeed, and then ends it.
+
+They run as subtasks, one at a time and last registered first. Their specs are only in the journal,
+so the rows are read from the store once the task has nothing else to wait for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from cronoq_server.engine.ending import finish
+from cronoq_server.engine.filters import COMPENSATION_TAG
+from cronoq_server.engine.model import EntryKind, EntryState, Status
+from cronoq_server.engine.mutations import JournalEntry, OpenWait
+from cronoq_server.engine.records import Task
+from cronoq_server.engine.starts import miss_if_late
+from cronoq_server.engine.state import State
+from cronoq_server.engine.steps.closing import ENDS_AFTER_COMPENSATION
+from cronoq_server.engine.steps.fold import fold
+from cronoq_server.engine.steps.journal import UNREADABLE, Journal
+from cronoq_server.engine.steps.subtasks import submit_subtask, subtask_problem
+from cronoq_server.engine.steps.waits import compensation_ended, open_wait
+from cronoq_server.engine.unit_of_work import UnitOfWork
+
+
+def advance(unit: UnitOfWork, task: Task, journal: Journal) -> None:
+    """Submits the next compensation if nothing is in its way; ends the task after the last."""
+    if journal.waits or journal.awaited or journal.reading or task.id in unit.state.lingering:
+        return
+    if journal.registered is None and journal.compensations:
+        unit.read_journal(task, journal)
+        return
+    while journal.registered:
+        journal.compensations -= 1
+        if _submit(unit, task, journal, journal.registered.pop()):
+            return
+    end(unit, task, journal)
+
+
+def rows_read(
+    unit: UnitOfWork, task: Task, journal: Journal, rows: Sequence[JournalEntry] | None
+) -> None:
+    """Takes the registrations from a journal's rows; None if those are damaged."""
+    if rows is None:
+        unit.state.compensations["failed"] += journal.compensations
+        end(unit, task, journal, f"compensations failed: {UNREADABLE}")
+        return
+    journal.registered = [entry for entry in fold(rows) if entry.spec is not None]
+    journal.compensations = len(journal.registered)  # a resent registration was counted twice
+    unit.waits_changed[task.id] = task
+
+
+def _submit(unit: UnitOfWork, task: Task, journal: Journal, registration: JournalEntry) -> bool:
+    """Submits a compensation, or records why that is no longer possible."""
+    spec, name = registration.spec, registration.name
+    assert spec is not None
+    problem = subtask_problem(unit.state, spec, 1)
+    if problem:
+        kind, state = EntryKind.COMPENSATION, EntryState.FAILED
+        row = JournalEntry(kind, name, state, unit.now.wall, task.attempt, message=problem)
+        unit.append(task, journal, row)
+        compensation_ended(unit, journal, row)
+        return False
+    tags = tuple(sorted({**dict(spec.tags), COMPENSATION_TAG: name}.items()))
+    subtask = submit_subtask(unit, task, replace(spec, tags=tags))
+    open_wait(unit, task, journal, OpenWait(name, subtask=subtask.id, compensates=True))
+    miss_if_late(unit, subtask)
+    return True
+
+
+def end(unit: UnitOfWork, task: Task, journal: Journal, note: str = "") -> None:
+    """Ends a compensating task with its original status and message."""
+    ending = journal.ending
+    assert ending is not None
+    lines = [ending.message]
+    for name, subtask in ending.failed:
+        lines.append(f"compensation {name!r} failed" + (f" (task {subtask})" if subtask else ""))
+    if ending.failures > len(ending.failed):
+        lines.append(f"{ending.failures - len(ending.failed)} more compensations failed")
+    message = "\n".join(line for line in (*lines, note) if line)
+    finish(unit, task, ENDS_AFTER_COMPENSATION[Status(ending.status)], message)
+
+
+def is_compensating(state: State, task_id: int) -> bool:
+    """Whether a live task only waits for its compensations."""
+    journal = state.journals.get(task_id)
+    return journal is not None and journal.ending is not None
+
+
+def serves_compensation(state: State, task: Task) -> bool:
+    """Whether a task is a running compensation, or a subtask of one at any depth."""
+    link = state.subtasks.get(task.id)
+    while link is not None and not link[1].compensates:
+        link = state.subtasks.get(link[0].id)
+    return link is not None

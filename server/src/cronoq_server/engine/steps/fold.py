@@ -1,0 +1,194 @@
+"""Folds the stored rows of a journal into entries: one per step, wait and signal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from cronoq_server.engine.model import EntryKind, EntryState, Instant
+from cronoq_server.engine.mutations import JournalEntry
+
+REDRIVE_MARKER = 0
+"""Kind of the row that a redrive adds.
+
+In state `OPEN` it lists the rows whose entries are forgotten. In state `DONE` it was written by
+version 0.3: it discards every entry that is not done, and the undecodable receive that it names.
+"""
+
+Key: TypeAlias = int | tuple[bool | str, str]
+"""A signal's row; (True, name) of a step; (False, name) of a wait; (first, name) of its parts."""
+
+_RESTART_KEY = 0
+_OPEN = EntryState.OPEN
+_SIGNAL = EntryKind.SIGNAL
+_STEP = EntryKind.STEP
+
+
+def marker(at: Instant, attempt: int, generation: int, rows: tuple[int, ...] = ()) -> JournalEntry:
+    """The row that forgets the entries with these `Fold.rows`."""
+    return JournalEntry(REDRIVE_MARKER, "", _OPEN, at, attempt, generation=generation, forgets=rows)
+
+
+class Fold:
+    """The entries of the rows added so far.
+
+    The first outcome under a name stands, since a worker may report a step to two leaders in turn.
+
+    Attributes:
+        entries: Steps in the order of their outcomes, all others in the order in which they began.
+        rows: The row that identifies each entry: its last, or a compensation's registration.
+        horizons: For steps that began beside others, the rows from which on successes, and failed
+            steps, had not reached the handler. Any other step began after all earlier rows.
+    """
+
+    __slots__ = (
+        "_count",
+        "_failures",
+        "_generation",
+        "_last_attempt",
+        "_records",
+        "entries",
+        "horizons",
+        "rows",
+    )
+
+    def __init__(self, rows: Iterable[JournalEntry] = ()) -> None:
+        self.entries: dict[Key, JournalEntry] = {}
+        self.rows: dict[Key, int] = {}
+        self.horizons: dict[Key, tuple[int, int]] = {}
+        self._count = 0
+        self._generation = 0
+        self._last_attempt = 0  # that recorded a step or wait
+        self._records: list[int] = []
+        self._failures: list[int] = []
+        self.extend(rows)
+
+    def extend(self, rows: Iterable[JournalEntry]) -> None:
+        """Adds the next rows."""
+        for row in rows:
+            self._count += 1
+            kind = row.kind
+            if kind == _STEP:
+                self._add_step(row)
+            elif kind == _SIGNAL:
+                self.entries[self._count] = row
+                self.rows[self._count] = self._count
+            elif kind == EntryKind.COMPENSATION:
+                self._add_compensation(row)
+            elif kind == EntryKind.RESTART:
+                self._restart(row)
+            elif kind == REDRIVE_MARKER:
+                self._redrive(row)
+            else:
+                self._add_wait(row)
+
+    def _add_step(self, row: JournalEntry) -> None:
+        key = (True, row.name)
+        self._last_attempt = row.attempt
+        earlier = self.entries.get(key)
+        if earlier is not None:
+            if earlier.state != _OPEN or (row.state == _OPEN and row.tries <= earlier.tries):
+                return
+            del self.entries[key]
+            row = replace(row, generation=earlier.generation)
+        self._record(key, row)
+
+    def _add_compensation(self, row: JournalEntry) -> None:
+        key = (True, row.name)
+        earlier = self.entries.get(key)
+        if earlier is None:
+            self._record(key, row)
+        elif earlier.state == _OPEN and row.spec is None:
+            began_at = row.at if row.state == _OPEN else earlier.began_at
+            self.entries[key] = replace(row, began_at=began_at)
+
+    def _record(self, key: Key, row: JournalEntry) -> None:
+        number = self._count
+        self.entries[key] = row
+        self.rows[key] = number
+        if row.overlaps or row.withheld:
+            horizon = _from_end(self._records, row.overlaps, number)
+            failures = min(horizon, _from_end(self._failures, row.withheld, number))
+            self.horizons[key] = horizon, failures
+        elif self.horizons:
+            self.horizons.pop(key, None)
+        self._records.append(number)
+        if row.state == EntryState.FAILED:
+            self._failures.append(number)
+
+    def _add_wait(self, row: JournalEntry) -> None:
+        key = (row.first or False, row.name)
+        self._last_attempt = row.attempt
+        opened = self.entries.get(key)
+        if opened is not None:
+            if opened.state != _OPEN:
+                return
+            row = replace(
+                row, began_at=opened.at, limit_in=opened.limit_in, opened_in=opened.opened_in
+            )
+        signal = self.entries.get(row.signal_row) if row.signal_row else None
+        if signal is not None:
+            row = replace(row, content=signal.content, content_type=signal.content_type)
+            self.entries[row.signal_row] = replace(signal, state=EntryState.DONE, content=b"")
+        self.entries[key] = row
+        self.rows[key] = self._count
+
+    def _restart(self, row: JournalEntry) -> None:
+        unread = {k: e for k, e in self.entries.items() if e.kind == _SIGNAL and e.state == _OPEN}
+        self.entries = {_RESTART_KEY: row, **unread}
+        self.rows[_RESTART_KEY] = self._count
+        self._generation = row.generation
+        self._failures = []
+
+    def _redrive(self, row: JournalEntry) -> None:
+        if row.state == _OPEN:
+            self._forget(row)
+        else:
+            self._discard_unfinished(row)
+        self._failures = [
+            self.rows[key]
+            for key, entry in self.entries.items()
+            if entry.kind == _STEP and entry.state == EntryState.FAILED
+        ]
+
+    def _forget(self, row: JournalEntry) -> None:
+        forgotten, is_rewind = set(row.forgets), row.generation != self._generation
+        self._generation = row.generation
+        kept: dict[Key, JournalEntry] = {}
+        for key, entry in self.entries.items():
+            is_forgotten = self.rows[key] in forgotten
+            if entry.kind == _STEP and (is_forgotten or entry.state == _OPEN):
+                if not is_rewind and keeps_older_key(entry, row.generation):
+                    kept[key] = JournalEntry(
+                        _STEP, entry.name, _OPEN, row.at, row.attempt, generation=entry.generation
+                    )
+            elif not is_forgotten:
+                kept[key] = entry
+        self.entries = kept
+
+    def _discard_unfinished(self, row: JournalEntry) -> None:
+        self.entries = {k: e for k, e in self.entries.items() if e.state == EntryState.DONE}
+        blamed = self.entries.get((False, row.name))
+        # If a later attempt recorded anything, the handler may have acted on the signal.
+        if blamed and blamed.kind == EntryKind.RECEIVE and blamed.attempt == self._last_attempt:
+            del self.entries[False, row.name]
+
+
+def keeps_older_key(step: JournalEntry, generation: int) -> bool:
+    """Whether a step that a plain redrive resets stays open, to keep its idempotency key.
+
+    Only workers that report when a step began have such keys.
+    """
+    has_key = step.began_at is not None or step.state == _OPEN
+    return has_key and step.generation != generation
+
+
+def _from_end(numbers: list[int], count: int, default: int) -> int:
+    return numbers[-min(count, len(numbers))] if count and numbers else default
+
+
+def fold(rows: Iterable[JournalEntry]) -> tuple[JournalEntry, ...]:
+    """The entries of a whole journal."""
+    return tuple(Fold(rows).entries.values())

@@ -1,0 +1,89 @@
+"""Records the steps of a running attempt, and serves its journal to its worker."""
+
+from __future__ import annotations
+
+from cronoq_server.engine.attempts import end_from_outside
+from cronoq_server.engine.effects import JournalView
+from cronoq_server.engine.events import GetJournal, JournalUnreadable, Recorded
+from cronoq_server.engine.lifecycle import Cause
+from cronoq_server.engine.model import EntryKind, EntryState, ErrorReason, Outcome
+from cronoq_server.engine.mutations import JournalEntry
+from cronoq_server.engine.records import Attempt, Session, Task
+from cronoq_server.engine.steps.journal import UNREADABLE, no_room, size_of
+from cronoq_server.engine.steps.subtasks import subtask_problem
+from cronoq_server.engine.unit_of_work import UnitOfWork
+
+
+def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recorded) -> None:
+    """Appends a step's outcome, a failed try or a registration; fails the task if it cannot."""
+    state, task, spec = unit.state, attempt.task, report.compensation
+    journal = state.journals.get(task.id)
+    row = _row(unit, task, report, 0 if journal is None else journal.generation)
+    problem = no_room(state.settings, journal, 1 if spec is None else 3, size_of(row))
+    if spec is not None:
+        problem = problem or subtask_problem(state, spec, 0)
+    if problem:
+        what = "step" if spec is None else "compensation"
+        refuse_record(unit, session, attempt, f"{what} {report.name!r}: {problem}")
+        return
+    journal = state.use_journal(task, extended=row.state == EntryState.OPEN)
+    unit.append(task, journal, row)
+    if spec is not None:
+        journal.compensations += 1
+        journal.progressed = True
+    elif not report.will_retry:
+        journal.progressed = True
+        state.entries[EntryKind.STEP] += 1
+
+
+def _row(unit: UnitOfWork, task: Task, report: Recorded, generation: int) -> JournalEntry:
+    kind, state, wall = EntryKind.STEP, EntryState.DONE, unit.now.wall
+    if report.compensation is not None:
+        kind, state = EntryKind.COMPENSATION, EntryState.OPEN
+    elif report.failure is not None:
+        state = EntryState.OPEN if report.will_retry else EntryState.FAILED
+    return JournalEntry(
+        kind,
+        report.name,
+        state,
+        wall,
+        task.attempt,
+        report.output,
+        report.content_type,
+        report.failure or "",
+        began_at=None if report.duration is None else wall - report.duration,
+        overlaps=report.overlaps,
+        withheld=report.withheld,
+        generation=generation,
+        tries=report.tries,
+        error_type=report.error_type,
+        spec=report.compensation,
+    )
+
+
+def refuse_record(unit: UnitOfWork, session: Session, attempt: Attempt, message: str) -> None:
+    """Fails a task; the abort keeps its handler from taking the receipt for a durable step."""
+    _fail_running(unit, attempt, message)
+    session.unrecorded[attempt.lease] = None
+
+
+def _fail_running(unit: UnitOfWork, attempt: Attempt, message: str) -> None:
+    end_from_outside(unit, attempt, Outcome.FAILED_PERMANENTLY, message, Cause.FAILED_PERMANENTLY)
+
+
+def get_journal(unit: UnitOfWork, event: GetJournal) -> None:
+    """Answers the holder of a lease from the cache, or tells the loader which rows to fetch."""
+    attempt = unit.state.attempt_of(event.lease)
+    if attempt is None or (event.scope is not None and attempt.task.spec.pool not in event.scope):
+        unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, f"lease {event.lease} is not held")
+        return
+    state, task_id = unit.state, attempt.task.id
+    cached = state.journal_cache.entries(task_id)
+    unit.reply(event.call, JournalView(event.lease, task_id, state.journal_rows(task_id), cached))
+
+
+def journal_unreadable(unit: UnitOfWork, event: JournalUnreadable) -> None:
+    """Fails a task rather than let it repeat a step whose row is damaged."""
+    attempt = unit.state.attempt_of(event.lease)
+    if attempt is not None:
+        _fail_running(unit, attempt, UNREADABLE)

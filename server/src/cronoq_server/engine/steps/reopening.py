@@ -1,0 +1,102 @@
+"""Applies a planned repair to the journal of a task that is being redriven."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from cronoq_server.engine.model import EntryKind, Instant, Rewind, Status
+from cronoq_server.engine.mutations import (
+    JournalEntry,
+    JournalState,
+    OpenWait,
+    Output,
+    OutputStored,
+)
+from cronoq_server.engine.records import Task
+from cronoq_server.engine.steps.fold import keeps_older_key, marker
+from cronoq_server.engine.steps.journal import Journal
+from cronoq_server.engine.steps.repair import Repair
+from cronoq_server.engine.steps.restart import rewrite
+from cronoq_server.engine.steps.waits import expire_waits, open_wait, subtask_ended
+from cronoq_server.engine.unit_of_work import UnitOfWork
+
+
+def reopen_journal(
+    unit: UnitOfWork,
+    task: Task,
+    stored: JournalState,
+    rows: Sequence[JournalEntry],
+    repair: Repair,
+    rewind: Rewind | None,
+) -> Journal:
+    """Gives a redriven task its journal back, without what the repair forgets."""
+    generation = stored.generation + (rewind is not None)
+    from_start = rewind is not None and not rewind.entry
+    if from_start:
+        extended = repair.restart is not None
+    else:
+        steps = (entry for entry in repair.forgotten if entry.kind == EntryKind.STEP)
+        extended = stored.extended or (
+            rewind is None and any(keeps_older_key(step, generation) for step in steps)
+        )
+    kept = JournalState(
+        stored.rows,
+        stored.size,
+        stored.used,
+        unread=stored.unread,
+        signal_ids=tuple(each for each in stored.signal_ids if each not in repair.resendable),
+        generation=generation,
+        extended=extended,
+        compensations=repair.compensations,
+    )
+    journal = unit.state.restore_journal(task, kept)
+    if from_start:
+        head = repair.restart or marker(unit.now.wall, task.attempt, generation)
+        rewrite(unit, task, journal, replace(head, generation=generation), rows)
+    else:
+        unit.append(task, journal, marker(unit.now.wall, task.attempt, generation, repair.rows))
+    reason = f"its starter, task {task.id}, was redriven from an earlier entry"
+    unit.abandoned += [(subtask, reason) for subtask in repair.abandoned]
+    return journal
+
+
+def contenders(
+    repair: Repair, stored: JournalState | None, outputs: Mapping[int, Output], wall: Instant
+) -> tuple[JournalEntry, ...]:
+    """The waits that a redrive reopens: of a `first` that has a winner already, only that one.
+
+    `outputs` are those of the subtasks that have succeeded.
+    """
+    unread = {name for _, name, _ in stored.unread} if stored else set()
+    for entry in repair.reopened:
+        limit_at = _opened(entry, wall).limit_at
+        has_expired = limit_at is not None and limit_at <= wall
+        if entry.first and (entry.subtask in outputs or entry.signal in unread or has_expired):
+            return (entry,)
+    return repair.reopened
+
+
+def reopen_waits(
+    unit: UnitOfWork,
+    task: Task,
+    journal: Journal,
+    waits: Sequence[JournalEntry],
+    outputs: Mapping[int, Output],
+) -> None:
+    """Opens forgotten waits again; a subtask that has succeeded ends its wait at once."""
+    journal.first = waits[0].first
+    for entry in waits:
+        wait = _opened(entry, unit.now.wall)
+        open_wait(unit, task, journal, wait, entry.limit_in, entry.opened_in or entry.attempt)
+        output = outputs.get(entry.subtask)
+        if output is not None:
+            stored = OutputStored(entry.subtask, output.content, output.content_type)
+            subtask_ended(unit, entry.subtask, Status.SUCCEEDED, "", stored)
+    expire_waits(unit, task)
+
+
+def _opened(entry: JournalEntry, wall: Instant) -> OpenWait:
+    limit_at = entry.limit_at if entry.limit_in is None else wall + entry.limit_in
+    return OpenWait(entry.name, limit_at, entry.signal, entry.subtask)

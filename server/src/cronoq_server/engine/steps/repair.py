@@ -1,0 +1,235 @@
+"""Decides what a redrive forgets of a journal.
+
+An outcome that the handler has acted on never changes, unless an operator names it. Everything
+here is a pure function of stored rows, so the runtime can use it to find the subtasks to load.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from cronoq_server.engine.model import (
+    EntryKind,
+    EntryState,
+    ErrorReason,
+    Refusal,
+    Rewind,
+    Status,
+)
+from cronoq_server.engine.mutations import JournalEntry, StatusChanged, Unhandled
+from cronoq_server.engine.steps.fold import Fold, Key
+
+_WAITS = (EntryKind.SLEEP, EntryKind.RECEIVE, EntryKind.SUBTASK)
+_FAILURES = (EntryState.FAILED, EntryState.TIMED_OUT)
+_NEVER = 1 << 63
+
+# Workers of protocol 5 have no field for this.
+_UNDECODABLE = re.compile(r"the signal for '(.{1,256}?)' is not decodable: ")
+
+
+class Repair(msgspec.Struct, frozen=True):
+    """What a redrive does to one journal.
+
+    Attributes:
+        forgotten: The steps, waits and compensations that are forgotten, oldest first.
+        rows: Their rows and those of the dropped signals, for the marker.
+        reopened: Forgotten waits that open again at once, because they keep their subtasks.
+        dropped: The signals that forgotten receives had taken.
+        resendable: Digests of the ids of dropped signals that may be used again.
+        abandoned: Subtasks that are forgotten with their entries.
+        compensations: How many registrations are kept.
+        restart: The entry of the last restart, if any.
+        repeats_failure: Whether the handler will replay to the same recorded failure.
+    """
+
+    forgotten: tuple[JournalEntry, ...] = ()
+    rows: tuple[int, ...] = ()
+    reopened: tuple[JournalEntry, ...] = ()
+    dropped: tuple[JournalEntry, ...] = ()
+    resendable: tuple[bytes, ...] = ()
+    abandoned: tuple[int, ...] = ()
+    compensations: int = 0
+    restart: JournalEntry | None = None
+    repeats_failure: bool = False
+
+
+def not_redrivable(task_id: int, cause: str, message: str) -> Refusal:
+    """The refusal of a redrive that the task with this id prevents."""
+    details = (("cause", cause), ("task_id", str(task_id)))
+    return Refusal(ErrorReason.NOT_REDRIVABLE, message, details)
+
+
+def plan_repair(
+    end: StatusChanged, rows: Sequence[JournalEntry], rewind: Rewind | None
+) -> Repair | Refusal:
+    """Plans the redrive of a task that ended with this change and these rows."""
+    if not rows and rewind is None:
+        return Repair()
+    journal = Fold(rows)
+    entries = journal.entries
+    calls = {key: entry for key, entry in entries.items() if _is_call(entry)}
+    named = _rewound(journal, calls, rewind) if rewind else set()
+    if rewind and rewind.entry and not named:
+        message = f"from_entry: task {end.task_id} has no journal entry {rewind.entry!r}"
+        return Refusal(ErrorReason.INVALID_FIELD, message)
+    kept = [e for key, e in calls.items() if e.kind == EntryKind.COMPENSATION and key not in named]
+    if kept and any(map(_has_compensated, calls.values())):
+        message = (
+            f"task {end.task_id} has run compensations; it can only be redriven from its start, "
+            "or from an entry no later than its first registered compensation"
+        )
+        return not_redrivable(end.task_id, "compensated", message)
+    unnamed = (_never_woke(calls, end) | _unhandled(journal, calls, end)) - named
+    keys = [key for key in calls if key in named or key in unnamed]
+    taken = [row for key in keys if (row := calls[key].signal_row) in entries and row]
+    has_failure = any(entry.state in _FAILURES for entry in calls.values())
+    return Repair(
+        forgotten=tuple(calls[key] for key in keys),
+        rows=(*(journal.rows[key] for key in keys), *taken),
+        reopened=_reopened([calls[key] for key in keys if key in unnamed]),
+        dropped=tuple(entries[row] for row in taken),
+        resendable=tuple(
+            entries[row].digest
+            for key in keys
+            if key in named and (row := calls[key].signal_row) in entries and row
+        ),
+        abandoned=tuple(calls[key].subtask for key in keys if key in named and calls[key].subtask),
+        compensations=len(kept),
+        restart=next((e for e in entries.values() if e.kind == EntryKind.RESTART), None),
+        repeats_failure=end.status == Status.FAILED and has_failure and not keys,
+    )
+
+
+def _is_call(entry: JournalEntry) -> bool:
+    return entry.kind not in (EntryKind.SIGNAL, EntryKind.RESTART)
+
+
+def _has_compensated(entry: JournalEntry) -> bool:
+    return entry.kind == EntryKind.COMPENSATION and entry.spec is None
+
+
+def _name_of(entry: JournalEntry) -> str:
+    """The name that the handler gave its call."""
+    return entry.first or entry.name
+
+
+class _Outcomes:
+    """A set of outcomes, reduced to what tells whether an entry began after any of them."""
+
+    def __init__(self, journal: Fold) -> None:
+        self._journal = journal
+        self._success_row = self._failure_row = self._step_row = self._wait_attempt = _NEVER
+
+    def add(self, key: Key) -> None:
+        entry, row = self._journal.entries[key], self._journal.rows[key]
+        if entry.kind in _WAITS:
+            self._success_row = min(self._success_row, row)
+            self._wait_attempt = min(self._wait_attempt, entry.opened_in or entry.attempt)
+        elif entry.kind == EntryKind.STEP and entry.state == EntryState.FAILED:
+            self._failure_row = min(self._failure_row, row)
+            self._step_row = min(self._step_row, row)
+        elif entry.kind == EntryKind.COMPENSATION or entry.state == EntryState.DONE:
+            self._success_row = min(self._success_row, row)
+            self._step_row = min(self._step_row, row)
+
+    def precede(self, key: Key) -> bool:
+        """Whether the handler had received one of the outcomes when this entry began."""
+        entry, row = self._journal.entries[key], self._journal.rows[key]
+        if entry.kind in _WAITS:
+            # Waits of one attempt opened together, and no step runs beside them.
+            return self._step_row < row or self._wait_attempt < (entry.opened_in or entry.attempt)
+        successes, failures = self._journal.horizons.get(key, (row, row))
+        return self._success_row < successes or self._failure_row < failures
+
+
+def _rewound(journal: Fold, calls: dict[Key, JournalEntry], rewind: Rewind) -> set[Key]:
+    """The named entries, and all that began after the handler received one of them."""
+    if not rewind.entry:
+        return set(calls)
+    found: set[Key] = set()
+    outcomes = _Outcomes(journal)
+    for key in sorted(calls, key=journal.rows.__getitem__):
+        if _name_of(calls[key]) == rewind.entry or outcomes.precede(key):
+            found.add(key)
+            outcomes.add(key)
+    return found
+
+
+def _never_woke(calls: dict[Key, JournalEntry], end: StatusChanged) -> set[Key]:
+    """The unsuccessful waits of a suspension after which no attempt started."""
+    last = {k: e for k, e in calls.items() if e.kind in _WAITS and e.attempt == end.attempt}
+    return _with_parts(last, [key for key, entry in last.items() if entry.state in _FAILURES])
+
+
+def _unhandled(journal: Fold, calls: dict[Key, JournalEntry], end: StatusChanged) -> set[Key]:
+    """The failures, and the undecodable signal, that ended the task before it acted on them."""
+    if end.status != Status.FAILED or end.journal is None:
+        return set()
+    reported = end.journal.unhandled or _inferred(calls.values(), end.message)
+    steps, waits = set(reported.steps), set(reported.waits)
+    candidates = []
+    for key, entry in calls.items():
+        name = _name_of(entry)
+        if entry.state in _FAILURES:
+            is_candidate = name in (waits if entry.kind in _WAITS else steps)
+        else:
+            is_candidate = bool(entry.signal_row) and name == reported.signal
+        if is_candidate:
+            candidates.append(key)
+    # An earlier attempt may have acted on a failure that the last one did not get past.
+    latest = _latest(journal, calls)
+    return _with_parts(calls, [k for k in candidates if not _is_followed(journal, k, latest)])
+
+
+def _inferred(calls: Iterable[JournalEntry], message: str) -> Unhandled:
+    """Stands in for the report of a worker of protocol 5: any failure may be unhandled."""
+    names = tuple(map(_name_of, calls))
+    found = _UNDECODABLE.match(message)
+    return Unhandled(names, names, found[1] if found else "")
+
+
+def _latest(journal: Fold, calls: dict[Key, JournalEntry]) -> list[Key]:
+    """The few entries that began after every outcome that any entry began after."""
+    waits = [key for key, entry in calls.items() if entry.kind in _WAITS]
+    # An open step without tries only keeps an idempotency key; it stands for a forgotten failure.
+    steps = [
+        key
+        for key, entry in calls.items()
+        if entry.kind not in _WAITS
+        and (entry.kind != EntryKind.STEP or entry.state != EntryState.OPEN or entry.tries)
+    ]
+
+    def horizons(key: Key) -> tuple[int, int]:
+        return journal.horizons.get(key, (journal.rows[key], journal.rows[key]))
+
+    latest: list[Key] = []
+    if waits:
+        latest.append(max(waits, key=journal.rows.__getitem__))
+        latest.append(max(waits, key=lambda key: calls[key].opened_in or calls[key].attempt))
+    if steps:
+        latest.append(max(steps, key=lambda key: horizons(key)[0]))
+        latest.append(max(steps, key=lambda key: horizons(key)[1]))
+    return latest
+
+
+def _is_followed(journal: Fold, key: Key, latest: list[Key]) -> bool:
+    outcome = _Outcomes(journal)
+    outcome.add(key)
+    return any(map(outcome.precede, latest))
+
+
+def _with_parts(calls: dict[Key, JournalEntry], keys: list[Key]) -> set[Key]:
+    """These entries and the other parts of their `first`, which is forgotten as a whole."""
+    firsts = {calls[key].first for key in keys} - {""}
+    return {*keys, *(key for key, entry in calls.items() if entry.first in firsts)}
+
+
+def _reopened(forgotten: list[JournalEntry]) -> tuple[JournalEntry, ...]:
+    """Subtasks keep their ids, so the engine reopens them; the handler reopens other waits."""
+    subtasks = [entry for entry in forgotten if entry.kind == EntryKind.SUBTASK]
+    if subtasks and subtasks[0].first:
+        return tuple(entry for entry in forgotten if entry.first == subtasks[0].first)
+    return tuple(subtasks)

@@ -1,0 +1,70 @@
+"""Loads the journals and subtasks that the engine needs to redrive tasks."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from cronoq_server.engine.events import Histories
+from cronoq_server.engine.model import Refusal, Rewind, Status
+from cronoq_server.engine.mutations import JournalEntry, StoredTask
+from cronoq_server.engine.redrive import REDRIVABLE
+from cronoq_server.engine.steps.repair import plan_repair
+from cronoq_server.stores.base import JournalStore, Store, Unreadable
+
+ROWS_AT_ONCE = 20_000
+BYTES_AT_ONCE = 32 * 1024 * 1024
+"""A step is given no further journals once it has this many rows or bytes of them."""
+
+
+async def load_rows(store: Store, task_id: int, count: int) -> list[JournalEntry] | None:
+    """The first rows of a journal; None if one is damaged or missing."""
+    try:
+        rows = await cast("JournalStore", store).load_journal(task_id)
+    except Unreadable:
+        return None
+    return rows[:count] if len(rows) >= count else None
+
+
+class HistoryLoader:
+    """Collects the `Histories` of one event."""
+
+    def __init__(self, store: Store) -> None:
+        self.histories = Histories()
+        self._store = store
+        self._rows = self._bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further tasks should wait for the next page."""
+        return self._rows >= ROWS_AT_ONCE or self._bytes >= BYTES_AT_ONCE
+
+    async def add(self, task: StoredTask, rewind: Rewind | None) -> None:
+        """Loads a task's journal, and the subtasks that its redrive reopens, level by level."""
+        wanted = await self._add_journal(task, rewind)
+        while wanted:
+            subtasks = await self._store.load_tasks(wanted)
+            wanted, succeeded = [], []
+            for subtask in subtasks:
+                self.histories.subtasks[subtask.task_id] = subtask
+                self._rows += 1
+                self._bytes += len(subtask.spec.payload)
+                if subtask.change is not None and subtask.change.status == Status.SUCCEEDED:
+                    succeeded.append(subtask.task_id)
+                wanted += await self._add_journal(subtask, None)
+            if succeeded:
+                self.histories.outputs.update(await self._store.load_outputs(succeeded))
+
+    async def _add_journal(self, task: StoredTask, rewind: Rewind | None) -> list[int]:
+        """Returns the ids of the subtasks that the task will wait for again."""
+        end = task.change
+        if end is None or end.status not in REDRIVABLE or not (end.journal and end.journal.rows):
+            return []
+        rows = await load_rows(self._store, task.task_id, end.journal.rows)
+        if rows is None:
+            return []
+        self.histories.journals[task.task_id] = rows
+        self._rows += len(rows)
+        self._bytes += end.journal.size
+        repair = plan_repair(end, rows, rewind)
+        waits = () if isinstance(repair, Refusal) else repair.reopened
+        return [wait.subtask for wait in waits if wait.subtask]
