@@ -20,12 +20,24 @@ TARGETS = (MINE, OTHER, NOWHERE)
 NAMES_POOL = frozenset(
     {
         *("Submit", "SubmitBatch", "SubmitMany", "ListTasks", "Bulk", "Watch", "WatchBatches"),
+        "RedriveMany",
         "SubmitStream",
         *("ListFailures", "SubmitColumns", "Work", "AddRecurring", "PausePool", "ResumePool"),
     }
 )
 NAMES_TASK = frozenset(
-    {"Cancel", "Retry", "Delete", "Get", "Describe", "Wait", "WaitMany", "Signal", "ReadFeed"}
+    {
+        "Cancel",
+        "Retry",
+        "Redrive",
+        "Delete",
+        "Get",
+        "Describe",
+        "Wait",
+        "WaitMany",
+        "Signal",
+        "ReadFeed",
+    }
 )
 NAMES_SCHEDULE = frozenset(
     {
@@ -33,7 +45,9 @@ NAMES_SCHEDULE = frozenset(
         *("BackfillRecurring", "PreviewRecurring"),
     }
 )
-UNKNOWN_POOL_IS_EMPTY = frozenset({"ListTasks", "ListFailures", "Bulk", "Watch", "WatchBatches"})
+UNKNOWN_POOL_IS_EMPTY = frozenset(
+    {"ListTasks", "ListFailures", "Bulk", "RedriveMany", "Watch", "WatchBatches"}
+)
 """Methods that look for tasks in a pool: in one that is not there, they find none."""
 
 

@@ -10,6 +10,7 @@ from cronoq_server.engine import (
     Completed,
     Failed,
     JournalEntry,
+    LastAttempt,
     Lease,
     Progress,
     Result,
@@ -101,6 +102,9 @@ def test_leases_that_differ_in_any_field_share_nothing():
         "progress": Progress(b"x"),
         "parents": (8,),
         "journal_rows": 9,
+        "journal_bytes": 10,
+        "generation": 11,
+        "last_attempt": LastAttempt(True, "step:a"),
     }
     pairs = (("a", "b"),)
     spec = {

@@ -21,6 +21,7 @@ from cronoq_server.engine import (
     Nacked,
     Progress,
     TaskSpec,
+    Unhandled,
 )
 from cronoq_server.runtime.refusals import Refused
 
@@ -197,7 +198,8 @@ def test_oversize_output_fails_for_good(excess: int) -> None:
     if excess <= 0:
         assert isinstance(report, Completed)
         return
-    assert report == Failed(1, f"output too large ({limit + 1} > {limit} bytes)", permanent=True)
+    text = f"output too large ({limit + 1} > {limit} bytes)"
+    assert report == Failed(1, text, permanent=True, unhandled=Unhandled())
 
 
 def test_progress_is_bounded() -> None:
@@ -213,7 +215,7 @@ def test_progress_is_bounded() -> None:
     )
 
 
-@pytest.mark.parametrize(("said", "spoken"), [(0, 3), (2, 2), (3, 3), (4, 4), (5, 5), (9, 5)])
+@pytest.mark.parametrize(("said", "spoken"), [(0, 3), (2, 2), (3, 3), (4, 4), (5, 5), (9, 6)])
 def test_lower_version_is_spoken(said: int, spoken: int) -> None:
     """A session speaks what both sides know; resume belongs to version 4."""
     message = workers_pb2.Register(slots=1, protocol_version=said)

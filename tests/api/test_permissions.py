@@ -65,6 +65,10 @@ def request(method: str, target: Target) -> Any:
         "Cancel": lambda: tasks_pb2.CancelRequest(task=key(target.live)),
         "Retry": lambda: tasks_pb2.RetryRequest(task=key(target.done)),
         "Delete": lambda: tasks_pb2.DeleteRequest(task=key(target.done)),
+        "Redrive": lambda: tasks_pb2.RedriveRequest(task=key(target.done)),
+        "RedriveMany": lambda: tasks_pb2.RedriveManyRequest(
+            filter=tasks_pb2.TaskFilter(pools=[target.pool]), dry_run=True
+        ),
         "Bulk": lambda: tasks_pb2.BulkRequest(
             filter=tasks_pb2.TaskFilter(pools=pools),
             action=tasks_pb2.BULK_ACTION_CANCEL,
