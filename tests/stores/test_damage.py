@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from cronoq_server._proto import admin_pb2, task_pb2, workers_pb2
+from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.engine.model import Dependency, ScheduleSpec, Status
 from cronoq_server.engine.mutations import (
     Damage,
@@ -110,6 +110,40 @@ async def test_a_damaged_task_is_shown_without_a_made_up_spec(place, how):
         assert refusal(await web.get("/v1/tasks/4/detail")) == (409, "data_damaged")
         assert (await web.delete("/v1/tasks/4")).is_success
         assert (await web.get("/v1/tasks/4")).status_code == 404
+
+
+async def assert_not_redriven(place):
+    """No form of redrive revives task 4, or changes a stored spec or journal."""
+    selects = [f"SELECT * FROM cronoq_{table}" for table in ("tasks", "journals")]
+    before = [await place.select(select) for select in selects]
+    async with served(place) as (edge, web):
+        assert refusal(await web.post("/v1/tasks/4/retry")) == (409, "not_redrivable")
+        for options in ({}, {"from_start": True}, {"dry_run": True}):
+            request = tasks_pb2.RedriveRequest(task=task_pb2.TaskRef(id=4), **options)
+            with pytest.raises(grpc.aio.AioRpcError) as error:
+                await edge.tasks.Redrive(request)
+            assert reason_of(error.value)[1]["cause"] == "damaged"
+        bulk = await web.post("/v1/bulk", json={"action": "retry", "filter": {}, "limit": 100})
+        assert bulk.json()["changed"] == 0
+        assert await edge.status(4) == Status.FAILED
+    assert [await place.select(select) for select in selects] == before
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@pytest.mark.parametrize("how", ["spec", "missing row", "group's payloads"])
+async def test_a_task_without_its_payload_is_not_redriven(place, how, has_ended):
+    """It would run with an empty one, and could succeed."""
+    await damaged_task(place, how, has_ended=has_ended)
+    await assert_not_redriven(place)
+
+
+@pytest.mark.parametrize("part", [("cronoq_ends", "change"), ("cronoq_journals", "entry")])
+async def test_a_task_without_its_state_or_journal_is_not_redriven(place, part):
+    """It would repeat its steps."""
+    end = changed(4, Status.FAILED, journal=JournalState(1, 10, used=True))
+    await left_behind(place, inserted(4), JournalAppended(4, 1, STEP), end)
+    await place.spoil(*part, "id", 4)
+    await assert_not_redriven(place)
 
 
 async def test_a_task_with_a_damaged_state_keeps_that_and_shows_its_payload(place):
