@@ -345,6 +345,7 @@
 - name: only-standbys
   title: A call that meets only standbys is made again until its deadline, at a rate that is bounded
   rules: [RR-24, RR-25]
+  timed: true
   proxies: {way: {to: [a]}}
   cases:
     - {case: idempotent, command: get, method: Get}
@@ -368,6 +369,7 @@
 
 - name: deadline
   title: A call that is not answered ends at its deadline
+  timed: true
   steps:
     - client: {}
     - send: get
@@ -443,6 +445,7 @@
 
 - name: wait-times-out
   title: A wait with a time of its own ends then
+  timed: true
   steps:
     - client: {}
     - send: wait

@@ -59,6 +59,7 @@
 - name: timeout-and-cancel
   title: A timeout and a client's cancellation stop the handler, and come to what they should
   rules: [WP-15, WP-16]
+  timed: true
   cluster: {}
   steps:
     - worker: {slots: 2}

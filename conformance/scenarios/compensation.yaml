@@ -176,6 +176,7 @@
 - name: killed-worker
   title: Compensation runs although the handler never returns
   rules: [WP-86]
+  timed: true
   cluster: {lease_ttl: 3}
   steps:
     - client: {}

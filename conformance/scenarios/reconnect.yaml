@@ -490,7 +490,7 @@
     - end: s
       code: UNAVAILABLE
     - stream: a
-      accept: {session_token: token-2, lease_ttl_s: 1.8}
+      accept: {session_token: token-2}
     - lease: s
       leases: [{lease: 5, task_id: 2005}]
     - reports: s

@@ -400,6 +400,7 @@
 - name: target-black-hole
   title: A target that accepts and never answers is given up after the connect timeout
   rules: [RR-08, RR-19]
+  timed: true
   peers: [a, b]
   proxies: {hole: {to: [b]}}
   steps:

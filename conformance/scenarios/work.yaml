@@ -568,6 +568,7 @@
 - name: permanent-after-the-lease-ran-out
   title: What a handler comes to after its lease ran out is retryable, unless it succeeds
   rules: [WP-24]
+  timed: true
   cases:
     - case: permanent
       then: {act: permanent, message: never}

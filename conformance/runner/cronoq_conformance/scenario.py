@@ -3,7 +3,8 @@
 A file holds a list. Each entry has a `name`, a `title` that says what must be so, the `rules` that
 it proves and its `steps`; it may have `variants` (plain, tls, mtls), `cases` (variables, with a
 name in `case`: the scenario is played once for each), a topology (`peers`, `proxies`, `cluster`),
-`languages` (all when absent) with the reason in `because`, and `seconds`, its patience per step.
+`languages` (all when absent) with the reason in `because`, `seconds`, its patience per step, and
+`timed`, if something must happen within a short lease or deadline.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import yaml
 
 TOPOLOGY = frozenset({"peers", "proxies", "cluster"})
 KEYS = TOPOLOGY | {"name", "title", "rules", "regressions", "steps", "variants", "cases", "seconds"}
-KEYS |= {"languages", "because"}
+KEYS |= {"languages", "because", "timed"}
 VARIANTS = ("plain", "tls", "mtls")
 # Steps that judge when something comes: what else the machine does can make them fail.
 TIMED = frozenset({"beat", "delays", "elapsed", "heard", "no_fact", "pause", "still_open"})
@@ -41,6 +42,7 @@ class Scenario:
         steps: What is played.
         variables: Those of its case.
         languages: Whom it is for; empty for all.
+        is_timed: Whether it depends on when something comes, so that a busy machine can fail it.
     """
 
     group: str
@@ -55,16 +57,12 @@ class Scenario:
     cluster: Mapping[str, Any] | None = None
     languages: tuple[str, ...] = ()
     patience_s: float = PATIENCE_S
+    is_timed: bool = False
 
     @property
     def full_name(self) -> str:
         """Group and name."""
         return f"{self.group}/{self.name}"
-
-    @property
-    def is_timed(self) -> bool:
-        """True if a step judges when something comes."""
-        return any(next(iter(step)) in TIMED for step in self.steps)
 
     def is_for(self, language: str) -> bool:
         """Tells whether a language has to pass it."""
@@ -113,6 +111,13 @@ def _check_steps(place: str, steps: Sequence[Mapping[str, Any]], verbs: frozense
             raise ScenarioError(f"{place}: no such step: {verb}")
 
 
+def _has_timed_step(steps: Sequence[Mapping[str, Any]]) -> bool:
+    return any(
+        _has_timed_step(step["steps"]) if "for_each" in step else next(iter(step)) in TIMED
+        for step in steps
+    )
+
+
 def _expand(group: str, entry: Mapping[str, Any]) -> Iterator[Scenario]:
     variants: Sequence[str] = entry.get("variants", ["plain"])
     cases: Sequence[Mapping[str, Any]] = entry.get("cases", [{}])
@@ -138,4 +143,5 @@ def _expand(group: str, entry: Mapping[str, Any]) -> Iterator[Scenario]:
                 cluster=entry.get("cluster"),
                 languages=tuple(entry.get("languages", ())),
                 patience_s=float(entry.get("seconds", PATIENCE_S)),
+                is_timed=entry.get("timed", False) or _has_timed_step(entry["steps"]),
             )
