@@ -37,24 +37,15 @@ func (c *Client) Snapshot(ctx context.Context) (Snapshot, error) {
 		WorkersConnected:  answer.GetWorkersConnected(),
 		UnavailableShards: answer.GetUnavailableShards(),
 		Resources:         each(answer.GetResources(), readResource),
+		ValuesOmitted:     answer.GetValuesOmitted(),
 	}, nil
 }
 
 // Workers returns the connected workers.
 func (c *Client) Workers(ctx context.Context) (Gathered[WorkerInfo], error) {
-	answer, err := call(ctx, c.caller, "workers", c.caller.admin.ListWorkers, &pb.Empty{}, true)
-	if err != nil {
-		return Gathered[WorkerInfo]{}, err
-	}
-	workers := each(answer.GetWorkers(), func(worker *pb.WorkerInfo) WorkerInfo {
-		return WorkerInfo{
-			ID: worker.GetId(), Name: worker.GetName(), Pool: worker.GetPool(),
-			Labels: worker.GetLabels(), Slots: int(worker.GetSlots()), Busy: int(worker.GetBusy()),
-			ConnectedAt: instantOf(worker.GetConnectedUnixNs()), SDK: worker.GetSdk(),
-			Kinds: worker.GetKinds(), Unresponsive: worker.GetUnresponsive(),
-		}
-	})
-	return Gathered[WorkerInfo]{workers, answer.GetUnavailableShards()}, nil
+	admin := c.caller.admin
+	return gatherPages(ctx, c.caller, "workers", admin.ListWorkers, admin.ListWorkersPage,
+		func(page *pb.ListWorkersResponse) []WorkerInfo { return each(page.GetWorkers(), readWorker) })
 }
 
 // PutSchedule creates a schedule, or replaces the one of its name. It fails with ErrCronInvalid,
@@ -89,12 +80,9 @@ func (c *Client) RemoveSchedule(ctx context.Context, target ScheduleRef) (bool, 
 
 // Schedules returns all schedules.
 func (c *Client) Schedules(ctx context.Context) (Gathered[ScheduleInfo], error) {
-	answer, err := call(ctx, c.caller, "schedules", c.caller.admin.ListRecurring, &pb.Empty{}, true)
-	if err != nil {
-		return Gathered[ScheduleInfo]{}, err
-	}
-	schedules := each(answer.GetSchedules(), readSchedule)
-	return Gathered[ScheduleInfo]{schedules, answer.GetUnavailableShards()}, nil
+	admin := c.caller.admin
+	return gatherPages(ctx, c.caller, "schedules", admin.ListRecurring, admin.ListRecurringPage,
+		func(page *pb.ListRecurringResponse) []ScheduleInfo { return each(page.GetSchedules(), readSchedule) })
 }
 
 // Schedule returns all that is known about one schedule. It fails with ErrScheduleUnknown.
@@ -208,7 +196,9 @@ func (c *Client) Pools(ctx context.Context) (Gathered[PoolSnapshot], error) {
 	if err != nil {
 		return Gathered[PoolSnapshot]{}, err
 	}
-	return Gathered[PoolSnapshot]{each(answer.GetPools(), readPool), answer.GetUnavailableShards()}, nil
+	return Gathered[PoolSnapshot]{
+		Items: each(answer.GetPools(), readPool), UnavailableShards: answer.GetUnavailableShards(),
+	}, nil
 }
 
 // PausePool starts no more attempts in a pool; running ones continue.
@@ -225,14 +215,14 @@ func (c *Client) ResumePool(ctx context.Context, pool string) error {
 	return err
 }
 
-// Resources returns the resources at one moment.
+// Resources returns the resources at one moment, with their busiest values.
 func (c *Client) Resources(ctx context.Context) (Gathered[ResourceInfo], error) {
 	answer, err := call(ctx, c.caller, "resources", c.caller.admin.ListResources, &pb.Empty{}, true)
 	if err != nil {
 		return Gathered[ResourceInfo]{}, err
 	}
 	resources := each(answer.GetResources(), readResource)
-	return Gathered[ResourceInfo]{resources, answer.GetUnavailableShards()}, nil
+	return Gathered[ResourceInfo]{resources, answer.GetUnavailableShards(), answer.GetValuesOmitted()}, nil
 }
 
 // ResourceSize is another size for a resource; what is nil stays as it is.
@@ -274,6 +264,15 @@ func each[From, To any](items []From, read func(From) To) []To {
 	return made
 }
 
+func readWorker(worker *pb.WorkerInfo) WorkerInfo {
+	return WorkerInfo{
+		ID: worker.GetId(), Name: worker.GetName(), Pool: worker.GetPool(),
+		Labels: worker.GetLabels(), Slots: int(worker.GetSlots()), Busy: int(worker.GetBusy()),
+		ConnectedAt: instantOf(worker.GetConnectedUnixNs()), SDK: worker.GetSdk(),
+		Kinds: worker.GetKinds(), Unresponsive: worker.GetUnresponsive(),
+	}
+}
+
 func readPool(pool *pb.PoolSnapshot) PoolSnapshot {
 	return PoolSnapshot{
 		Name: pool.GetName(), Capacity: int(pool.GetCapacity()), Busy: int(pool.GetBusy()),
@@ -290,6 +289,7 @@ func readPool(pool *pb.PoolSnapshot) PoolSnapshot {
 		}),
 		Paused: pool.GetPaused(), OldestReady: durationOf(pool.GetOldestReadyS()),
 		Ready: pool.GetReady(), Retrying: pool.GetRetrying(), WaitingFor: pool.GetWaitingFor(),
+		GroupsOmitted: pool.GetGroupsOmitted(),
 	}
 }
 
@@ -298,7 +298,7 @@ func readResource(resource *pb.Resource) ResourceInfo {
 		Name: resource.GetName(), Kind: resource.GetKind(), Permits: resource.GetPermits(),
 		Rate: resource.GetRate(), Burst: resource.GetBurst(), Held: resource.GetHeld(),
 		Tokens: resource.GetTokens(), Waiting: resource.GetWaiting(),
-		Overridden: resource.GetOverridden(), PerValue: resource.GetPerValue(),
+		Overridden: resource.GetOverridden(), PerValue: resource.GetPerValue(), Values: resource.GetValues(),
 	}
 }
 
@@ -311,5 +311,6 @@ func readSchedule(schedule *pb.RecurringInfo) ScheduleInfo {
 		Paused: schedule.GetPaused(), Gap: or(Gap(schedule.GetGap()), GapRunAfter),
 		Fold: or(Fold(schedule.GetFold()), FoldFirst), CatchUp: or(CatchUp(schedule.GetCatchUp()), CatchUpLatest),
 		SkippedAt: instantPtr(schedule.SkippedUnixNs), SkipReason: schedule.GetSkipReason(),
+		Quarantined: schedule.GetQuarantined(),
 	}
 }

@@ -18,6 +18,7 @@ type host interface {
 	panicked(attempt *Attempt, thrown any, stack []byte)
 	journalLimits() journalLimits
 	record(of *runningAttempt, step recorded)
+	stepFunction(name string, given stepFunc) stepFunc // A test driver may replace it.
 	writeFeed(to feedKey, entry *pb.FeedEntry)
 }
 
@@ -61,11 +62,21 @@ func (a *Attempt) Pool() string { return a.run.message.GetPool() }
 // Priority is the priority class of the task.
 func (a *Attempt) Priority() Priority { return or(Priority(a.run.message.GetPriority()), Normal) }
 
-// Payload is the raw payload.
-func (a *Attempt) Payload() []byte { return a.run.message.GetPayload() }
+// Payload is the raw payload; after a [Restart], the one given to that.
+func (a *Attempt) Payload() []byte {
+	if j := a.run.journal.Load(); j != nil && j.input != nil {
+		return j.input.GetContent()
+	}
+	return a.run.message.GetPayload()
+}
 
 // ContentType is that of the payload.
-func (a *Attempt) ContentType() string { return a.run.message.GetContentType() }
+func (a *Attempt) ContentType() string {
+	if j := a.run.journal.Load(); j != nil && j.input != nil {
+		return j.input.GetContentType()
+	}
+	return a.run.message.GetContentType()
+}
 
 // Decode decodes the payload into what into points to.
 func (a *Attempt) Decode(into any) error {

@@ -1,11 +1,9 @@
 package cronoq
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -381,11 +379,31 @@ func Result[T any](ctx context.Context, handle *TaskHandle) (T, error) {
 	return output, err
 }
 
-// Cancel cancels a task; true if it is cancelled, by whichever call.
+// Cancel cancels a task; true if it is cancelled, by whichever call, or will be after its compensations.
 func (c *Client) Cancel(ctx context.Context, target TaskRef) (bool, error) {
-	request := &pb.CancelRequest{Task: writeRef(target)}
+	outcome, err := c.CancelWith(ctx, target, CancelOptions{})
+	return outcome.Cancelled, err
+}
+
+// CancelOptions are the options of [Client.CancelWith].
+type CancelOptions struct {
+	// Force ends the task at once, skipping its compensations and those of its subtasks.
+	Force bool
+}
+
+// CancelOutcome is what a cancellation did.
+type CancelOutcome struct {
+	// Cancelled is the result of [Client.Cancel].
+	Cancelled bool
+	// Compensating says that the task stays live until its compensations have ended.
+	Compensating bool
+}
+
+// CancelWith is [Client.Cancel] that can skip compensations, and tells whether some are pending.
+func (c *Client) CancelWith(ctx context.Context, target TaskRef, options CancelOptions) (CancelOutcome, error) {
+	request := &pb.CancelRequest{Task: writeRef(target), Force: options.Force}
 	answer, err := call(ctx, c.caller, "cancel", c.caller.tasks.Cancel, request, true)
-	return answer.GetCancelled(), err
+	return CancelOutcome{answer.GetCancelled(), answer.GetCompensating()}, err
 }
 
 // SignalOptions are the optional parts of a signal.
@@ -416,7 +434,8 @@ func (c *Client) Signal(
 }
 
 // Retry requeues a task that ended without success, with fresh attempts. It fails with ErrKeyInUse
-// when another live task has its key, ErrDependencyImpossible, or ErrNotTerminal.
+// when another live task has its key, ErrDependencyImpossible, ErrNotTerminal or ErrNotRedrivable. It is
+// [Client.Redrive] without options, and works on servers of any version.
 func (c *Client) Retry(ctx context.Context, target TaskRef) (bool, error) {
 	request := &pb.RetryRequest{Task: writeRef(target)}
 	answer, err := call(ctx, c.caller, "retry", c.caller.tasks.Retry, request, false)
@@ -428,52 +447,4 @@ func (c *Client) Delete(ctx context.Context, target TaskRef) (bool, error) {
 	request := &pb.DeleteRequest{Task: writeRef(target)}
 	answer, err := call(ctx, c.caller, "delete", c.caller.tasks.Delete, request, true)
 	return answer.GetDeleted(), err
-}
-
-// BulkOptions bound one bulk call.
-type BulkOptions struct {
-	// Limit is the most tasks to change; 0 is all that match.
-	Limit int
-	// After: only tasks with a higher id.
-	After uint64
-	// DryRun counts, but changes nothing.
-	DryRun bool
-}
-
-// Bulk applies an action to the tasks a filter finds. Without a limit it makes as many requests as
-// it takes; with one it makes a single request, and the outcome's NextAfter says where to continue.
-// After an error the outcome counts what was done before it.
-func (c *Client) Bulk(
-	ctx context.Context, action BulkAction, wanted TaskFilter, options BulkOptions,
-) (BulkOutcome, error) {
-	limit, err := countOf("bulk: limit", options.Limit)
-	if err := cmp.Or(err, wanted.validate()); err != nil {
-		return BulkOutcome{}, err
-	}
-	request := &pb.BulkRequest{
-		Filter: writeFilter(wanted), Action: pb.BulkAction(action),
-		Limit: limit, After: options.After, DryRun: options.DryRun,
-	}
-	if wanted.isSearch() { // A server that would ignore the search sees no action, and refuses.
-		request.Action, request.SearchAction = 0, request.Action
-	}
-	var total BulkOutcome
-	for {
-		answer, err := call(ctx, c.caller, "bulk", c.caller.tasks.Bulk, request, options.DryRun)
-		if err != nil {
-			return total, err
-		}
-		total.Matched += answer.GetMatched()
-		total.Changed += answer.GetChanged()
-		total.NextAfter = answer.GetNextAfter()
-		for _, shard := range answer.GetUnavailableShards() {
-			if !slices.Contains(total.UnavailableShards, shard) {
-				total.UnavailableShards = append(total.UnavailableShards, shard)
-			}
-		}
-		if limit > 0 || total.NextAfter <= request.After {
-			return total, nil
-		}
-		request.After = total.NextAfter
-	}
 }

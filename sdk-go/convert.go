@@ -115,15 +115,10 @@ func writeSpec(spec *TaskSpec, codec Codec) (*pb.TaskSpec, error) {
 		message.ContentType = spec.ContentType
 	}
 	if retry := spec.Retry; retry != nil {
-		attempts, err := countOf(of+": retry: max attempts", retry.MaxAttempts)
-		if err != nil {
+		if _, err := countOf(of+": retry: max attempts", retry.MaxAttempts); err != nil {
 			return nil, err
 		}
-		message.Retry = &pb.RetryPolicy{
-			MaxAttempts: attempts, InitialBackoffS: secondsOf(retry.InitialBackoff),
-			Multiplier: retry.Multiplier, MaxBackoffS: secondsOf(retry.MaxBackoff),
-			Jitter: retry.Jitter == nil || *retry.Jitter, InheritJitter: retry.Jitter == nil,
-		}
+		message.Retry = writeRetry(retry)
 	}
 	for _, dep := range spec.Deps {
 		edge := &pb.Dep{Target: writeRef(dep.Target), Cond: pb.EdgeCond(dep.Cond)}
@@ -133,6 +128,15 @@ func writeSpec(spec *TaskSpec, codec Codec) (*pb.TaskSpec, error) {
 		return nil, err
 	}
 	return message, nil
+}
+
+// writeRetry takes a policy whose MaxAttempts is in range.
+func writeRetry(retry *RetryPolicy) *pb.RetryPolicy {
+	return &pb.RetryPolicy{
+		MaxAttempts: uint32(retry.MaxAttempts), InitialBackoffS: secondsOf(retry.InitialBackoff),
+		Multiplier: retry.Multiplier, MaxBackoffS: secondsOf(retry.MaxBackoff),
+		Jitter: retry.Jitter == nil || *retry.Jitter, InheritJitter: retry.Jitter == nil,
+	}
 }
 
 // readSpec returns a spec as the server keeps it; the payload stays bytes.
@@ -210,6 +214,7 @@ func readInfo(message *pb.TaskInfo) TaskInfo {
 		Labels: message.GetLabels(), Progress: readProgress(message.GetProgress()),
 		WaitingFor: message.GetWaitingFor(), Schedule: message.GetSchedule(),
 		Starter: message.GetStarter(), JournalRows: int(message.GetJournal()), Worker: message.GetWorker(),
+		Compensating: message.GetCompensating(),
 	}
 }
 
@@ -234,14 +239,7 @@ func readDetail(message *pb.TaskDetail) TaskDetail {
 		}
 	}
 	for _, entry := range message.GetEntries() {
-		detail.Entries = append(detail.Entries, JournalEntry{
-			Name: entry.GetName(), Kind: EntryKind(entry.GetKind()), State: EntryState(entry.GetState()),
-			Content: entry.GetContent(), ContentType: entry.GetContentType(),
-			ContentOmitted: entry.GetContentOmitted(), At: instantOf(entry.GetAtUnixNs()),
-			Attempt: int(entry.GetAttempt()), LimitAt: instantPtr(entry.LimitUnixNs),
-			TaskID: entry.GetTaskId(), Status: TaskStatus(entry.GetStatus()),
-			Message: entry.GetMessage(), Signal: entry.GetSignal(),
-		})
+		detail.Entries = append(detail.Entries, readEntry(entry))
 	}
 	for _, attempt := range message.GetAttempts() {
 		detail.Attempts = append(detail.Attempts, AttemptRecord{
@@ -257,4 +255,17 @@ func readDetail(message *pb.TaskDetail) TaskDetail {
 		})
 	}
 	return detail
+}
+
+func readEntry(entry *pb.JournalEntry) JournalEntry {
+	return JournalEntry{
+		Name: entry.GetName(), Kind: EntryKind(entry.GetKind()), State: EntryState(entry.GetState()),
+		Content: entry.GetContent(), ContentType: entry.GetContentType(),
+		ContentOmitted: entry.GetContentOmitted(), At: instantOf(entry.GetAtUnixNs()),
+		Attempt: int(entry.GetAttempt()), LimitAt: instantPtr(entry.LimitUnixNs),
+		TaskID: entry.GetTaskId(), Status: TaskStatus(entry.GetStatus()),
+		Message: entry.GetMessage(), Signal: entry.GetSignal(),
+		BeganAt: instantPtr(entry.BeganUnixNs), First: entry.GetFirst(), Tries: int(entry.GetTries()),
+		ErrorType: entry.GetErrorType(), Generation: int(entry.GetGeneration()),
+	}
 }

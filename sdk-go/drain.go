@@ -11,7 +11,7 @@ import (
 type DrainReport struct {
 	// Finished ran to their end, whether or not they succeeded.
 	Finished []uint64
-	// Suspended ended at a wait or between two steps, and go on elsewhere.
+	// Suspended ended at a wait, at a restart or between two steps, and go on elsewhere.
 	Suspended []uint64
 	// Returned were given back without having run.
 	Returned []uint64
@@ -26,7 +26,7 @@ type DrainReport struct {
 func (r *DrainReport) add(task uint64, how outcome) {
 	list := &r.Finished
 	switch how := how.(type) {
-	case suspended:
+	case suspended, restarted:
 		list = &r.Suspended
 	case nacked:
 		list = &r.Returned

@@ -29,7 +29,7 @@ import (
 //	  ErrTaskUnknown ErrPoolUnknown ErrDependencyUnknown ErrScheduleUnknown ErrResourceNotFound
 //	ErrConflict              the present state forbids it
 //	  ErrReservationConflict ErrWrongShard ErrKeyAmbiguous ErrKeyInUse ErrDependencyImpossible
-//	  ErrNotTerminal ErrTaskEnded
+//	  ErrNotTerminal ErrTaskEnded ErrNotRedrivable ErrDataDamaged
 //	ErrExhausted             a limit is reached, try later
 //	  ErrQueueFull ErrShedNone ErrTooManyRequests ErrTooManyStreams ErrRateLimited ErrMailboxFull
 //	ErrUnavailable           nobody can serve it now
@@ -87,6 +87,8 @@ var (
 	ErrDependencyImpossible = under(ErrConflict, ReasonDependencyImpossible)
 	ErrNotTerminal          = under(ErrConflict, ReasonNotTerminal)
 	ErrTaskEnded            = under(ErrConflict, ReasonTaskEnded)
+	ErrNotRedrivable        = under(ErrConflict, ReasonNotRedrivable)
+	ErrDataDamaged          = under(ErrConflict, ReasonDataDamaged)
 
 	ErrExhausted       = top("a limit is reached; the same call may pass later")
 	ErrQueueFull       = under(ErrExhausted, ReasonQueueFull)
@@ -173,6 +175,8 @@ const (
 	ReasonInternal                ErrorReason = "internal"
 	ReasonTaskEnded               ErrorReason = "task_ended"
 	ReasonMailboxFull             ErrorReason = "mailbox_full"
+	ReasonNotRedrivable           ErrorReason = "not_redrivable"
+	ReasonDataDamaged             ErrorReason = "data_damaged"
 )
 
 // byReason finds the sentinel of a reason; filled while the sentinels are made.

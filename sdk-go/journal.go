@@ -4,30 +4,36 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"reflect"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"unicode"
 	"unicode/utf8"
-
-	"google.golang.org/protobuf/proto"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
+// One attempt's view of its task's journal: what is recorded, what runs, and how the attempt must end.
+
 const (
-	journalsSince = 5 // The protocol version.
+	// Protocol versions.
+	journalsSince  = 5
+	workflowsSince = 6 // Step retries, First, Compensate and Restart.
+
 	nameLengthMax = 256
 	nameRule      = "a name has 1 to 256 characters and no control characters"
 )
 
 // journalLimits is what the session allows at the moment.
 type journalLimits struct {
-	isSupported bool
-	isStopping  bool
-	maxBytes    int
+	version    uint32
+	isStopping bool
+	maxBytes   int // Of one report.
+	rows       uint32
+	totalBytes uint64
+	// A test driver ends the attempt after each record, to have the handler replayed.
+	suspendsAfterRecord bool
 }
 
 // entryKey gives steps and waits separate namespaces.
@@ -42,25 +48,78 @@ func (k entryKey) String() string { return fmt.Sprintf("%s %.300q", k.what, k.na
 // becomes its verdict: every later call repeats it, and it replaces whatever the handler returns.
 type journal struct {
 	attempt *Attempt
-	entries map[entryKey]*pb.JournalEntry // Read-only once the handler runs.
-	steps   sync.WaitGroup
+
+	// Read-only once the handler runs. A First has its winner's entry under its own name.
+	entries map[entryKey]*pb.JournalEntry
+	newest  *pb.JournalEntry // Replay ends with it.
+	input   *pb.JournalEntry // The last restart, if there was one.
+
+	isReplaying atomic.Bool
 
 	mu        sync.Mutex
 	used      map[entryKey]bool
+	calls     int
 	running   map[string]bool
+	idle      chan struct{} // Closed when the running steps have ended.
 	unawaited map[*pb.JournalWait]bool
-	openWaits []*pb.JournalWait
-	verdict   error
+	records   recordCounts
+	failures  failureLedger
 	isClosed  bool
+
+	verdict           error
+	suspension        outcome // How the attempt ends if the verdict is ErrSuspended.
+	failedStep        string  // The first step that failed the attempt.
+	undecodableSignal string
+}
+
+// recordCounts counts what this attempt has added to the journal.
+type recordCounts struct {
+	sent, confirmed uint32
+	bytes           uint64
+	hasOutcome      bool // A record other than a failed try is durable.
+}
+
+func newJournal(attempt *Attempt, entries []*pb.JournalEntry) *journal {
+	j := &journal{
+		attempt: attempt, entries: make(map[entryKey]*pb.JournalEntry, len(entries)),
+		used: map[entryKey]bool{}, running: map[string]bool{}, unawaited: map[*pb.JournalWait]bool{},
+		suspension: suspended{},
+	}
+	for _, entry := range entries {
+		if EntryKind(entry.GetKind()) == EntryRestart {
+			j.input = entry
+		} else if key, isCall := keyOf(entry); isCall {
+			j.entries[key] = entry
+			if hasResult(entry) {
+				j.newest = entry
+			}
+		}
+	}
+	j.isReplaying.Store(j.newest != nil)
+	return j
+}
+
+// keyOf returns the name under which a call finds an entry.
+func keyOf(entry *pb.JournalEntry) (key entryKey, isCall bool) {
+	switch EntryKind(entry.GetKind()) {
+	case EntryStep, EntryCompensation:
+		return stepKey(entry.GetName()), true
+	case EntrySleep, EntryReceive, EntrySubtask:
+		return waitKey(or(entry.GetFirst(), entry.GetName())), EntryState(entry.GetState()) != EntryLost
+	}
+	return entryKey{}, false
+}
+
+// hasResult reports whether the call of an entry returns at once.
+func hasResult(entry *pb.JournalEntry) bool {
+	return entry != nil &&
+		(EntryState(entry.GetState()) != EntryOpen || EntryKind(entry.GetKind()) == EntryCompensation)
 }
 
 // journal makes the journal on first use, so that other handlers do not pay for it.
 func (a *Attempt) journal() *journal {
 	if a.run.journal.Load() == nil {
-		a.run.journal.CompareAndSwap(nil, &journal{
-			attempt: a, entries: map[entryKey]*pb.JournalEntry{},
-			used: map[entryKey]bool{}, running: map[string]bool{}, unawaited: map[*pb.JournalWait]bool{},
-		})
+		a.run.journal.CompareAndSwap(nil, newJournal(a, nil))
 	}
 	return a.run.journal.Load()
 }
@@ -70,18 +129,6 @@ func journalFrom(ctx context.Context) (*journal, error) {
 		return attempt.journal(), nil
 	}
 	return nil, Permanent("steps and waits need the context of a handler")
-}
-
-func (j *journal) load(entries []*pb.JournalEntry) {
-	for _, entry := range entries {
-		switch EntryKind(entry.GetKind()) {
-		case EntrySignal:
-		case EntryStep:
-			j.entries[stepKey(entry.GetName())] = entry
-		default:
-			j.entries[waitKey(entry.GetName())] = entry
-		}
-	}
 }
 
 // decide sets the verdict unless there is one, and returns the one that counts.
@@ -98,30 +145,58 @@ func (j *journal) decideLocked(verdict error) error {
 	return j.verdict
 }
 
-// insideStepKey leads to the name of the step whose function a context was given to.
-type insideStepKey struct{}
-
-// claim makes the checks that every call begins with; the lock is held.
-func (j *journal) claim(ctx context.Context, key entryKey, limits journalLimits) error {
-	outer, isInside := ctx.Value(insideStepKey{}).(string)
-	switch {
+// admit makes the checks that every call begins with; the lock is held.
+func (j *journal) admit(ctx context.Context, what any, limits journalLimits, since uint32) error {
+	switch outer := tryFrom(ctx); {
 	case j.verdict != nil:
-		return j.verdict
 	case j.attempt.IsCancelled():
 		return context.Cause(j.attempt.run.ctx)
 	case j.isClosed:
 		return context.Canceled
-	case !limits.isSupported:
-		j.verdict = Permanent("%s: %w: this server or its store keeps no journals", key, ErrUnsupported)
+	case limits.version < journalsSince:
+		j.verdict = Permanent("%s: %w: this server or its store keeps no journals", what, ErrUnsupported)
+	case limits.version < since:
+		j.verdict = Permanent("%s: %w: it needs a server of version 0.4 or newer", what, ErrUnsupported)
+	case outer != nil:
+		j.verdict = Permanent("%s is inside step %q: steps do not nest", what, outer.name)
+	}
+	return j.verdict
+}
+
+// claim begins a named call. It returns the call's entry, or nil if that has no result yet; the lock
+// is held.
+func (j *journal) claim(
+	ctx context.Context, key entryKey, limits journalLimits, since uint32,
+) (*pb.JournalEntry, error) {
+	switch err := j.admit(ctx, key, limits, since); {
+	case err != nil:
+		return nil, err
 	case !isJournalName(key.name):
-		j.verdict = Permanent("%s: %s", key, nameRule)
-	case isInside:
-		j.verdict = Permanent("%s is inside step %q: steps do not nest", key, outer)
+		return nil, j.decideLocked(Permanent("%s: %s", key, nameRule))
 	case j.used[key]:
-		j.verdict = Permanent("the name of %s is used twice; in a loop, add the index to it", key)
+		return nil, j.decideLocked(Permanent("the name of %s is used twice; in a loop, add the index to it", key))
 	}
 	j.used[key] = true
-	return j.verdict
+	j.calls++
+	j.failures.markHandled()
+	entry := j.entries[key]
+	if !hasResult(entry) {
+		entry = nil
+	}
+	if entry == nil || entry == j.newest {
+		j.isReplaying.Store(false)
+	}
+	return entry, nil
+}
+
+// checkKind fails if a name was recorded by another kind of call; the lock is held.
+func (j *journal) checkKind(key entryKey, kind EntryKind, first string) error {
+	// The entries of TryHandler have no kind.
+	if entry := j.entries[key]; entry.GetKind() != 0 &&
+		(EntryKind(entry.GetKind()) != kind || entry.GetFirst() != first) {
+		return j.decideLocked(Permanent("%s is recorded as another kind; give it a new name", key))
+	}
+	return nil
 }
 
 func isJournalName(name string) bool {
@@ -129,63 +204,10 @@ func isJournalName(name string) bool {
 		!strings.ContainsFunc(name, unicode.IsControl)
 }
 
-// beginStep returns the recorded entry. Without one, the caller runs the step and calls endStep.
-func (j *journal) beginStep(ctx context.Context, name string) (*pb.JournalEntry, error) {
-	limits := j.attempt.host.journalLimits()
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if err := j.claim(ctx, stepKey(name), limits); err != nil {
-		return nil, err
-	}
-	// Subtasks may be collected between steps, for one All.
-	if err := j.failUnawaited(EntrySleep, EntryReceive); err != nil {
-		return nil, err
-	}
-	if entry := j.entries[stepKey(name)]; entry != nil {
-		return entry, nil
-	}
-	if limits.isStopping {
-		return nil, j.decideLocked(ErrSuspended)
-	}
-	j.running[name] = true
-	j.steps.Add(1)
-	return nil, nil
-}
-
-func (j *journal) endStep(name string) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	delete(j.running, name)
-	j.steps.Done()
-}
-
-// record reports a step and returns once it is durable.
-func (j *journal) record(step *pb.StepRecord) error {
-	run, durable := j.attempt.run, make(chan struct{})
-	step.Lease = run.message.GetLease()
-	j.attempt.host.record(run, recorded{step, durable})
-	select {
-	case <-durable:
-	case <-run.ctx.Done():
-	}
-	// After an abort, a receipt does not mean that the record was taken.
-	if cause := context.Cause(run.ctx); cause != nil {
-		return j.decide(cause)
-	}
-	return nil
-}
-
 func (j *journal) expectAwait(made *pb.JournalWait) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.unawaited[made] = true
-}
-
-// excuseUnawaited is for a failed step, after which a handler may give up the subtasks it collected.
-func (j *journal) excuseUnawaited() {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	clear(j.unawaited)
 }
 
 // failUnawaited keeps a forgotten Get from skipping a wait, such as an approval; the lock is held.
@@ -199,63 +221,16 @@ func (j *journal) failUnawaited(kinds ...EntryKind) error {
 	return nil
 }
 
-// await returns nil if all waits are over, and otherwise suspends the attempt.
-func (j *journal) await(ctx context.Context, waits []*pb.JournalWait) error {
-	limits := j.attempt.host.journalLimits()
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	var open []*pb.JournalWait
-	for _, each := range waits {
-		delete(j.unawaited, each)
-		key := waitKey(each.GetName())
-		if err := j.claim(ctx, key, limits); err != nil {
-			return err
-		}
-		entry := j.entries[key]
-		// The entries of TryHandler have no kind.
-		if kind := EntryKind(entry.GetKind()); kind != 0 && kind != kindOfWait(each) {
-			return j.decideLocked(Permanent("%s is recorded as another kind; give it a new name", key))
-		}
-		if entry == nil || EntryState(entry.GetState()) == EntryOpen {
-			open = append(open, each)
-		}
+// place says where the handler is, so that the server can tell progress from a repeated failure
+// (WP-82); the lock is held.
+func (j *journal) place(insideStep string) string {
+	if step := or(j.failedStep, insideStep); step != "" {
+		return "step:" + step
 	}
-	if len(open) == 0 {
-		return nil
+	if j.calls == 0 {
+		return ""
 	}
-	for step := range j.running {
-		return j.decideLocked(Permanent("wait %q began while step %q is running", open[0].Name, step))
-	}
-	if size := proto.Size(&pb.Suspend{Waits: open}); size > limits.maxBytes {
-		return j.decideLocked(Permanent("waits too large (%d > %d)", size, limits.maxBytes))
-	}
-	j.openWaits = open
-	return j.decideLocked(ErrSuspended)
-}
-
-func kindOfWait(of *pb.JournalWait) EntryKind {
-	switch of.GetWhat().(type) {
-	case *pb.JournalWait_Signal:
-		return EntryReceive
-	case *pb.JournalWait_Subtask:
-		return EntrySubtask
-	}
-	return EntrySleep
-}
-
-// decodeSignal fails with the wording that a redrive recognizes (WP-54).
-func (j *journal) decodeSignal(name string, content []byte, contentType string, into any) error {
-	if err := j.attempt.host.codec().Decode(content, contentType, into); err != nil {
-		return j.decide(Permanent("the signal for '%s' is not decodable: %w", name, err))
-	}
-	return nil
-}
-
-func (j *journal) decode(name string, content []byte, contentType string, into any) error {
-	if err := j.attempt.host.codec().Decode(content, contentType, into); err != nil {
-		return j.decide(Permanent("the result of %q is not decodable: %w", name, err))
-	}
-	return nil
+	return fmt.Sprintf("call:%d", j.calls)
 }
 
 // close waits for steps that outlive the handler, so that no retry runs beside them, and returns how
@@ -263,39 +238,46 @@ func (j *journal) decode(name string, content []byte, contentType string, into a
 func (j *journal) close(how outcome) outcome {
 	j.mu.Lock()
 	j.isClosed = true
-	if _, isCompleted := how.(completed); isCompleted {
+	_, isCompleted := how.(completed)
+	if isCompleted {
 		_ = j.failUnawaited(EntrySleep, EntryReceive, EntrySubtask)
 	}
+	idle := j.idle
 	j.mu.Unlock()
-	j.steps.Wait()
-	switch verdict := j.decide(nil); {
-	case verdict == nil:
-		return how
-	case errors.Is(verdict, ErrSuspended):
-		return suspended{j.openWaits}
+	if idle != nil {
+		<-idle
+	}
+	limits := j.attempt.host.journalLimits()
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	_, isStepCancelled := j.verdict.(*stepCancelledError)
+	switch {
+	case j.verdict == nil:
+	case isStepCancelled && !isCompleted: // The handler's own error says why it cancelled the step.
+	case errors.Is(j.verdict, ErrSuspended):
+		return j.suspension
 	default:
-		return afterStop(j.attempt.run, outcomeOf(verdict), verdict)
+		how = afterStop(j.attempt.run, outcomeOf(j.verdict), j.verdict)
 	}
+	if fail, isFailed := how.(failed); isFailed && limits.version >= workflowsSince {
+		fail.detail = j.describe(fail, limits)
+		return fail
+	}
+	return how
 }
 
-// unwind ends the handler's goroutine at a suspension, so that no error check can take it for a
-// failure. Other goroutines get the error: whoever waits for them would hang, or go on without a result.
-func unwind(err error) error {
-	if errors.Is(err, ErrSuspended) && isHandlerGoroutine() {
-		runtime.Goexit()
-	}
-	return err
-}
-
-func isHandlerGoroutine() bool {
-	root := runtime.FuncForPC(reflect.ValueOf(execute).Pointer()).Name()
-	stack := make([]uintptr, 64)
-	for runtime.Callers(0, stack) == len(stack) {
-		stack = make([]uintptr, 2*len(stack))
-	}
-	for frames := runtime.CallersFrames(stack[:runtime.Callers(0, stack)]); ; {
-		if frame, hasMore := frames.Next(); frame.Function == root || !hasMore {
-			return frame.Function == root
+// describe returns what the server needs to retry or redrive after a failure; the lock is held.
+func (j *journal) describe(fail failed, limits journalLimits) *failureDetail {
+	detail := &failureDetail{}
+	switch {
+	case fail.isPermanent:
+		detail.unhandled = j.failures.unhandled(limits.maxBytes)
+		detail.undecodableSignal = j.undecodableSignal
+	case j.attempt.run.stop() == "":
+		detail.place = j.place("")
+		if try, isTry := j.verdict.(*failedTryError); isTry {
+			detail.stepRetry = try.retry
 		}
 	}
+	return detail
 }

@@ -18,12 +18,18 @@ const (
 )
 
 // Log adds a line to the attempt's log, at the info level. It never blocks or fails. A line above
-// 16 KiB is cut in its middle.
+// 16 KiB is cut in its middle, and one written while [Attempt.IsReplaying] is dropped.
 func (a *Attempt) Log(text string) { a.LogAt(slog.LevelInfo, text) }
 
 // LogAt is [Attempt.Log] at another level.
 func (a *Attempt) LogAt(level slog.Level, text string) {
 	a.run.hasLogged.Store(true)
+	if !a.IsReplaying() {
+		a.writeLine(level, text)
+	}
+}
+
+func (a *Attempt) writeLine(level slog.Level, text string) {
 	if text = cleanText(text); len(text) > lineBytesMax {
 		half := (lineBytesMax - len(lineCutMark)) / 2
 		text = strings.ToValidUTF8(text[:half]+lineCutMark+text[len(text)-half:], "")
@@ -33,7 +39,8 @@ func (a *Attempt) LogAt(level slog.Level, text string) {
 }
 
 // Emit adds a chunk of at most 64 KiB to the attempt's live output; see [Follow]. While 256 KiB are
-// unsent it waits up to 5 s, then the oldest chunks are dropped.
+// unsent it waits up to 5 s, then the oldest chunks are dropped. So is one emitted while
+// [Attempt.IsReplaying].
 func (a *Attempt) Emit(value any) error {
 	content, contentType, err := encodeOutput(a.host.codec(), value)
 	if err != nil {
@@ -41,6 +48,9 @@ func (a *Attempt) Emit(value any) error {
 	}
 	if size := max(len(content), len(contentType)); size > chunkBytesMax {
 		return failure(ErrTooLarge, "chunk too large (%d > %d)", size, chunkBytesMax)
+	}
+	if a.IsReplaying() {
+		return nil
 	}
 	entry := &pb.FeedEntry{AtUnixNs: time.Now().UnixNano(), Content: content, ContentType: contentType}
 	a.host.writeFeed(feedKey{a.run, pb.Feed_FEED_LIVE}, entry)
@@ -63,7 +73,7 @@ func (a *Attempt) logFailure(how outcome) {
 	if stack := a.run.panicStack.Load(); stack != nil {
 		fail.message += "\n" + strings.TrimSpace(string(*stack))
 	}
-	a.LogAt(slog.LevelError, fail.message)
+	a.writeLine(slog.LevelError, fail.message)
 }
 
 var slogLevels = []slog.Level{

@@ -100,6 +100,26 @@ type failed struct {
 	isPermanent   bool
 	retryAfter    *time.Duration
 	isInterrupted bool
+	detail        *failureDetail // Nil for a handler without steps and waits.
+}
+
+// failureDetail is what a journal adds to a failure.
+type failureDetail struct {
+	unhandled         []entryKey
+	undecodableSignal string
+	place             string
+	stepRetry         *pb.StepRetry
+}
+
+func (d *failureDetail) write(fail *pb.Fail) {
+	fail.UndecodableSignal, fail.Place, fail.StepRetry = d.undecodableSignal, d.place, d.stepRetry
+	for _, key := range d.unhandled {
+		if key == stepKey(key.name) {
+			fail.UnhandledSteps = append(fail.UnhandledSteps, key.name)
+		} else {
+			fail.UnhandledWaits = append(fail.UnhandledWaits, key.name)
+		}
+	}
 }
 
 // interrupted is the outcome of an attempt that the worker's own stop ended (WP-42).
@@ -112,7 +132,16 @@ type nacked struct{ reason string }
 type cancelled struct{ reason string }
 
 // suspended: the attempt ended to wait.
-type suspended struct{ waits []*pb.JournalWait }
+type suspended struct {
+	waits []*pb.JournalWait
+	first string // The name of a First; empty if it waits for all.
+}
+
+// restarted: the attempt ended to continue the task with an empty journal.
+type restarted struct {
+	payload     []byte
+	contentType string
+}
 
 // recorded: the attempt finished a step and goes on.
 type recorded struct {
@@ -121,6 +150,7 @@ type recorded struct {
 }
 
 func (suspended) isOutcome() {}
+func (restarted) isOutcome() {}
 func (recorded) isOutcome()  {}
 func (completed) isOutcome() {}
 func (failed) isOutcome()    {}
@@ -177,11 +207,18 @@ func writeReport(lease uint64, how outcome) *pb.Report {
 		if how.retryAfter != nil {
 			fail.RetryAfterS = new(how.retryAfter.Seconds())
 		}
+		if how.detail != nil {
+			how.detail.write(fail)
+		}
 		return &pb.Report{Report: &pb.Report_Fail{Fail: fail}}
 	case recorded:
 		return &pb.Report{Report: &pb.Report_Record{Record: how.step}}
 	case suspended:
-		return &pb.Report{Report: &pb.Report_Suspend{Suspend: &pb.Suspend{Lease: lease, Waits: how.waits}}}
+		suspend := &pb.Suspend{Lease: lease, Waits: how.waits, First: how.first}
+		return &pb.Report{Report: &pb.Report_Suspend{Suspend: suspend}}
+	case restarted:
+		restart := &pb.Restart{Lease: lease, Payload: how.payload, ContentType: how.contentType}
+		return &pb.Report{Report: &pb.Report_Restart{Restart: restart}}
 	case nacked:
 		nack := &pb.Nack{Lease: lease, Reason: cleanMessage(how.reason)}
 		return &pb.Report{Report: &pb.Report_Nack{Nack: nack}}

@@ -17,6 +17,8 @@ type ListOptions struct {
 	PageSize int
 	// NewestFirst lists the highest ids first.
 	NewestFirst bool
+	// Starter lists only the subtasks and compensations of the task with this id.
+	Starter uint64
 }
 
 // TaskPages is a listing, fetched page by page while it is read.
@@ -50,7 +52,7 @@ func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 			Text: p.wanted.Text, Signature: p.wanted.Signature, Resource: p.wanted.Resource,
 			EndedSinceUnixNs: unixNs(p.wanted.EndedSince), EndedBeforeUnixNs: unixNs(p.wanted.EndedBefore),
 			After: p.options.After, Limit: size,
-			NewestFirst: p.options.NewestFirst,
+			NewestFirst: p.options.NewestFirst, Starter: p.options.Starter,
 		}
 		for {
 			tasks := p.client.caller.tasks
@@ -62,12 +64,11 @@ func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 				yield(TaskInfo{}, err)
 				return
 			}
-			for _, shard := range page.GetUnavailableShards() {
-				if !slices.Contains(p.unavailable, shard) {
-					p.unavailable = append(p.unavailable, shard)
-				}
-			}
+			p.unavailable = union(p.unavailable, page.GetUnavailableShards())
 			for _, message := range page.GetTasks() {
+				if request.Starter != 0 && message.GetStarter() != request.Starter {
+					continue // Servers before 0.4 ignore the condition.
+				}
 				if !yield(readInfo(message), nil) {
 					return
 				}
@@ -79,4 +80,38 @@ func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 			request.After = page.GetNextAfter()
 		}
 	}
+}
+
+// gatherPages returns a whole listing of workers or schedules. Its first call is one that all servers know.
+func gatherPages[Response, Item any, Page interface {
+	*Response
+	GetNextAfter() string
+	GetUnavailableShards() []string
+}](
+	ctx context.Context, c *caller, name string, first unary[pb.Empty, Response],
+	next unary[pb.PageRequest, Response], read func(Page) []Item,
+) (Gathered[Item], error) {
+	ctx, cancel := c.within(ctx)
+	defer cancel()
+	all := Gathered[Item]{Items: []Item{}}
+	answer, err := call(ctx, c, name, first, &pb.Empty{}, true)
+	for err == nil {
+		page := Page(answer)
+		all.Items = append(all.Items, read(page)...)
+		all.UnavailableShards = union(all.UnavailableShards, page.GetUnavailableShards())
+		if page.GetNextAfter() == "" {
+			return all, nil
+		}
+		answer, err = call(ctx, c, name, next, &pb.PageRequest{After: page.GetNextAfter()}, true)
+	}
+	return Gathered[Item]{}, err
+}
+
+func union(names, more []string) []string {
+	for _, name := range more {
+		if !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+	return names
 }

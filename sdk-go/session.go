@@ -19,7 +19,7 @@ import (
 // so every method takes the lock; none waits for anything else.
 
 const (
-	protocolVersion   = 5
+	protocolVersion   = 6
 	receiptsSince     = 4 // Older servers know no batches, receipts or resume.
 	leaseTTLDefault   = 30 * time.Second
 	beatsPerTTL       = 3
@@ -80,6 +80,8 @@ type session struct {
 	version         uint32
 	ttl             time.Duration
 	maxMessageBytes int
+	journalRows     uint32
+	journalBytes    uint64
 	runs            map[uint64]*runningAttempt
 	recent          []uint64 // A ring once it is full.
 	recentNext      int
@@ -156,6 +158,7 @@ func (s *session) accepted(
 		s.ttl = durationOf(answer.GetLeaseTtlS())
 	}
 	s.maxMessageBytes = or(int(answer.GetMaxMessageBytes()), s.maxMessageBytes)
+	s.journalRows, s.journalBytes = answer.GetMaxJournalRows(), answer.GetMaxJournalBytes()
 	s.write = write
 	s.confirmedAt = s.openedAt
 	s.beatAt = now
@@ -400,7 +403,10 @@ func (s *session) release(end endedAttempt) outcome {
 func (s *session) journalLimits() journalLimits {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return journalLimits{s.version >= journalsSince, s.isDraining, s.maxMessageBytes - messageRoom}
+	return journalLimits{
+		version: s.version, isStopping: s.isDraining, maxBytes: s.maxMessageBytes - messageRoom,
+		rows: s.journalRows, totalBytes: s.journalBytes,
+	}
 }
 
 // room is what a message of many parts may take.
@@ -410,11 +416,15 @@ func (s *session) sendable(end endedAttempt) outcome {
 	if end.run.isAborted {
 		return cancelled{} // WP-16: whatever it came to, the task is cancelled.
 	}
-	limit := s.maxMessageBytes - messageRoom
-	if done, isCompleted := end.how.(completed); isCompleted && len(done.output) > limit { // WP-18
+	return limitOutput(end.how, s.maxMessageBytes-messageRoom)
+}
+
+// limitOutput is WP-18.
+func limitOutput(how outcome, limit int) outcome {
+	if done, isCompleted := how.(completed); isCompleted && len(done.output) > limit {
 		return failed{message: tooLarge(len(done.output), limit), isPermanent: true}
 	}
-	return end.how
+	return how
 }
 
 func (s *session) remember(lease uint64) {

@@ -4,7 +4,10 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"reflect"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -29,8 +32,8 @@ func (e *SubtaskFailedError) Error() string {
 // Unwrap returns a [*PermanentError].
 func (e *SubtaskFailedError) Unwrap() error { return Permanent("%s", e.Error()) }
 
-// Wait is a sleep, receive or subtask with a result of type T. It does nothing until [Wait.Get] or
-// [All] is called, and belongs to one goroutine. Forgetting that call fails the task: when the handler
+// Wait is a sleep, receive or subtask with a result of type T. It does nothing until [Wait.Get],
+// [All] or [First] is called, and belongs to one goroutine. Forgetting that call fails the task: when the handler
 // returns a value, and for a sleep or receive already at the next step.
 type Wait[T any] struct {
 	waitState
@@ -38,7 +41,11 @@ type Wait[T any] struct {
 }
 
 // AnyWait is a [*Wait] of any result type.
-type AnyWait interface{ state() *waitState }
+type AnyWait interface {
+	// Name is the name of the wait.
+	Name() string
+	state() *waitState
+}
 
 type waitState struct {
 	ctx     context.Context
@@ -52,11 +59,13 @@ type waitState struct {
 func (w *waitState) state() *waitState { return w }
 
 func newWait[T any](ctx context.Context, message *pb.JournalWait, invalid error) *Wait[T] {
-	if attempt := AttemptFrom(ctx); attempt != nil {
-		attempt.journal().expectAwait(message)
+	j, err := journalFrom(ctx)
+	if err == nil {
+		j.expectAwait(message)
+		err = checkDecodable(j.attempt.host.codec(), reflect.TypeFor[T]())
 	}
 	made := &Wait[T]{}
-	made.waitState = waitState{ctx: ctx, message: message, into: &made.value, invalid: invalid}
+	made.waitState = waitState{ctx: ctx, message: message, into: &made.value, invalid: cmp.Or(invalid, err)}
 	return made
 }
 
@@ -95,6 +104,9 @@ func Subtask[T any](ctx context.Context, spec TaskSpec) *Wait[T] {
 	return newWait[T](ctx, &pb.JournalWait{Name: or(spec.Kind, "default"), What: what}, invalid)
 }
 
+// Name is the name of the wait.
+func (w *Wait[T]) Name() string { return w.message.Name }
+
 // Named renames the wait. Each wait of a task needs a name of its own.
 func (w *Wait[T]) Named(name string) *Wait[T] {
 	w.message.Name = name
@@ -120,54 +132,145 @@ func (w *Wait[T]) Get() (T, error) {
 // All is [Wait.Get] for several waits at once. When all are over it returns the first of their errors,
 // and the Get of each returns its own result. For different result types, write All[AnyWait].
 func All[W AnyWait](waits ...W) error {
+	err := AllSettled(waits...)
+	for _, each := range waits {
+		err = cmp.Or(err, each.state().err)
+	}
+	return err
+}
+
+// AllSettled is [All] for handlers that expect some waits to fail: the Get of each returns its value or
+// its failure. It returns an error only if the attempt has ended.
+func AllSettled[W AnyWait](waits ...W) error {
 	var pending []*waitState
 	for _, each := range waits {
 		if !each.state().isOver {
 			pending = append(pending, each.state())
 		}
 	}
-	err := resolve(pending)
-	for _, each := range waits {
-		err = cmp.Or(err, each.state().err)
-	}
-	return unwind(err)
-}
-
-func resolve(waits []*waitState) error {
-	if len(waits) == 0 {
+	if len(pending) == 0 {
 		return nil
 	}
-	j, err := journalFrom(waits[0].ctx)
+	ctx := pending[0].ctx
+	j, err := journalFrom(ctx)
 	if err != nil {
 		return err
 	}
-	messages := make([]*pb.JournalWait, len(waits))
-	for index, each := range waits {
-		if _, err := journalFrom(each.ctx); err != nil || each.invalid != nil {
-			return j.decide(Permanent("%s: %w", waitKey(each.message.Name), cmp.Or(err, each.invalid)))
-		}
-		messages[index] = each.message
+	over, err := j.await(ctx, pending)
+	if err == nil {
+		err = j.settle(ctx, over)
 	}
-	if err := j.await(waits[0].ctx, messages); err != nil {
-		return err
-	}
+	return j.raise(ctx, err)
+}
+
+// settledWait is a wait that is over, with the name under which a redrive knows it.
+type settledWait struct {
+	*waitState
+	key   entryKey
+	entry *pb.JournalEntry
+}
+
+// await returns the waits' entries if all are over, and otherwise suspends the attempt.
+func (j *journal) await(ctx context.Context, waits []*waitState) (over []settledWait, err error) {
+	limits := j.attempt.host.journalLimits()
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	var open []*pb.JournalWait
 	for _, each := range waits {
-		each.isOver, each.err = true, each.read(j)
+		delete(j.unawaited, each.message)
+		key := waitKey(each.message.GetName())
+		entry, err := j.claim(ctx, key, limits, journalsSince)
+		if err != nil {
+			return nil, err
+		}
+		if each.invalid != nil {
+			return nil, j.decideLocked(Permanent("%s: %w", key, each.invalid))
+		}
+		if err := j.checkKind(key, kindOfWait(each.message), ""); err != nil {
+			return nil, err
+		}
+		if entry == nil {
+			open = append(open, each.message)
+		}
+		over = append(over, settledWait{each, key, entry})
+	}
+	if len(open) > 0 {
+		return nil, j.suspend(suspended{waits: open}, limits)
+	}
+	return over, nil
+}
+
+// suspend ends the attempt to wait; the lock is held.
+func (j *journal) suspend(how suspended, limits journalLimits) error {
+	for step := range j.running {
+		return j.decideLocked(Permanent("wait %q began while step %q is running; to wait in one branch "+
+			"while another works, make each branch a subtask", or(how.first, how.waits[0].Name), step))
+	}
+	if size := proto.Size(&pb.Suspend{Waits: how.waits}); size > limits.maxBytes {
+		return j.decideLocked(Permanent("waits too large (%d > %d)", size, limits.maxBytes))
+	}
+	j.suspension = how
+	return j.decideLocked(ErrSuspended)
+}
+
+// settle gives each wait its result. It fails if one cannot be decoded.
+func (j *journal) settle(ctx context.Context, waits []settledWait) (verdict error) {
+	var failed []entryKey
+	for _, each := range waits {
+		if each.isOver, each.err = true, each.failure(); each.err != nil {
+			failed = append(failed, each.key)
+		} else {
+			each.err = j.decodeWait(each)
+			verdict = cmp.Or(verdict, each.err)
+		}
+	}
+	if len(failed) > 0 {
+		j.mu.Lock()
+		j.failures.withheld = append(j.failures.withheld, failed...)
+		j.mu.Unlock()
+		j.deliver(ctx, failed...)
+	}
+	return verdict
+}
+
+func (w settledWait) failure() error {
+	switch state := EntryState(w.entry.GetState()); {
+	case kindOfWait(w.message) == EntrySleep:
+	case state == EntryTimedOut:
+		return fmt.Errorf("the wait for signal %q %w", w.message.GetSignal(), ErrReceiveTimeout)
+	case state == EntryFailed:
+		return &SubtaskFailedError{w.entry.GetTaskId(), TaskStatus(w.entry.GetStatus()), w.entry.GetMessage()}
 	}
 	return nil
 }
 
-func (w *waitState) read(j *journal) error {
-	entry := j.entries[waitKey(w.message.Name)]
-	switch state := EntryState(entry.GetState()); {
-	case kindOfWait(w.message) == EntrySleep:
+func (j *journal) decodeWait(wait settledWait) error {
+	kind := kindOfWait(wait.message)
+	if kind == EntrySleep {
 		return nil
-	case state == EntryTimedOut:
-		return fmt.Errorf("the wait for signal %q %w", w.message.GetSignal(), ErrReceiveTimeout)
-	case state == EntryFailed:
-		return &SubtaskFailedError{entry.GetTaskId(), TaskStatus(entry.GetStatus()), entry.GetMessage()}
-	case kindOfWait(w.message) == EntryReceive:
-		return j.decodeSignal(w.message.Name, entry.GetContent(), entry.GetContentType(), w.into)
 	}
-	return j.decode(w.message.Name, entry.GetContent(), entry.GetContentType(), w.into)
+	err := j.attempt.host.codec().Decode(wait.entry.GetContent(), wait.entry.GetContentType(), wait.into)
+	if err == nil {
+		return nil
+	}
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if kind == EntrySubtask {
+		return j.decideLocked(Permanent("the result of %q is not decodable: %w", wait.message.Name, err))
+	}
+	if j.verdict == nil {
+		j.undecodableSignal = wait.key.name
+	}
+	// Servers before 0.4 recognize this wording (WP-54).
+	return j.decideLocked(Permanent("the signal for '%s' is not decodable: %w", wait.key.name, err))
+}
+
+func kindOfWait(of *pb.JournalWait) EntryKind {
+	switch of.GetWhat().(type) {
+	case *pb.JournalWait_Signal:
+		return EntryReceive
+	case *pb.JournalWait_Subtask:
+		return EntrySubtask
+	}
+	return EntrySleep
 }

@@ -3,6 +3,7 @@ package cronoq
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -48,8 +49,10 @@ type FakeAttempt struct {
 	// Steps are the recorded results of steps, by name: a value, or an error for one that failed.
 	Steps map[string]any
 	// Waits are the results of waits that are over, by name: a value (nil for a sleep),
-	// ErrReceiveTimeout or a *SubtaskFailedError.
+	// ErrReceiveTimeout or a *SubtaskFailedError. That of a First is a Won.
 	Waits map[string]any
+	// IsLast says that the task has no attempt after this one.
+	IsLast bool
 }
 
 // HandlerOutcome is how a handler ended.
@@ -76,6 +79,10 @@ type HandlerOutcome struct {
 	IsSuspended bool
 	// WaitingFor names those waits.
 	WaitingFor []string
+	// IsRestarted says whether the handler called Restart; Output is then the next payload.
+	IsRestarted bool
+	// Compensations are those that the attempt registered, by name. Payloads are bytes.
+	Compensations map[string]TaskSpec
 	// Steps is FakeAttempt.Steps for the next attempt: each new step is a Recorded or an error.
 	Steps map[string]any
 	// Lines is the attempt's log.
@@ -91,6 +98,9 @@ func (o HandlerOutcome) Decode(into any) error {
 	if o.IsSuspended {
 		return fmt.Errorf("cronoq: the handler waits for %q", o.WaitingFor)
 	}
+	if o.IsRestarted {
+		return errors.New("cronoq: the handler restarted its task")
+	}
 	if !o.Succeeded {
 		return fmt.Errorf("cronoq: the handler did not succeed: %s", or(o.Failure, o.Reason))
 	}
@@ -98,15 +108,13 @@ func (o HandlerOutcome) Decode(into any) error {
 }
 
 // TryHandler runs a handler as a worker would, without a server, for unit tests. The payload is
-// what a client would submit, nil for none. The end of the context tells the handler to stop.
+// what a client would submit, nil for none. The end of the context tells the handler to stop. To run a
+// task through all its attempts, use cronoqtest.RunTask.
 func TryHandler[In, Out any](
 	ctx context.Context, function func(context.Context, In) (Out, error), payload any,
 	fake FakeAttempt,
 ) (HandlerOutcome, error) {
-	codec := fake.Codec
-	if codec == nil {
-		codec = JSONCodec{}
-	}
+	codec := fake.codec()
 	message := fake.lease()
 	if payload != nil {
 		raw, contentType, err := codec.Encode(payload)
@@ -115,38 +123,53 @@ func TryHandler[In, Out any](
 		}
 		message.Payload, message.ContentType = raw, contentType
 	}
-	of := newRunningAttempt(message, 0, leaseTTLDefault)
-	defer of.cancel(nil)
-	defer context.AfterFunc(ctx, func() { of.tell(stopAborted, "") })()
 	host := &fakeHost{fake: fake, encoding: codec, steps: map[string]any{}}
 	maps.Copy(host.steps, fake.Steps)
-	attempt := &Attempt{run: of, host: host}
+	attempt := &Attempt{run: newRunningAttempt(message, 0, leaseTTLDefault), host: host}
 	j := attempt.journal()
 	err := cmp.Or(host.loadJournal(j, fake.Steps, stepKey), host.loadJournal(j, fake.Waits, waitKey))
 	if err != nil {
 		return HandlerOutcome{}, err
 	}
-	end := make(chan outcome, 1)
-	go execute(typed(function), attempt, fake.Interceptors, func(how outcome) { end <- how })
-	result := told(<-end, codec)
+	result := told(executeAlone(ctx, typed(function), attempt, fake.Interceptors), codec)
 	host.mu.Lock()
 	defer host.mu.Unlock()
-	result.Lines, result.Chunks = host.lines, host.chunks
+	result.Lines, result.Chunks, result.Compensations = host.lines, host.chunks, host.compensations
 	if len(host.steps) > 0 {
 		result.Steps = host.steps
 	}
 	return result, nil
 }
 
+// executeAlone runs an attempt without a worker. The end of the context aborts it.
+func executeAlone(ctx context.Context, found handler, attempt *Attempt, interceptors []Interceptor) outcome {
+	defer attempt.run.cancel(nil)
+	defer context.AfterFunc(ctx, func() { attempt.run.tell(stopAborted, "") })()
+	end := make(chan outcome, 1)
+	go execute(found, attempt, interceptors, func(how outcome) { end <- how })
+	return <-end
+}
+
+func (f FakeAttempt) codec() Codec {
+	if f.Codec == nil {
+		return JSONCodec{}
+	}
+	return f.Codec
+}
+
 func (f FakeAttempt) lease() *pb.Lease {
 	parents := slices.AppendSeq(slices.Collect(maps.Keys(f.Outputs)), maps.Keys(f.ParentStatuses))
 	slices.Sort(parents)
+	var last *pb.LastAttempt
+	if f.IsLast {
+		last = &pb.LastAttempt{}
+	}
 	return &pb.Lease{
 		Lease: 1, TaskId: or(f.TaskID, 1), Attempt: uint32(or(f.Number, 1)),
 		Kind: or(f.Kind, "test"), Key: f.Key, Pool: or(f.Pool, "default"), Tags: f.Tags,
 		DeadlineUnixNs: unixNs(f.Deadline), TimeoutS: secondsPtr(f.Timeout),
 		TraceContext: f.TraceContext, LastProgress: writeProgress(f.LastProgress),
-		Parents: slices.Compact(parents),
+		Parents: slices.Compact(parents), LastAttempt: last,
 	}
 }
 
@@ -169,6 +192,8 @@ func told(how outcome, codec Codec) HandlerOutcome {
 		}
 	case suspended:
 		return HandlerOutcome{IsSuspended: true, WaitingFor: each(how.waits, (*pb.JournalWait).GetName)}
+	case restarted:
+		return HandlerOutcome{IsRestarted: true, Output: how.payload, ContentType: how.contentType}
 	case nacked:
 		return HandlerOutcome{IsRejected: true, Reason: how.reason}
 	case cancelled:
@@ -182,10 +207,11 @@ type fakeHost struct {
 	fake     FakeAttempt
 	encoding Codec
 
-	mu     sync.Mutex
-	steps  map[string]any
-	lines  []string
-	chunks []Recorded
+	mu            sync.Mutex
+	steps         map[string]any
+	compensations map[string]TaskSpec
+	lines         []string
+	chunks        []Recorded
 }
 
 func (h *fakeHost) codec() Codec { return h.encoding }

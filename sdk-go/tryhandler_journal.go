@@ -21,6 +21,14 @@ type Recorded struct {
 // Decode decodes the value into what into points to.
 func (r Recorded) Decode(into any) error { return r.codec.Decode(r.Content, r.ContentType, into) }
 
+// Won is the result of a [First] in FakeAttempt.Waits.
+type Won struct {
+	// Name is that of the wait that won.
+	Name string
+	// Result is that wait's.
+	Result any
+}
+
 func (h *fakeHost) loadJournal(j *journal, results map[string]any, key func(string) entryKey) error {
 	for name, result := range results {
 		entry, err := h.entryOf(result)
@@ -35,6 +43,11 @@ func (h *fakeHost) loadJournal(j *journal, results map[string]any, key func(stri
 func (h *fakeHost) entryOf(result any) (entry *pb.JournalEntry, err error) {
 	entry = &pb.JournalEntry{State: pb.EntryState(EntryDone)}
 	switch result := result.(type) {
+	case Won:
+		entry, err = h.entryOf(result.Result)
+		entry.Name = result.Name
+	case *StepFailedError:
+		entry.State, entry.Message, entry.ErrorType = pb.EntryState(EntryFailed), result.Message, result.ErrorType
 	case Recorded:
 		entry.Content, entry.ContentType = result.Content, result.ContentType
 	case *SubtaskFailedError:
@@ -53,15 +66,24 @@ func (h *fakeHost) entryOf(result any) (entry *pb.JournalEntry, err error) {
 }
 
 func (h *fakeHost) journalLimits() journalLimits {
-	return journalLimits{isSupported: true, maxBytes: defaultMaxMessageBytes - messageRoom}
+	return journalLimits{version: protocolVersion, maxBytes: defaultMaxMessageBytes - messageRoom}
 }
+
+func (h *fakeHost) stepFunction(_ string, given stepFunc) stepFunc { return given }
 
 func (h *fakeHost) record(_ *runningAttempt, report recorded) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if step := report.step; step.Failure != nil {
-		h.steps[step.Name] = &StepFailedError{step.Name, *step.Failure}
-	} else {
+	switch step := report.step; {
+	case step.WillRetry:
+	case step.Failure != nil:
+		h.steps[step.Name] = &StepFailedError{step.Name, *step.Failure, step.ErrorType}
+	case step.Compensation != nil:
+		if h.compensations == nil {
+			h.compensations = map[string]TaskSpec{}
+		}
+		h.compensations[step.Name] = readSpec(step.Compensation)
+	default:
 		h.steps[step.Name] = Recorded{step.Output, step.ContentType, h.encoding}
 	}
 	close(report.durable)

@@ -45,6 +45,8 @@ type TaskInfo struct {
 	JournalRows int
 	// Worker is the name of the worker that runs it.
 	Worker string
+	// Compensating says that it will not succeed, and stays live until its compensations have ended.
+	Compensating bool
 }
 
 // TaskResult is how a task ended.
@@ -113,11 +115,13 @@ type EntryKind int32
 
 // The kinds.
 const (
-	EntryStep    EntryKind = 1
-	EntrySleep   EntryKind = 2
-	EntryReceive EntryKind = 3
-	EntrySubtask EntryKind = 4
-	EntrySignal  EntryKind = 5
+	EntryStep         EntryKind = 1
+	EntrySleep        EntryKind = 2
+	EntryReceive      EntryKind = 3
+	EntrySubtask      EntryKind = 4
+	EntrySignal       EntryKind = 5
+	EntryCompensation EntryKind = 6
+	EntryRestart      EntryKind = 7
 )
 
 // String returns the name in lower case.
@@ -132,12 +136,14 @@ const (
 	EntryDone     EntryState = 2
 	EntryTimedOut EntryState = 3
 	EntryFailed   EntryState = 4
+	// EntryLost means that another wait of its First won.
+	EntryLost EntryState = 5
 )
 
 // String returns the name in lower case.
 func (s EntryState) String() string { return word(pb.EntryState(s).String(), "ENTRY_STATE_") }
 
-// JournalEntry is one step, wait or signal of a task.
+// JournalEntry is one step, wait, signal, compensation or restart of a task.
 type JournalEntry struct {
 	Name  string
 	Kind  EntryKind
@@ -156,6 +162,16 @@ type JournalEntry struct {
 	Message string
 	// Signal is what a receive waits for.
 	Signal string
+	// BeganAt is when the step's function was called, the wait opened or the compensation was submitted.
+	BeganAt time.Time
+	// First is the name of the First that this wait is part of.
+	First string
+	// Tries counts the tries of a step with its own retry policy.
+	Tries int
+	// ErrorType is the type of the error that failed a step or its last try.
+	ErrorType string
+	// Generation is the one in a step's idempotency key.
+	Generation int
 }
 
 // StatusEvent is one change of a task's status.
@@ -182,6 +198,10 @@ type BulkOutcome struct {
 	NextAfter uint64
 	// UnavailableShards names shards that did not answer.
 	UnavailableShards []string
+	// SkippedSubtasks counts the subtasks that a redrive left to their starters; Matched leaves them out.
+	SkippedSubtasks uint64
+	// Refused counts the matched tasks that could not be redriven.
+	Refused uint64
 }
 
 // Gathered is a list gathered from all shards that answered.
@@ -190,6 +210,8 @@ type Gathered[T any] struct {
 	Items []T
 	// UnavailableShards names the shards that the list lacks.
 	UnavailableShards []string
+	// Omitted counts the items that were left out: the least busy values of resources.
+	Omitted uint64
 }
 
 // WorkerGroup is the workers with the same labels.
@@ -232,6 +254,8 @@ type PoolSnapshot struct {
 	Retrying    uint64
 	// WaitingFor is what the longest waiting ready task waits for.
 	WaitingFor []string
+	// GroupsOmitted counts the smallest groups, which were left out.
+	GroupsOmitted uint64
 }
 
 // Totals is what has happened since the leader began.
@@ -267,6 +291,8 @@ type ResourceInfo struct {
 	Overridden bool
 	// PerValue says whether each value counts alone.
 	PerValue bool
+	// Values counts the values in use, if each counts alone.
+	Values uint64
 }
 
 // Snapshot is everything at one moment.
@@ -279,6 +305,8 @@ type Snapshot struct {
 	WorkersConnected  uint64
 	UnavailableShards []string
 	Resources         []ResourceInfo
+	// ValuesOmitted counts the least busy values of resources, which were left out.
+	ValuesOmitted uint64
 }
 
 // WorkerInfo is a connected worker.
@@ -316,6 +344,8 @@ type ScheduleInfo struct {
 	// SkippedAt and SkipReason describe the last skipped occurrence.
 	SkippedAt  time.Time
 	SkipReason string
+	// Quarantined says that its stored row is damaged. It does not fire until it is put again.
+	Quarantined bool
 }
 
 // ScheduleDetail is all that is known about a schedule. The payload in its template is bytes.

@@ -3,6 +3,7 @@ package cronoq
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"runtime"
 	"slices"
@@ -205,6 +206,8 @@ func (w *workerRun) journalLimits() journalLimits { return w.session.journalLimi
 
 func (w *workerRun) record(of *runningAttempt, step recorded) { w.ends.put(endedAttempt{of, step}) }
 
+func (w *workerRun) stepFunction(_ string, given stepFunc) stepFunc { return given }
+
 func (w *workerRun) writeFeed(to feedKey, entry *pb.FeedEntry) { w.session.feeds.add(to, entry) }
 
 func (w *workerRun) panicked(attempt *Attempt, thrown any, stack []byte) {
@@ -238,6 +241,7 @@ func (w *workerRun) unknownKind(of *runningAttempt) outcome {
 	text := fmt.Sprintf("no handler for kind %q", of.message.GetKind())
 	task := of.message.GetTaskId()
 	if slices.Contains(w.unknown, task) {
+		w.options.Logger.Error("cronoq: task failed", "task", task, "message", text)
 		return failed{message: text, isPermanent: true}
 	}
 	w.unknown = append(w.unknown, task)
@@ -256,18 +260,21 @@ func (w *workerRun) execute(found handler, of *runningAttempt) {
 			w.ended(attempt, nacked{"cannot fetch the journal: " + err.Error()})
 			return
 		}
-		attempt.journal().load(entries)
+		of.journal.Store(newJournal(attempt, entries))
 	}
 	execute(found, attempt, w.options.Interceptors, func(how outcome) { w.ended(attempt, how) })
 }
 
 func (w *workerRun) ended(attempt *Attempt, how outcome) {
 	of := attempt.run
+	// The session checks this again; here it is to log the failure. Small outputs skip its lock.
+	if done, isCompleted := how.(completed); isCompleted && len(done.output) > messageRoom {
+		how = limitOutput(how, w.journalLimits().maxBytes)
+	}
 	switch how := how.(type) {
 	case failed:
 		if of.stop() == "" {
-			w.options.Logger.Warn("cronoq: handler failed",
-				"task", attempt.TaskID(), "message", how.message, "permanent", how.isPermanent)
+			w.logFailure(attempt, how)
 		}
 	case cancelled:
 		w.options.Logger.Info("cronoq: handler cancels its task",
@@ -276,6 +283,16 @@ func (w *workerRun) ended(attempt *Attempt, how outcome) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.end(of, how)
+}
+
+// logFailure logs an error if the failure ends the task, and a warning if it will be retried.
+func (w *workerRun) logFailure(attempt *Attempt, how failed) {
+	level, isTry := slog.LevelWarn, how.detail != nil && how.detail.stepRetry != nil
+	if how.isPermanent || (!isTry && attempt.isLastAt("")) {
+		level = slog.LevelError
+	}
+	w.options.Logger.Log(context.Background(), level, "cronoq: handler failed", "task", attempt.TaskID(),
+		"kind", attempt.Kind(), "attempt", attempt.Number(), "message", how.message, "permanent", how.isPermanent)
 }
 
 // end has the end of a run reported; the lock is held.

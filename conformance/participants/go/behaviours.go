@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
@@ -32,6 +33,9 @@ type behaviour struct {
 	Quiet       bool            `json:"quiet"`
 	Calls       []scriptCall    `json:"calls"`
 	Cleanup     []scriptCall    `json:"cleanup"`
+	Counter     string          `json:"counter"`
+	Runs        []behaviour     `json:"runs"`
+	Does        *behaviour      `json:"does"`
 }
 
 func (b behaviour) next() behaviour {
@@ -54,6 +58,19 @@ func (g *gates) of(task uint64) chan behaviour {
 		g.byTask[task] = make(chan behaviour, 64)
 	}
 	return g.byTask[task]
+}
+
+type runCounter struct {
+	task uint64
+	name string
+}
+
+// countRun returns how often the process has got to a counter, this time included.
+func (p *participant) countRun(task uint64, name string) int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.runs[runCounter{task, name}]++
+	return p.runs[runCounter{task, name}]
 }
 
 // handler is what is given to the SDK.
@@ -131,6 +148,21 @@ func (p *participant) act(
 	case "by_attempt":
 		index := min(attempt.Number(), len(does.Attempts)) - 1
 		return p.act(ctx, does.Attempts[index], attempt, payload)
+	case "by_run":
+		index := min(p.countRun(attempt.TaskID(), does.Counter), len(does.Runs)) - 1
+		return p.act(ctx, does.Runs[index], attempt, payload)
+	case "payload":
+		var given behaviour
+		if err := attempt.Decode(&given); err != nil {
+			return nil, err
+		}
+		return p.act(ctx, given, attempt, payload)
+	case "wrapped":
+		result, err := p.act(ctx, *does.Does, attempt, payload)
+		if err != nil {
+			err = errors.Join(fmt.Errorf("wrapped: %w", err))
+		}
+		return result, err
 	case "parent_statuses":
 		statuses := []string{}
 		for _, parent := range attempt.Parents() {

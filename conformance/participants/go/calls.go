@@ -36,6 +36,11 @@ type request struct {
 	SignalID string          `json:"signal_id"`
 	After    string          `json:"after"`
 	Follow   bool            `json:"follow"`
+
+	Force     bool   `json:"force"`
+	FromEntry string `json:"from_entry"`
+	FromStart bool   `json:"from_start"`
+	Starter   uint64 `json:"starter,string"`
 }
 
 type command func(context.Context, *cronoq.Client, request) (object, error)
@@ -47,6 +52,7 @@ var commands = map[string]command{
 	"retry": changed((*cronoq.Client).Retry), "delete": changed((*cronoq.Client).Delete),
 	"bulk": bulk, "list": list, "put_schedule": putSchedule, "get_schedule": getSchedule,
 	"remove_schedule": removeSchedule, "signal": signal, "follow": follow, "logs": logs,
+	"cancel_with": cancelWith, "redrive": redrive, "redrive_many": redriveMany,
 }
 
 func toldHandle(handle *cronoq.TaskHandle) object {
@@ -125,7 +131,7 @@ func detail(ctx context.Context, client *cronoq.Client, from request) (object, e
 	}
 	return object{
 		"task": toldInfo(found.Task), "spec": toldSpec(found.Spec), "attempts": attempts,
-		"parents": parents, "children": toldIDs(found.Children),
+		"parents": parents, "children": toldIDs(found.Children), "entries": toldEntries(found.Entries),
 	}, nil
 }
 
@@ -195,15 +201,40 @@ func logs(ctx context.Context, client *cronoq.Client, from request) (object, err
 }
 
 func bulk(ctx context.Context, client *cronoq.Client, from request) (object, error) {
-	options := cronoq.BulkOptions{Limit: from.Limit, DryRun: from.DryRun}
-	done, err := client.Bulk(ctx, actions[from.Action], from.Filter.wanted(), options)
+	options := cronoq.BulkOptions{Limit: from.Limit, DryRun: from.DryRun, Force: from.Force}
+	return toldBulk(client.Bulk(ctx, actions[from.Action], from.Filter.wanted(), options))
+}
+
+func toldBulk(done cronoq.BulkOutcome, err error) (object, error) {
 	return object{
 		"matched": done.Matched, "changed": done.Changed, "next_after": toldID(done.NextAfter),
+		"skipped_subtasks": done.SkippedSubtasks, "refused": done.Refused,
 	}, err
 }
 
+func cancelWith(ctx context.Context, client *cronoq.Client, from request) (object, error) {
+	done, err := client.CancelWith(ctx, from.Target.ref(), cronoq.CancelOptions{Force: from.Force})
+	return toldStruct(done), err
+}
+
+func redrive(ctx context.Context, client *cronoq.Client, from request) (object, error) {
+	options := cronoq.RedriveOptions{From: from.FromEntry, FromStart: from.FromStart, DryRun: from.DryRun}
+	done, err := client.Redrive(ctx, from.Target.ref(), options)
+	told := with(toldStruct(done), "forgotten", toldEntries(done.Forgotten))
+	told["redriven_subtasks"] = toldIDs(done.RedrivenSubtasks)
+	told["cancelled_subtasks"] = toldIDs(done.CancelledSubtasks)
+	return told, err
+}
+
+func redriveMany(ctx context.Context, client *cronoq.Client, from request) (object, error) {
+	options := cronoq.RedriveManyOptions{
+		From: from.FromEntry, FromStart: from.FromStart, DryRun: from.DryRun, Limit: from.Limit,
+	}
+	return toldBulk(client.RedriveMany(ctx, from.Filter.wanted(), options))
+}
+
 func list(ctx context.Context, client *cronoq.Client, from request) (object, error) {
-	options := cronoq.ListOptions{PageSize: from.PageSize, NewestFirst: from.NewestFirst}
+	options := cronoq.ListOptions{PageSize: from.PageSize, NewestFirst: from.NewestFirst, Starter: from.Starter}
 	pages := client.List(from.Filter.wanted(), options)
 	tasks := []object{}
 	for each, err := range pages.All(ctx) {

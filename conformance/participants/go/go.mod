@@ -2,7 +2,10 @@ module github.com/cronoq/cronoq/conformance/participants/go
 
 go 1.26.0
 
-require github.com/cronoq/cronoq/sdk-go v0.0.0
+require (
+	github.com/cronoq/cronoq/sdk-go v0.0.0
+	golang.org/x/sync v0.23.0
+)
 
 require (
 	github.com/vmihailenco/msgpack/v5 v5.4.1 // indirect

@@ -24,6 +24,7 @@ type participant struct {
 	worker    *cronoq.Worker
 	client    *cronoq.Client
 	stopWatch context.CancelFunc
+	runs      map[runCounter]int
 }
 
 type workerCommand struct {
@@ -43,7 +44,7 @@ type line struct {
 
 func main() {
 	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, nil)))
-	p := &participant{gates: gates{byTask: map[uint64]chan behaviour{}}}
+	p := &participant{gates: gates{byTask: map[uint64]chan behaviour{}}, runs: map[runCounter]int{}}
 	p.emit("hello", object{"language": "go", "sdk": cronoq.Version})
 	commands := bufio.NewReaderSize(os.Stdin, 1<<20)
 	for {

@@ -11,22 +11,26 @@ import (
 	"strings"
 	"sync"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/cronoq/cronoq/sdk-go"
 )
 
 // The script behaviour: steps, waits, log lines and live output.
 
 type scriptCall struct {
-	Op, Name, Signal, Text, Level string
-	Describe, Catch, Captured     bool
-	Repeat, Count                 int
-	Does                          *behaviour
-	Seconds                       seconds
-	Timeout                       *seconds
-	Task                          task
-	Calls                         []scriptCall
-	Value                         json.RawMessage
-	ValueBytes                    *int `json:"value_bytes"`
+	Op, Name, Signal, Text, Level, Before, Tell string
+	Describe, Catch, Captured, Integer, Rethrow bool
+	Repeat, Count                               int
+	Does                                        *behaviour
+	Seconds                                     seconds
+	Timeout                                     *seconds
+	Retry                                       *retry
+	Task                                        task
+	Calls, Fallback                             []scriptCall
+	Branches                                    [][]scriptCall
+	Value, Payload                              json.RawMessage
+	ValueBytes                                  *int `json:"value_bytes"`
 }
 
 var levels = map[string]slog.Level{
@@ -64,38 +68,90 @@ func (s script) run(ctx context.Context, calls, cleanup []scriptCall) (output an
 
 func (s script) catching(ctx context.Context, call scriptCall) (any, error) {
 	result, err := s.call(ctx, call)
-	if err == nil || !call.Catch || errors.Is(err, cronoq.ErrSuspended) {
-		return result, err
+	if call.Fallback != nil && isRecordedFailure(err) {
+		original := err
+		if result, err = s.run(ctx, call.Fallback, nil); err == nil && call.Rethrow {
+			err = original
+		}
 	}
-	caught := object{"error": "other", "message": err.Error()}
+	if err != nil && call.Catch && !errors.Is(err, cronoq.ErrSuspended) {
+		result, err = caught(err), nil
+	}
+	if err == nil && call.Tell != "" {
+		s.emit("returned", object{
+			"task_id": toldID(s.attempt.TaskID()), "attempt": s.attempt.Number(),
+			"label": call.Tell, "result": result,
+		})
+	}
+	return result, err
+}
+
+func isRecordedFailure(err error) bool {
+	return errors.As(err, new(*cronoq.StepFailedError)) || errors.Is(err, cronoq.ErrReceiveTimeout) ||
+		errors.As(err, new(*cronoq.SubtaskFailedError))
+}
+
+func caught(err error) object {
+	told := object{"error": "other", "message": err.Error()}
+	var step *cronoq.StepFailedError
 	var subtask *cronoq.SubtaskFailedError
 	switch {
-	case errors.As(err, new(*cronoq.StepFailedError)):
-		caught["error"] = "step_failed"
+	case errors.As(err, &step):
+		told["error"], told["error_type"] = "step_failed", step.ErrorType
 	case errors.Is(err, cronoq.ErrReceiveTimeout):
-		caught["error"] = "receive_timeout"
+		told["error"] = "receive_timeout"
 	case errors.As(err, &subtask):
-		caught["error"], caught["status"] = "subtask_failed", subtask.Status.String()
+		told["error"], told["status"] = "subtask_failed", subtask.Status.String()
 	case errors.Is(err, cronoq.ErrUnsupported):
-		caught["error"] = "unsupported"
+		told["error"] = "unsupported"
 	}
-	return caught, nil
+	return told
+}
+
+func (s script) step(ctx context.Context, call scriptCall, does behaviour) (any, error) {
+	options := cronoq.StepOptions{Retry: call.Retry.policy()}
+	if call.Timeout != nil {
+		options.Timeout = call.Timeout.duration()
+	}
+	result, err := cronoq.StepWith(ctx, call.Name, options, func(ctx context.Context) (any, error) {
+		s.emit("step_ran", object{
+			"task_id": toldID(s.attempt.TaskID()), "attempt": s.attempt.Number(), "name": call.Name,
+			"idempotency_key": s.attempt.IdempotencyKey(call.Name),
+		})
+		s.entered()
+		return s.act(ctx, does, s.attempt, s.payload)
+	})
+	if call.Describe {
+		result = fmt.Sprintf("%#v", result)
+	}
+	return result, err
 }
 
 func (s script) call(ctx context.Context, call scriptCall) (result any, err error) {
 	does := behaviour{Then: call.Does}.next()
 	switch call.Op {
 	case "step":
-		result, err = cronoq.Step(ctx, call.Name, func(ctx context.Context) (any, error) {
-			s.emit("step_ran", object{
-				"task_id": toldID(s.attempt.TaskID()), "attempt": s.attempt.Number(), "name": call.Name,
-			})
-			s.entered()
-			return s.act(ctx, does, s.attempt, s.payload)
-		})
-		if call.Describe {
-			result = fmt.Sprintf("%#v", result)
-		}
+		return s.step(ctx, call, does)
+	case "all_settled":
+		return awaitSettled(ctx, call.Calls)
+	case "first":
+		return awaitFirst(ctx, call)
+	case "compensate":
+		return nil, cronoq.Compensate(ctx, call.Name, call.Task.spec())
+	case "restart":
+		return nil, cronoq.Restart(ctx, value{json: call.Payload}.get())
+	case "changed":
+		return cronoq.Changed(ctx, call.Name, call.Before)
+	case "is_last":
+		return s.attempt.IsLast(ctx), nil
+	case "journal_fill":
+		return s.attempt.JournalFill(), nil
+	case "group":
+		return s.group(ctx, call.Branches)
+	case "within":
+		bounded, cancel := context.WithTimeout(ctx, call.Seconds.duration())
+		defer cancel()
+		return s.run(bounded, call.Calls, nil)
 	case "do":
 		return s.act(ctx, does, s.attempt, s.payload)
 	case "all":
@@ -137,42 +193,18 @@ func (s script) together(ctx context.Context, calls []scriptCall) (any, error) {
 	return results, cmp.Or(errs...)
 }
 
-func waitOf(ctx context.Context, call scriptCall) cronoq.AnyWait {
-	var made *cronoq.Wait[any]
-	switch call.Op {
-	case "sleep":
-		return cronoq.Sleep(ctx, call.Name, call.Seconds.duration())
-	case "receive":
-		made = cronoq.Receive[any](ctx, call.Signal)
-	default:
-		made = cronoq.Subtask[any](ctx, call.Task.spec())
+func (s script) group(ctx context.Context, branches [][]scriptCall) (any, error) {
+	results := make([]any, len(branches))
+	group, ctx := errgroup.WithContext(ctx)
+	for index, calls := range branches {
+		branch, entered := s, make(chan struct{})
+		branch.entered = sync.OnceFunc(func() { close(entered) })
+		group.Go(func() (err error) {
+			defer branch.entered()
+			results[index], err = branch.run(ctx, calls, nil)
+			return err
+		})
+		<-entered
 	}
-	if call.Timeout != nil {
-		made.Timeout(call.Timeout.duration())
-	}
-	if call.Name != "" {
-		made.Named(call.Name)
-	}
-	return made
-}
-
-func resultOf(pending cronoq.AnyWait) (any, error) {
-	if typed, hasValue := pending.(*cronoq.Wait[any]); hasValue {
-		return typed.Get()
-	}
-	return nil, cronoq.All(pending)
-}
-
-func awaitAll(ctx context.Context, calls []scriptCall) (any, error) {
-	waits, results := make([]cronoq.AnyWait, len(calls)), make([]any, len(calls))
-	for index, each := range calls {
-		waits[index] = waitOf(ctx, each)
-	}
-	if err := cronoq.All(waits...); err != nil {
-		return nil, err
-	}
-	for index, each := range waits {
-		results[index], _ = resultOf(each)
-	}
-	return results, nil
+	return results, group.Wait()
 }

@@ -186,6 +186,16 @@ type retry struct {
 	Jitter         *bool   `json:"jitter"`
 }
 
+func (r *retry) policy() *cronoq.RetryPolicy {
+	if r == nil {
+		return nil
+	}
+	return &cronoq.RetryPolicy{
+		MaxAttempts: r.MaxAttempts, InitialBackoff: r.InitialBackoff.duration(),
+		Multiplier: r.Multiplier, MaxBackoff: r.MaxBackoff.duration(), Jitter: r.Jitter,
+	}
+}
+
 type dep struct {
 	target
 	Cond string `json:"cond"`
@@ -229,14 +239,7 @@ func (t task) spec() cronoq.TaskSpec {
 		OnMiss: misses[t.OnMiss], DurationHint: t.DurationHint.pointer(),
 		Timeout: t.Timeout.pointer(), Resources: t.Resources, Tags: t.Tags, Labels: t.Labels,
 		Tenant: t.Tenant, TraceContext: t.TraceContext, Delay: t.Delay.pointer(),
-		NotBefore: t.NotBefore.time(), ExpiresIn: t.ExpiresIn.pointer(),
-	}
-	if t.Retry != nil {
-		spec.Retry = &cronoq.RetryPolicy{
-			MaxAttempts: t.Retry.MaxAttempts, InitialBackoff: t.Retry.InitialBackoff.duration(),
-			Multiplier: t.Retry.Multiplier, MaxBackoff: t.Retry.MaxBackoff.duration(),
-			Jitter: t.Retry.Jitter,
-		}
+		NotBefore: t.NotBefore.time(), ExpiresIn: t.ExpiresIn.pointer(), Retry: t.Retry.policy(),
 	}
 	for _, each := range t.Deps {
 		edge := cronoq.Dep{Target: each.ref(), Cond: conditions[each.Cond]}
@@ -344,8 +347,21 @@ func toldInfo(info cronoq.TaskInfo) object {
 		"waiting_for": info.WaitingFor, "schedule": info.Schedule,
 		"created_at": toldInstant(info.CreatedAt), "started_at": toldInstant(info.StartedAt),
 		"finished_at": toldInstant(info.FinishedAt), "next_run_at": toldInstant(info.NextRunAt),
-		"progress": toldProgress(info.Progress),
+		"progress": toldProgress(info.Progress), "starter": toldID(info.Starter),
+		"compensating": info.Compensating,
 	}
+}
+
+func toldEntries(entries []cronoq.JournalEntry) []object {
+	told := make([]object, len(entries))
+	for index, each := range entries {
+		told[index] = object{
+			"name": each.Name, "kind": each.Kind.String(), "state": each.State.String(),
+			"task_id": toldID(each.TaskID), "first": each.First, "tries": each.Tries,
+			"error_type": each.ErrorType,
+		}
+	}
+	return told
 }
 
 func toldSpec(spec cronoq.TaskSpec) object {
@@ -452,7 +468,8 @@ var kinds = map[string]error{
 	"stopping": cronoq.ErrStopping, "store_unavailable": cronoq.ErrStoreUnavailable,
 	"shard_unavailable": cronoq.ErrShardUnavailable, "wait_timeout": cronoq.ErrWaitTimeout,
 	"watch_too_slow": cronoq.ErrWatchTooSlow, "cursor_unknown": cronoq.ErrCursorUnknown,
-	"ids_exhausted": cronoq.ErrIDsExhausted,
+	"ids_exhausted": cronoq.ErrIDsExhausted, "not_redrivable": cronoq.ErrNotRedrivable,
+	"data_damaged": cronoq.ErrDataDamaged,
 }
 
 func nameIn(table map[string]error, err error) string {

@@ -1,0 +1,64 @@
+package cronoq
+
+import (
+	"cmp"
+	"context"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+// BulkOptions bound one bulk call.
+type BulkOptions struct {
+	// Limit is the most tasks to change; 0 is all that match.
+	Limit int
+	// After: only tasks with a higher id.
+	After uint64
+	// DryRun counts, but changes nothing.
+	DryRun bool
+	// Force makes a BulkCancel skip compensations.
+	Force bool
+}
+
+// Bulk applies an action to the tasks a filter finds. Without a limit it makes as many requests as
+// it takes; with one it makes a single request, and the outcome's NextAfter says where to continue.
+// After an error the outcome counts what was done before it.
+func (c *Client) Bulk(
+	ctx context.Context, action BulkAction, wanted TaskFilter, options BulkOptions,
+) (BulkOutcome, error) {
+	limit, err := countOf("bulk: limit", options.Limit)
+	if err := cmp.Or(err, wanted.validate()); err != nil {
+		return BulkOutcome{}, err
+	}
+	request := &pb.BulkRequest{
+		Filter: writeFilter(wanted), Action: pb.BulkAction(action),
+		Limit: limit, After: options.After, DryRun: options.DryRun, Force: options.Force,
+	}
+	if wanted.isSearch() { // A server that would ignore the search sees no action, and refuses.
+		request.Action, request.SearchAction = 0, request.Action
+	}
+	return sumPages(limit, options.After, func(after uint64) (*pb.BulkResponse, error) {
+		request.After = after
+		return call(ctx, c.caller, "bulk", c.caller.tasks.Bulk, request, options.DryRun)
+	})
+}
+
+// sumPages makes one request if there is a limit, and else as many as it takes.
+func sumPages(limit uint32, after uint64, page func(after uint64) (*pb.BulkResponse, error)) (BulkOutcome, error) {
+	var total BulkOutcome
+	for {
+		answer, err := page(after)
+		if err != nil {
+			return total, err
+		}
+		total.Matched += answer.GetMatched()
+		total.Changed += answer.GetChanged()
+		total.SkippedSubtasks += answer.GetSkippedSubtasks()
+		total.Refused += answer.GetRefused()
+		total.NextAfter = answer.GetNextAfter()
+		total.UnavailableShards = union(total.UnavailableShards, answer.GetUnavailableShards())
+		if limit > 0 || total.NextAfter <= after {
+			return total, nil
+		}
+		after = total.NextAfter
+	}
+}

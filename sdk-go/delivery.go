@@ -1,0 +1,120 @@
+package cronoq
+
+import (
+	"context"
+	"errors"
+	"reflect"
+	"runtime"
+	"slices"
+	"time"
+)
+
+// When and how an error of a step or wait reaches the handler (WP-53, WP-80). It is withheld while
+// steps run, since a handler typically reacts by cancelling them or by starting a wait.
+
+const (
+	// siblingGrace lets other goroutines begin their next step before a failure is delivered. A step
+	// that began afterwards would count as the handler's reaction, and a redrive would keep the failure.
+	siblingGrace = 2 * time.Millisecond
+	// withholdRoundsMax bounds how often they may do so: one could loop until it learns of the failure.
+	withholdRoundsMax = 16
+)
+
+// failureLedger holds the recorded failures that the handler has not acted on.
+type failureLedger struct {
+	withheld  []entryKey
+	delivered []entryKey
+	contexts  []context.Context // Of all calls that have returned such a failure.
+}
+
+func (l *failureLedger) markHandled() { l.delivered = nil }
+
+func (l *failureLedger) withheldSteps() (count uint32) {
+	for _, key := range l.withheld {
+		if key == stepKey(key.name) {
+			count++
+		}
+	}
+	return count
+}
+
+func (l *failureLedger) deliver(ctx context.Context, keys []entryKey) {
+	l.withheld = slices.DeleteFunc(l.withheld, func(key entryKey) bool { return slices.Contains(keys, key) })
+	l.delivered = append(l.delivered, keys...)
+	l.contexts = append(l.contexts, ctx)
+}
+
+// unhandled returns as many of the failures as fit into a report.
+func (l *failureLedger) unhandled(room int) []entryKey {
+	const nameRoom = 4
+	keys := slices.Concat(l.delivered, l.withheld)
+	for index, key := range keys {
+		if room -= len(key.name) + nameRoom; room < 0 {
+			return keys[:index]
+		}
+	}
+	return keys
+}
+
+// deliver returns once the handler may learn of recorded failures, which are withheld until then.
+func (j *journal) deliver(ctx context.Context, keys ...entryKey) {
+	mayHaveSiblings := !isHandlerGoroutine()
+	for range withholdRoundsMax {
+		if mayHaveSiblings {
+			time.Sleep(siblingGrace)
+		}
+		if mayHaveSiblings = j.awaitSteps(ctx); !mayHaveSiblings {
+			break
+		}
+	}
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.failures.deliver(ctx, keys)
+}
+
+// awaitSteps waits until no step runs, and reports whether it had to.
+func (j *journal) awaitSteps(ctx context.Context) bool {
+	j.mu.Lock()
+	idle := j.idle
+	j.mu.Unlock()
+	// A step's function would wait for itself, also if it uses the handler's context.
+	if idle == nil || tryFrom(ctx) != nil || isCalledFrom(callStep) {
+		return false
+	}
+	select {
+	case <-idle:
+		return true
+	case <-j.attempt.run.ctx.Done():
+		return false
+	}
+}
+
+// raise returns an error that ends the attempt, once no step runs.
+//
+// A suspension ends the handler's goroutine, so that no error check can take it for a failure. Other
+// goroutines get the error: whoever waits for them would hang, or go on without a result.
+func (j *journal) raise(ctx context.Context, err error) error {
+	if err == nil {
+		return nil
+	}
+	j.awaitSteps(ctx)
+	if errors.Is(err, ErrSuspended) && isHandlerGoroutine() {
+		runtime.Goexit()
+	}
+	return err
+}
+
+func isHandlerGoroutine() bool { return isCalledFrom(execute) }
+
+func isCalledFrom(function any) bool {
+	name := runtime.FuncForPC(reflect.ValueOf(function).Pointer()).Name()
+	stack := make([]uintptr, 64)
+	for runtime.Callers(0, stack) == len(stack) {
+		stack = make([]uintptr, 2*len(stack))
+	}
+	for frames := runtime.CallersFrames(stack[:runtime.Callers(0, stack)]); ; {
+		if frame, hasMore := frames.Next(); frame.Function == name || !hasMore {
+			return frame.Function == name
+		}
+	}
+}

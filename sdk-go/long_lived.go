@@ -1,0 +1,63 @@
+package cronoq
+
+import "context"
+
+// Calls for tasks that outlive their journal's limits, or the code that started them.
+
+// Restart continues the task with a new payload, an empty journal and fresh attempts, under the same id
+// and key. Unread signals are kept, and compensations are dropped. A nil payload is none.
+//
+// It waits for running steps and then ends the attempt as a wait does (see [ErrSuspended]), so write
+// `return zero, cronoq.Restart(ctx, next)`. [Attempt.JournalFill] tells when it is time.
+func Restart(ctx context.Context, payload any) error {
+	j, err := journalFrom(ctx)
+	if err != nil {
+		return err
+	}
+	return j.raise(ctx, j.restart(ctx, payload))
+}
+
+func (j *journal) restart(ctx context.Context, payload any) error {
+	var next restarted
+	var invalid error
+	if payload != nil {
+		next.payload, next.contentType, invalid = encodeOutput(j.attempt.host.codec(), payload)
+	}
+	limits := j.attempt.host.journalLimits()
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	switch err := j.admit(ctx, "a restart", limits, workflowsSince); {
+	case err != nil:
+		return err
+	case invalid != nil:
+		return j.decideLocked(Permanent("restart: payload not encodable: %w", invalid))
+	case len(next.payload) > limits.maxBytes:
+		return j.decideLocked(Permanent("restart: payload too large (%d > %d)", len(next.payload), limits.maxBytes))
+	}
+	if err := j.failUnawaited(EntrySleep, EntryReceive, EntrySubtask); err != nil {
+		return err
+	}
+	j.suspension = next
+	return j.decideLocked(ErrSuspended)
+}
+
+// Changed guards code that was added while tasks were under way. It returns false for a task that had
+// already reached the step or wait named before, and true for all others. The answer is recorded as a
+// step of this name, so a task keeps it.
+func Changed(ctx context.Context, name, before string) (bool, error) {
+	j, err := journalFrom(ctx)
+	if err != nil {
+		return false, err
+	}
+	var isNew bool
+	err = j.step(ctx, stepCall{
+		name: name, into: &isNew, codec: JSONCodec{},
+		function: func(context.Context) (any, error) {
+			if !isJournalName(before) {
+				return nil, j.decide(Permanent("changed %q: before: %s", name, nameRule))
+			}
+			return j.entries[stepKey(before)] == nil && j.entries[waitKey(before)] == nil, nil
+		},
+	})
+	return isNew && err == nil, err
+}

@@ -1,0 +1,123 @@
+package cronoq
+
+import (
+	"context"
+	"errors"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+// How a step or a compensation begins, is recorded and ends.
+
+// openStep is a step without a recorded result, while it runs.
+type openStep struct {
+	*journal
+	name       string
+	after      uint32 // The records that were durable when it began.
+	isWithheld bool   // Its failure is recorded, and must be delivered.
+}
+
+// beginStep returns either the recorded entry, or a step that the caller runs and then ends.
+func (j *journal) beginStep(
+	ctx context.Context, name string, kind EntryKind, since uint32,
+) (*pb.JournalEntry, *openStep, error) {
+	limits := j.attempt.host.journalLimits()
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	entry, err := j.claim(ctx, stepKey(name), limits, since)
+	if err == nil {
+		// Subtasks may be collected between steps, for one All.
+		err = or(j.checkKind(stepKey(name), kind, ""), j.failUnawaited(EntrySleep, EntryReceive))
+	}
+	switch {
+	case err != nil:
+		return nil, nil, err
+	case entry != nil:
+		if kind == EntryStep && EntryState(entry.GetState()) == EntryFailed {
+			j.failures.withheld = append(j.failures.withheld, stepKey(name))
+		}
+		return entry, nil, nil
+	case limits.isStopping:
+		return nil, nil, j.decideLocked(ErrSuspended)
+	}
+	if len(j.running) == 0 {
+		j.idle = make(chan struct{})
+	}
+	j.running[name] = true
+	return nil, &openStep{journal: j, name: name, after: j.records.confirmed}, nil
+}
+
+func (s *openStep) end() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.running, s.name)
+	if len(s.running) == 0 {
+		close(s.idle)
+		s.idle = nil
+	}
+}
+
+// record reports the step and returns once that is durable.
+func (s *openStep) record(step *pb.StepRecord) error {
+	run, durable := s.attempt.run, make(chan struct{})
+	step.Lease, step.Name = run.message.GetLease(), s.name
+	s.mu.Lock()
+	step.Overlaps, step.Withheld = s.records.sent-s.after, s.failures.withheldSteps() // WP-81
+	if s.isWithheld = step.Failure != nil && !step.WillRetry; s.isWithheld {
+		s.failures.withheld = append(s.failures.withheld, stepKey(s.name))
+	}
+	s.records.sent++
+	s.records.bytes += uint64(len(step.Output) + len(step.GetFailure()) + len(step.Compensation.GetPayload()))
+	number := s.records.sent
+	s.attempt.host.record(run, recorded{step, durable}) // Under the lock, to keep the order.
+	s.mu.Unlock()
+	select {
+	case <-durable:
+	case <-run.ctx.Done():
+	}
+	// After an abort, a receipt does not mean that the record was taken.
+	if cause := context.Cause(run.ctx); cause != nil {
+		return s.decide(cause)
+	}
+	limits := s.attempt.host.journalLimits()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.records.confirmed = max(s.records.confirmed, number)
+	s.records.hasOutcome = s.records.hasOutcome || !step.WillRetry
+	if limits.suspendsAfterRecord && !step.WillRetry {
+		return s.decideLocked(ErrSuspended)
+	}
+	return nil
+}
+
+// fail ends the attempt with the step's error. Other steps were running beside this one, so it may
+// replace a milder verdict of theirs.
+func (s *openStep) fail(err error) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.failedStep = or(s.failedStep, s.name)
+	if s.verdict == nil || severity(err) > severity(s.verdict) {
+		s.verdict = err
+	}
+	return s.verdict
+}
+
+// severity orders verdicts: a suspension costs nothing, a failed try costs the step, other failures
+// cost the task an attempt, and the rest end it.
+func severity(verdict error) int {
+	if errors.Is(verdict, ErrSuspended) {
+		return 0
+	}
+	if _, isTry := verdict.(*failedTryError); isTry {
+		return 1
+	}
+	switch how := outcomeOf(verdict).(type) {
+	case cancelled:
+		return 3
+	case failed:
+		if how.isPermanent {
+			return 3
+		}
+	}
+	return 2
+}
