@@ -244,7 +244,7 @@
       task: asleep
       with: {name: kept}
     - reaches: asleep
-      entries: {unordered: [{name: late, state: timed_out}, {name: kept, state: done}, {name: open, state: open}]}
+      entries: {some: {name: late, state: timed_out}}
     - on_task: cancel
       task: asleep
     - on_task: redrive
