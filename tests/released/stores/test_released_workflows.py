@@ -60,3 +60,27 @@ async def test_a_redrive_runs_only_the_failed_step(upgraded: Upgraded) -> None:
     assert await client.retry("failed-step")
     assert await client.result("failed-step") == "failed-step"
     assert effects == ["failed-step/ship"]
+
+
+async def test_a_redrive_keeps_handled_failures(upgraded: Upgraded) -> None:
+    """The card is not charged on top of the invoice."""
+    client, effects = upgraded
+    assert await client.retry("failed-after-fallback")
+    assert await client.result("failed-after-fallback") == ["invoice", "ship"]
+    assert effects == ["failed-after-fallback/ship"]
+
+
+async def test_a_redrive_continues_the_failed_subtask(upgraded: Upgraded) -> None:
+    """Its charge is not repeated."""
+    client, effects = upgraded
+    assert await client.retry("failed-subtask")
+    assert await client.result("failed-subtask") == ["whole", "broken"]
+    assert effects == ["broken/ship"]
+
+
+async def test_a_redrive_keeps_unread_signals(upgraded: Upgraded) -> None:
+    """The release acknowledged three, and the task failed during the first."""
+    client, effects = upgraded
+    assert await client.retry("failed-with-signals")
+    assert await client.result("failed-with-signals") == ["a", "b", "c"]
+    assert effects == [f"failed-with-signals/file-{n}" for n in range(3)]
