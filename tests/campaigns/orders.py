@@ -1,4 +1,7 @@
-"""A thousand sleeping orders, while workers die and the leader is killed again and again."""
+"""Orders with subtasks and compensation, while processes die, steps fail, and an operator meddles.
+
+No recorded effect may happen twice, and each order must end complete or fully compensated.
+"""
 
 from __future__ import annotations
 
@@ -9,28 +12,29 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.e2e.orders import Plan, play
+from tests.campaigns._orders_ledger import violations
+from tests.campaigns._orders_play import Plan, play
 from tests.e2e.place import SHORT, PostgresPlace, SqlitePlace
 from tests.stores.pg import running_cluster
 
-LONG = Plan(orders=1000, deaths=8, kills=15, kill_every_s=2.0, sleep_s=30.0)
-TIMEOUT_S = 1800
-
 
 def main(arguments: list[str]) -> int:
-    """Plays once; a broken promise is an assertion that fails."""
+    """Plays once; 1 if a promise was broken."""
     parser = argparse.ArgumentParser(prog="campaign orders", description=__doc__)
     parser.add_argument("--store", choices=("sqlite", "postgres"), default="sqlite")
-    for name, value in dataclasses.asdict(LONG).items():
-        parser.add_argument(f"--{name.replace('_', '-')}", type=type(value), default=value)
+    parser.add_argument("--timeout-s", type=float, default=900)
+    for name, value in dataclasses.asdict(Plan()).items():
+        parser.add_argument(f"--{name.replace('_', '-')}", type=int, default=value)
     options = vars(parser.parse_args(arguments))
+    store, timeout_s = options.pop("store"), options.pop("timeout_s")
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        place = SqlitePlace(directory, SHORT, None)
-        if options.pop("store") == "postgres":
+        settings = SqlitePlace(directory, SHORT, None).store
+        if store == "postgres":
             cluster = stack.enter_context(running_cluster())
-            place = PostgresPlace(cluster, "orders", SHORT, None, None)
-        playing = play(directory, place.store, Plan(**options))
-        counts = asyncio.run(asyncio.wait_for(playing, TIMEOUT_S))
-    print(", ".join(f"{count} {what}" for what, count in counts.items()))
-    return 0
+            settings = PostgresPlace(cluster, "orders", SHORT, None, None).store
+        outcome = asyncio.run(play(directory, settings, Plan(**options), timeout_s))
+    broken = violations(outcome.events, outcome.is_complete)
+    print(", ".join(f"{count} {what}" for what, count in sorted(outcome.counts.items())))
+    print(*broken, f"{'BROKEN' if broken else 'ok'}: {len(broken)} violations", sep="\n")
+    return 1 if broken else 0

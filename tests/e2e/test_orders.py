@@ -1,4 +1,4 @@
-"""Journals across real processes that die; `./justw campaign orders` is the long form."""
+"""Journals across real processes that die; `./justw campaign sleepers` is the long form."""
 
 from __future__ import annotations
 
