@@ -120,3 +120,58 @@ async def test_mistyped_signals_can_be_found_and_corrected():
         await scheduler.retry(task)
         await scheduler.signal(task, "amount", 7)
         assert await scheduler.result(task) == [True, 7]
+
+
+async def test_a_step_is_retried_and_a_failed_order_is_compensated_and_redriven():
+    """A plain redrive is refused afterwards; one from the start runs everything again."""
+    effects, is_down = [], True
+
+    def pay():
+        effects.append("pay")
+        if is_down:
+            raise ConnectionError
+
+    async def order(task: cronoq.Attempt):
+        await task.compensate("release", "release", "released")
+        await task.step("book", effects.append, "book")
+        await task.step(cronoq.Step("pay", retries=1), pay)
+
+    clock = ManualClock()
+    pools = [Pool("default", {"order": order, "release": lambda text: effects.append(text)})]
+    async with Scheduler(pools=pools, clock=clock) as scheduler:
+        task = await scheduler.submit(kind="order", retry={"max_attempts": 1})
+        await clock.advance(hours=1)
+        assert (await scheduler.wait(task)).status is Status.FAILED
+        assert effects == ["book", "pay", "pay", "released"]
+        assert [one.spec.kind async for one in scheduler.list(starter=task)] == ["release"]
+        with pytest.raises(errors.NotRedrivableError):
+            await scheduler.retry(task)
+        preview = await scheduler.redrive(task, from_start=True, dry_run=True)
+        assert (preview.repeated_steps, len(effects)) == (("book",), 4)
+        is_down = False
+        await scheduler.redrive(task, from_start=True)
+        await scheduler.result(task)
+        assert effects[4:] == ["book", "pay"]
+
+
+async def test_an_endless_task_restarts_until_it_is_cancelled_by_force():
+    """Its compensation is skipped."""
+    totals = asyncio.Queue()
+
+    async def total(so_far: int, task: cronoq.Attempt):
+        await task.compensate("undo", "undo")
+        await task.step("note", totals.put_nowait, so_far)
+        winner = await task.first("next", task.receive("add", int), task.sleep("idle", 60))
+        await task.restart(so_far + (winner.value or 100))
+
+    clock = ManualClock()
+    async with Scheduler(pools=[Pool("default", {"total": total})], clock=clock) as scheduler:
+        task = await scheduler.submit(0, kind="total")
+        for amount in (1, 2):
+            await scheduler.signal(task, "add", amount)
+        assert [await totals.get() for _ in range(3)] == [0, 1, 3]
+        await clock.advance(seconds=61)
+        assert await totals.get() == 103
+        assert await scheduler.cancel(task, force=True)
+        assert (await scheduler.get(task)).status is Status.CANCELLED
+        assert not [one async for one in scheduler.list(starter=task)]

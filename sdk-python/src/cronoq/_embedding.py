@@ -3,7 +3,7 @@
 Another package imports these names: keep them working.
 """
 
-from ._convert import fill_ref, fill_spec
+from ._convert import fill_ref, fill_spec, read_redrive
 from ._handlers import Handler, type_hints
 from ._journal import Journal, JournalLimits
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord, Suspension
@@ -30,6 +30,7 @@ __all__ = [
     "fill_ref",
     "fill_report",
     "fill_spec",
+    "read_redrive",
     "seconds",
     "task_pb2",
     "type_hints",

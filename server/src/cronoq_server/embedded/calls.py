@@ -43,6 +43,11 @@ class Calls:
         request = tasks_pb2.CancelRequest(task=await self._reference(target))
         return bool((await self._calls["Cancel"](request)).cancelled)
 
+    async def force_cancel(self, target: TaskRef) -> bool:
+        """Cancels a task without its compensations."""
+        request = tasks_pb2.CancelRequest(task=await self._reference(target), force=True)
+        return bool((await self._calls["Cancel"](request)).cancelled)
+
     async def signal(self, target: TaskRef, request: bytes) -> bool:
         """Sends a task the signal of a serialized `SignalRequest`; false for a duplicate."""
         message = tasks_pb2.SignalRequest.FromString(request)
@@ -53,6 +58,12 @@ class Calls:
         """Requeues an ended task."""
         request = tasks_pb2.RetryRequest(task=await self._reference(target))
         return bool((await self._calls["Retry"](request)).retried)
+
+    async def redrive(self, target: TaskRef, request: bytes) -> bytes:
+        """Redrives a task as a serialized `RedriveRequest` says; the response is serialized too."""
+        message = tasks_pb2.RedriveRequest.FromString(request)
+        message.task.CopyFrom(await self._reference(target))
+        return bytes((await self._calls["Redrive"](message)).SerializeToString())
 
     async def delete(self, target: TaskRef) -> bool:
         """Deletes an ended task."""

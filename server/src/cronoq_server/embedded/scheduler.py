@@ -20,7 +20,7 @@ from typing import Any, Final, Self, Unpack, cast
 import msgspec
 
 import cronoq
-from cronoq._embedding import JournalLimits, seconds
+from cronoq._embedding import JournalLimits, read_redrive, seconds
 from cronoq.errors import OutputUnavailableError
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2, tasks_pb2
@@ -406,10 +406,15 @@ class Scheduler:
             raise OutputUnavailableError(f"the output of task {result.task_id} is no longer kept")
         return self._codec.decode(result.output, result.content_type, as_type)
 
-    async def cancel(self, target: TaskRef) -> bool:
-        """Cancels a task and its running handler; returns whether it is now cancelled."""
+    async def cancel(self, target: TaskRef, *, force: bool = False) -> bool:
+        """Cancels a task and its running handler; `force` skips its compensations.
+
+        Returns:
+            Whether it is cancelled, or will be once `get` no longer shows it as `compensating`.
+        """
         with refusals():
-            return await self._calls.cancel(reference_of(target))
+            call = self._calls.force_cancel if force else self._calls.cancel
+            return await call(reference_of(target))
 
     async def signal(
         self,
@@ -440,19 +445,42 @@ class Scheduler:
         with refusals():
             return await self._calls.retry(reference_of(target))
 
+    async def redrive(
+        self,
+        target: TaskRef,
+        *,
+        from_entry: str = "",
+        from_start: bool = False,
+        dry_run: bool = False,
+    ) -> cronoq.RedriveOutcome:
+        """`retry` with the options and the answer of `cronoq.Client.redrive`.
+
+        Raises:
+            SchedulerError: The task has not ended, or cannot be redriven this way.
+        """
+        try:
+            request = tasks_pb2.RedriveRequest(
+                from_entry=from_entry, from_start=from_start, dry_run=dry_run
+            )
+        except (TypeError, ValueError) as error:
+            raise InvalidArgument(f"redrive: {error}") from error
+        with refusals():
+            response = await self._calls.redrive(reference_of(target), request.SerializeToString())
+        return read_redrive(cast(Any, tasks_pb2.RedriveResponse.FromString(response)))
+
     async def delete(self, target: TaskRef) -> bool:
         """Deletes a finished task."""
         with refusals():
             return await self._calls.delete(reference_of(target))
 
     async def list(
-        self, wanted: TaskFilter | cronoq.TaskFilter | None = None
+        self, wanted: TaskFilter | cronoq.TaskFilter | None = None, *, starter: int = 0
     ) -> AsyncGenerator[TaskView, None]:
-        """Yields all tasks that match a filter, in id order."""
+        """Yields all tasks that match a filter, in id order; with `starter`, only its subtasks."""
         after = 0
         while True:
             with refusals():
-                page = await self._calls.page(filter_of(wanted), after)
+                page = await self._calls.page(filter_of(wanted, starter), after)
             for view in page.tasks:
                 yield with_status(view)
             after = page.next_after

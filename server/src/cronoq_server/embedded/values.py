@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, TypedDict, TypeVar, cast
@@ -84,22 +85,26 @@ def reference_of(target: object) -> TaskRef:
     """Checks an id or key before it reaches the engine, which all callers share."""
     if isinstance(target, Result | StatusEvent | TaskView):
         return target.task_id
+    if isinstance(target, enum.Enum):
+        target = target.value
     if isinstance(target, int) and not isinstance(target, bool) and 0 <= target < 1 << 64:
-        return target
+        return int(target)
     if (
         isinstance(target, str)
         and "\0" not in target
         and target.encode(errors="ignore").decode() == target
     ):
-        return target
+        return str.__str__(target)  # without its subclass, which could not be forwarded
     raise InvalidArgument(f"target: must be a task's id or key, not {target!r}")
 
 
-def filter_of(wanted: TaskFilter | cronoq.TaskFilter | None) -> TaskFilter:
+def filter_of(wanted: TaskFilter | cronoq.TaskFilter | None, starter: int = 0) -> TaskFilter:
     """The engine's form of a filter, with its field types checked."""
     try:
         fields = {} if wanted is None else msgspec.to_builtins(msgspec.structs.asdict(wanted))
         fields["tags"] = sorted(dict(fields.get("tags") or ()).items())
+        if starter:
+            fields["starter"] = starter
         return msgspec.convert(fields, TaskFilter)
     except (TypeError, ValueError, msgspec.ValidationError) as error:
         raise InvalidArgument(f"filter: {error}") from error
