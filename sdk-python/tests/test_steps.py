@@ -291,3 +291,29 @@ def test_the_agent_example_goes_on_after_a_restart():
         "Approve the refund? [y/n] model reads: order 1042 is refunded\n"
         "Your parcel was lost; order 1042 is refunded.\n"
     )
+
+
+async def test_advance_and_settle_wait_for_handlers(cronoq_server):
+    """One call passes three sleeps, and no step runs twice."""
+    app, ran, release = App(), [], asyncio.Event()
+
+    @app.task
+    async def remind(task: Attempt) -> None:
+        for day in range(3):
+            await task.sleep(f"day {day}", timedelta(days=1))
+            await task.step(f"day {day}", ran.append, day)
+        await task.receive("go")
+        await release.wait()
+
+    async with app.running(worker=True), asyncio.timeout(60):
+        task = await remind.submit()
+        while (await app.client.get(task)).status is not TaskStatus.SCHEDULED:
+            await cronoq_server.settle()
+        await cronoq_server.advance(timedelta(days=3))
+        await cronoq_server.settle(handlers=True, timeout=60)
+        assert ran == [0, 1, 2]
+        await task.signal("go")
+        with pytest.raises(TimeoutError, match="1 attempts still run"):
+            await cronoq_server.settle(handlers=True, timeout=0.01)
+        release.set()
+        await task.result()

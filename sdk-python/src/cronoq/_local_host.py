@@ -6,17 +6,53 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ._convert import read_spec
+from ._convert import encode_payload, read_spec
+from ._handlers import AnyHandler, Handler
 from ._journal import WORKFLOWS_SINCE, Entry, Journal, JournalLimits
 from ._journal_waits import Winner, entry_kind
 from ._outcome import StepRecord, Suspension
-from ._payload import Codec
+from ._payload import Codec, JsonCodec
 from ._proto import task_pb2, workers_pb2
 from ._running import RunningAttempt
+from ._task_function import TaskFunction
 from .options import MESSAGE_ROOM, ClientOptions
 from .outcomes import Permanent, ReceiveTimeoutError, StepFailedError, SubtaskFailedError
-from .spec import TaskSpec, TaskStatus
+from .spec import NO_PAYLOAD, TaskSpec, TaskStatus
 from .views import ParentResult, Progress
+
+
+def default_codec(handler: AnyHandler, payload: Any) -> Codec:
+    """That of a task function's app, or JSON."""
+    if isinstance(handler, TaskFunction) and isinstance(payload, TaskSpec):
+        return handler._app.codec
+    return JsonCodec()
+
+
+def prepare(
+    handler: AnyHandler, payload: Any, codec: Codec, fields: Mapping[str, Any]
+) -> tuple[Handler, workers_pb2.Lease]:
+    """Wraps a handler as a worker does, and makes the lease of its first attempt."""
+    lease = workers_pb2.Lease(lease=1, task_id=1, attempt=1, kind="test", pool="default")
+    if isinstance(payload, TaskSpec):
+        if isinstance(handler, TaskFunction):
+            lease.kind, handler = handler.kind, handler.handler()
+        lease.kind = payload.kind or lease.kind
+        if payload.content_type and type(payload.payload) is bytes:
+            lease.payload, lease.content_type = payload.payload, payload.content_type
+        else:
+            lease.payload, lease.content_type = encode_payload(payload.payload, codec)
+    elif payload is not NO_PAYLOAD:
+        lease.payload, lease.content_type = codec.encode(payload)
+    given = {"attempt" if name == "number" else name: value for name, value in fields.items()}
+    if given.pop("is_last", False):
+        lease.last_attempt.SetInParent()
+    lease.MergeFrom(workers_pb2.Lease(**given))
+    try:
+        return Handler(handler, codec, ()), lease
+    except TypeError as error:
+        if isinstance(handler, TaskFunction):
+            raise TypeError(f"pass {handler.__name__}.spec(arguments) as the payload") from error
+        raise
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from types import UnionType
 from typing import Any, Generic, TypeVar, overload
 
 from ._convert import fill_retry
@@ -50,7 +51,7 @@ class Step(Generic[T]):
         retries: int | None = None,
         retry: RetryPolicy | None = None,
         timeout: Seconds | None = None,
-        as_type: Any,
+        as_type: UnionType | None,
     ) -> None: ...
     def __init__(
         self,

@@ -4,23 +4,39 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar, Unpack, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    TypeVarTuple,
+    Unpack,
+    overload,
+)
+
+import msgspec
 
 from ._app_handles import AppHandle
 from ._arguments import Arguments
 from ._handlers import is_async
+from ._hints import warn_if_untyped
 from ._schedules import Cron
 from .attempt import Attempt, Permanent
 from .client import TaskOptions
 from .errors import PayloadError
-from .spec import TaskSpec
+from .spec import TaskCall, TaskSpec
 
 if TYPE_CHECKING:
     from .app import App
 
 P = ParamSpec("P")
 R = TypeVar("R")
-T = TypeVar("T")
+T = TypeVar("T", covariant=True)
+Ts = TypeVarTuple("Ts")
 Async: TypeAlias = Coroutine[Any, Any, R]
 
 
@@ -98,6 +114,14 @@ class TaskFunction(Generic[P, T]):
         return _spec(self.kind, self._options, payload, content_type)
 
     @overload
+    def call(self: TaskFunction[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]: ...
+    @overload
+    def call(self: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]: ...
+    def call(self, *args: Any, **kwargs: Any) -> TaskCall[Any]:
+        """`spec` with the type of the result, into which `Attempt.subtask` then decodes it."""
+        return TaskCall(**msgspec.structs.asdict(self.spec(*args, **kwargs)), returns=self.returns)
+
+    @overload
     async def submit(
         self: TaskFunction[P, Async[R]], *args: P.args, **kwargs: P.kwargs
     ) -> AppHandle[R]: ...
@@ -117,20 +141,25 @@ class TaskFunction(Generic[P, T]):
         """
         self._arguments.attempt_names  # noqa: B018 - resolves the hints, now rather than later
         function: Callable[..., Any] = self.function
-        read = self._read
+        read, checked = self._read, self._checked
         if is_async(function):
 
             async def run_async(attempt: Attempt) -> Any:
                 bound = read(attempt)
-                return await function(*bound.args, **bound.kwargs)
+                return checked(await function(*bound.args, **bound.kwargs))
 
             return run_async
 
         def run(attempt: Attempt) -> Any:
             bound = read(attempt)
-            return function(*bound.args, **bound.kwargs)
+            return checked(function(*bound.args, **bound.kwargs))
 
         return run
+
+    def _checked(self, value: Any) -> Any:
+        if "return" not in self._arguments.hints:
+            warn_if_untyped(self.function, value)
+        return value
 
     def _read(self, attempt: Attempt) -> Any:
         """The arguments of an attempt. Those that cannot be read will be no better next time."""
@@ -139,6 +168,23 @@ class TaskFunction(Generic[P, T]):
             return self._arguments.call_with(values, attempt)
         except PayloadError as error:
             raise Permanent(str(error)) from error
+
+
+class TaskDecorator(Protocol):
+    """What `@app.task(…)` returns.
+
+    Callers leave out a function's `Attempt`. Types cannot say that without losing the names of the
+    other parameters, so the arguments of such a function are checked only at run time.
+    """
+
+    @overload
+    def __call__(self, function: Callable[[*Ts, Attempt], R], /) -> TaskFunction[..., R]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Attempt, P], R], /
+    ) -> TaskFunction[..., R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
 
 
 def task_function(task: Any) -> TaskFunction[..., Any]:

@@ -18,16 +18,16 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack, overload
 
 from ._app_blocking import BlockingApp
 from ._app_handles import AppHandle
 from ._payload import Codec, JsonCodec, Transform, TransformingCodec
 from ._schedules import Cron, as_cron, put_if_new
 from ._shutdown import run_with_signals
-from ._task_function import Async, TaskFunction, task_function
+from ._task_function import Async, TaskDecorator, TaskFunction, task_function
 from ._transport import post
-from .attempt import Interceptor
+from .attempt import Attempt, Interceptor
 from .client import Client, TaskOptions
 from .errors import CronoqError
 from .options import Seconds, TlsOptions
@@ -38,6 +38,7 @@ __all__ = ["App", "AppHandle", "BlockingApp", "Cron", "TaskFunction"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
 DEFAULT_ENDPOINT = "127.0.0.1:7070"
 
 
@@ -111,6 +112,10 @@ class App:
     # --- task functions -------------------------------------------------------------------------
 
     @overload
+    def task(self, function: Callable[[*Ts, Attempt], R], /) -> TaskFunction[..., R]: ...
+    @overload
+    def task(self, function: Callable[Concatenate[Attempt, P], R], /) -> TaskFunction[..., R]: ...
+    @overload
     def task(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
     @overload
     def task(
@@ -122,7 +127,7 @@ class App:
         retries: int | None = None,
         schedule: str | Cron | timedelta | None = None,
         **options: Unpack[TaskOptions],
-    ) -> Callable[[Callable[P, R]], TaskFunction[P, R]]: ...
+    ) -> TaskDecorator: ...
     def task(
         self,
         function: Any = None,

@@ -11,7 +11,7 @@ import functools
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, NoReturn, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from ._convert import fill_spec, make_spec, unix_ns
 from ._journal import NAME_RULE, WORKFLOWS_SINCE, Journal, JournalHost, is_name
@@ -39,6 +39,12 @@ _FNV_OFFSET = 0xCBF29CE484222325
 _FNV_PRIME = 0x100000001B3
 
 
+class _ToThread(Protocol):
+    """`asyncio.to_thread`, through which pyright does not infer a step's arguments by itself."""
+
+    async def __call__(self, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+
 class JournalCalls:
     """The part of `Attempt` that uses the journal."""
 
@@ -58,6 +64,16 @@ class JournalCalls:
 
     # --- steps ----------------------------------------------------------------------------------
 
+    @overload
+    async def step(
+        self,
+        name: str | Step[Inferred],
+        function: _ToThread,
+        inner: Callable[P, T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T: ...
     @overload
     async def step(
         self,

@@ -20,22 +20,35 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from ._calls import Caller
-from ._convert import encode_payload, instant_of, read_spec
+from ._calls import Caller, Response
+from ._convert import instant_of, read_spec
 from ._endpoint import parse_configured
 from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from ._handlers import AnyHandler, Handler
-from ._local_host import LocalHost
+from ._local_host import LocalHost, default_codec, prepare
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, Restarted, Suspension
-from ._payload import Codec, JsonCodec
+from ._payload import Codec
 from ._proto import task_pb2, testing_pb2, workers_pb2
 from ._running import RunningAttempt
-from ._task_function import TaskFunction
+from ._task_driver import TaskRun, run_task, run_task_blocking
 from ._transport import Connection, Method
 from .attempt import Attempt
 from .options import ClientOptions, Seconds, seconds
 from .spec import NO_PAYLOAD, TaskSpec
 from .views import Progress
+
+__all__ = [
+    "HandlerOutcome",
+    "OpenWait",
+    "TaskRun",
+    "TestServer",
+    "find_server",
+    "run_handler",
+    "run_handler_blocking",
+    "run_task",
+    "run_task_blocking",
+    "start_test_server",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,33 +109,12 @@ class HandlerOutcome:
         return self.codec.decode(self.output, self.content_type, as_type)
 
 
-def _default_codec(handler: AnyHandler, payload: Any) -> Codec:
-    if isinstance(handler, TaskFunction) and isinstance(payload, TaskSpec):
-        return handler._app.codec
-    return JsonCodec()
-
-
 def _prepare(
     handler: AnyHandler, payload: Any, host: LocalHost, fields: dict[str, Any]
 ) -> tuple[Handler, Attempt, RunningAttempt]:
-    lease = workers_pb2.Lease(lease=1, task_id=1, attempt=1, kind="test", pool="default")
-    if isinstance(handler, TaskFunction) and isinstance(payload, TaskSpec):
-        lease.kind, handler = handler.kind, handler.handler()
-        lease.payload, content_type = encode_payload(payload.payload, host.codec)
-        lease.content_type = payload.content_type or content_type
-    elif payload is not NO_PAYLOAD:
-        lease.payload, lease.content_type = host.codec.encode(payload)
-    if fields.pop("is_last", False):
-        lease.last_attempt.SetInParent()
-    names = {"number": "attempt"}
-    lease.MergeFrom(workers_pb2.Lease(**{names.get(k, k): v for k, v in fields.items()}))
+    prepared, lease = prepare(handler, payload, host.codec, fields)
     run = host.begin(lease)
-    try:
-        return Handler(handler, host.codec, ()), Attempt(run, host), run
-    except TypeError as error:
-        if isinstance(handler, TaskFunction):
-            raise TypeError(f"pass {handler.__name__}.spec(arguments) as the payload") from error
-        raise
+    return prepared, Attempt(run, host), run
 
 
 def _told(outcome: Outcome, host: LocalHost) -> HandlerOutcome:
@@ -177,7 +169,7 @@ async def run_handler(
         fields: Attributes of the attempt: `task_id`, `number`, `kind`, `key`, `is_last` and so on.
     """
     host = LocalHost(
-        codec or _default_codec(handler, payload), outputs or {}, on_progress, journal or {}
+        codec or default_codec(handler, payload), outputs or {}, on_progress, journal or {}
     )
     prepared, attempt, run = _prepare(handler, payload, host, fields)
     if not prepared.is_async:
@@ -197,7 +189,7 @@ def run_handler_blocking(
 ) -> HandlerOutcome:
     """Runs a sync handler as a worker would, on the calling thread; see `run_handler`."""
     host = LocalHost(
-        codec or _default_codec(handler, payload), outputs or {}, on_progress, journal or {}
+        codec or default_codec(handler, payload), outputs or {}, on_progress, journal or {}
     )
     prepared, attempt, run = _prepare(handler, payload, host, fields)
     return _told(prepared.run_blocking(attempt, run), host)
@@ -206,6 +198,7 @@ def run_handler_blocking(
 _SERVING = "serving gRPC on "
 _ADVANCE = Method("Testing", "Advance", task_pb2.Empty)
 _SETTLE = Method("Testing", "Settle", task_pb2.Empty)
+_SETTLE_ATTEMPTS = Method("Testing", "SettleAttempts", testing_pb2.SettleAttemptsResponse)
 # To advance is to do everything that falls due on the way.
 _ADVANCE_TIMEOUT_S = 300.0
 
@@ -229,6 +222,8 @@ class TestServer:
     async def advance(self, by: Seconds) -> None:
         """Moves its clock forward and returns when all that fell due has been done.
 
+        On the way it waits up to 2 s of real time for each attempt that it starts.
+
         Args:
             by: How far, seconds or a timedelta.
 
@@ -240,21 +235,34 @@ class TestServer:
         self._clock.advances += 1
         await self._call(_ADVANCE, testing_pb2.AdvanceRequest(seconds=seconds(by)))
 
-    async def settle(self) -> None:
-        """Returns when everything that is due has been done."""
-        await self._call(_SETTLE, task_pb2.Empty())
+    async def settle(self, *, handlers: bool = False, timeout: Seconds = 10.0) -> None:
+        """Returns when everything that is due has been done.
+
+        Args:
+            handlers: Also wait until no attempt is running.
+            timeout: Real time that those get, seconds.
+
+        Raises:
+            TimeoutError: Attempts were still running by then.
+        """
+        if not handlers:
+            await self._call(_SETTLE, task_pb2.Empty())
+            return
+        request = testing_pb2.SettleAttemptsRequest(timeout_s=seconds(timeout))
+        if running := (await self._call(_SETTLE_ATTEMPTS, request, request.timeout_s)).running:
+            raise TimeoutError(f"settle: {running} attempts still run after {request.timeout_s} s")
 
     def advance_blocking(self, by: Seconds) -> None:
         """Moves its clock forward, for tests without an event loop; see `advance`."""
         asyncio.run(self.advance(by))
 
-    def settle_blocking(self) -> None:
+    def settle_blocking(self, *, handlers: bool = False, timeout: Seconds = 10.0) -> None:
         """Returns when everything that is due has been done; see `settle`."""
-        asyncio.run(self.settle())
+        asyncio.run(self.settle(handlers=handlers, timeout=timeout))
 
-    async def _call(self, method: Method[task_pb2.Empty], request: Any) -> None:
-        ends_at = asyncio.get_running_loop().time() + _ADVANCE_TIMEOUT_S
-        await self._caller.call(method, request, idempotent=False, ends_at=ends_at)
+    async def _call(self, method: Method[Response], request: Any, waits_s: float = 0) -> Response:
+        ends_at = asyncio.get_running_loop().time() + _ADVANCE_TIMEOUT_S + waits_s
+        return await self._caller.call(method, request, idempotent=False, ends_at=ends_at)
 
     def close(self) -> None:
         """Closes the connection to it."""

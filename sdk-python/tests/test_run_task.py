@@ -1,0 +1,185 @@
+"""`run_task`: a handler from its first attempt to its task's end, without a server."""
+
+import asyncio
+import itertools
+import threading
+from dataclasses import dataclass
+from datetime import timedelta
+
+import pytest
+
+from cronoq import App, Attempt, Permanent, Step, StepFailedError, SubtaskFailedError, TaskStatus
+from cronoq.testing import run_task, run_task_blocking
+
+app = App()
+
+
+@dataclass
+class Parcel:
+    """A typed result."""
+
+    label: str
+
+
+def charge(order: int) -> str:
+    """Must never run in these tests."""
+    raise AssertionError(order)
+
+
+@app.task
+async def ship(order: int, task: Attempt) -> Parcel:
+    """A subtask with a step of its own."""
+    return Parcel(await task.step("label", str, order))
+
+
+@app.task
+async def fulfil(order: int, task: Attempt) -> list:
+    """Uses most journal calls."""
+    task.log("began")
+    await task.compensate("release", "release", order)
+    await task.compensate("refund", "refund", {"order": order})
+    payment = await task.step(Step("charge", retries=2), charge, order)
+    answer = await task.first("approval", task.sleep("late", 3600), task.receive("ok", bool))
+    if not answer.value:
+        raise Permanent(answer.name)
+    await task.sleep("cooling off", timedelta(days=14))
+    return [payment, (await task.subtask(ship.call(order))).label]
+
+
+@pytest.mark.parametrize("subtask", [ship, Parcel("7")], ids=["handler", "value"])
+async def test_a_task_runs_to_its_end_against_its_script(subtask):
+    """Each step runs once, and replays log nothing."""
+    run = await run_task(
+        fulfil,
+        fulfil.spec(7),
+        signals={"ok": True},
+        subtasks={"ship": subtask},
+        steps={"charge": lambda order: f"paid {order}"},
+    )
+    assert (run.value(), run.steps, run.log) == (["paid 7", "7"], ["charge"], ["began"])
+    assert (run.subtasks["ship"].payload, run.compensations) == ({"order": 7}, {})
+
+
+@pytest.mark.parametrize(
+    ("script", "message", "steps"),
+    [
+        ({"steps": {"charge": "paid"}}, "late", 1),
+        ({"steps": {"charge": ConnectionError("down")}}, "ConnectionError: down", 3),
+        (
+            {
+                "steps": {"charge": "p"},
+                "signals": {"ok": True},
+                "subtasks": {"ship": Permanent("x")},
+            },
+            "subtask 'ship' failed: x",
+            1,
+        ),
+    ],
+)
+async def test_a_failed_task_reports_its_compensations_last_first(script, message, steps):
+    """After a timeout, the last try of a step, and a failed subtask."""
+    run = await run_task(fulfil, fulfil.spec(7), **script)
+    assert (run.status, run.message, len(run.steps)) == (TaskStatus.FAILED, message, steps)
+    payloads = [(name, spec.payload) for name, spec in run.compensations.items()]
+    assert payloads == [("refund", {"order": 7}), ("release", 7)]
+
+
+async def test_an_unscripted_wait_blocks_and_an_unused_name_is_reported():
+    """Such as a misspelt one."""
+    script = {"signals": {"ok": True}, "steps": {"charge": "paid"}}
+    run = await run_task(fulfil, fulfil.spec(7), **script)
+    assert (run.status, run.waiting_for) == (TaskStatus.BLOCKED, ["ship"])
+    with pytest.raises(AssertionError, match="nothing is scripted for ship"):
+        run.value()
+    with pytest.raises(AssertionError, match=r"never used: subtask 'shipp'; the task is blocked"):
+        await run_task(fulfil, fulfil.spec(7), **script, subtasks={"shipp": 1})
+
+
+async def test_code_that_breaks_on_replay_is_exposed():
+    """Even if the step is the last one."""
+    numbers = itertools.count()
+
+    async def relies_on_an_effect(task: Attempt):
+        found = []
+        await task.step("a", found.append, 1)
+        return found[0]
+
+    async def names_differ(task: Attempt):
+        await task.step(f"a{next(numbers)}", int)
+
+    run = await run_task(relies_on_an_effect)
+    assert (run.status, run.steps) == (TaskStatus.DEAD_LETTERED, ["a"])
+    assert "IndexError" in run.message
+    with pytest.raises(AssertionError, match="'a0' was recorded, but a replay did not reach it"):
+        await run_task(names_differ)
+
+
+async def test_recorded_steps_renew_the_budget():
+    """Ten steps that each fail once; with one attempt, nothing runs twice."""
+    failed = set()
+
+    def flaky(number):
+        if number not in failed:
+            failed.add(number)
+            raise ConnectionError
+
+    async def handler(task: Attempt):
+        for number in range(10):
+            await task.step(str(number), flaky, number)
+
+    assert (await run_task(handler, max_attempts=2)).status is TaskStatus.SUCCEEDED
+    failed.clear()
+    assert (await run_task(handler, max_attempts=1)).status is TaskStatus.DEAD_LETTERED
+    assert failed == {0}
+
+
+async def test_concurrent_steps_and_settled_waits():
+    """A failed part hides no other."""
+
+    async def handler(task: Attempt):
+        paid = await asyncio.gather(*(task.step(n, asyncio.to_thread, charge, 1) for n in "ab"))
+        with pytest.raises(StepFailedError):
+            await task.step("c", charge, 1)
+        good, bad = await task.all_settled(task.subtask("s"), task.subtask("s", name="bad"))
+        return [paid, good, isinstance(bad, SubtaskFailedError)]
+
+    steps = {"a": str, "b": "b", "c": Permanent}
+    run = await run_task(handler, steps=steps, subtasks={"s": 5, "bad": KeyError})
+    assert run.value() == [["1", "b"], 5, True]
+
+
+def test_an_endless_sync_task_restarts_on_the_calling_thread():
+    """Signals are taken in order, and each restart changes the idempotency key."""
+    keys, threads = [], set()
+
+    @App().task
+    def total(so_far: int, task: Attempt) -> None:
+        threads.add(threading.current_thread())
+        task.step_blocking("note", lambda: keys.append(task.idempotency_key("note")))
+        task.restart_blocking(total.spec(so_far + task.receive_blocking("add", int)))
+
+    run = run_task_blocking(total, total.spec(0), signals=[("add", 1), ("add", 2)])
+    assert (run.restarts, run.waiting_for) == ([{"so_far": 1}, {"so_far": 3}], ["add"])
+    assert (len(set(keys)), threads) == (3, {threading.current_thread()})
+    run = run_task_blocking(lambda attempt: attempt.restart_blocking(), max_restarts=5)
+    assert (run.status, len(run.restarts)) == (TaskStatus.READY, 5)
+
+
+@pytest.mark.parametrize("limit", ["max_journal_rows", "max_journal_bytes", "max_waits", "year"])
+async def test_the_servers_limits_apply(limit):
+    """The task fails as it would there."""
+
+    async def handler(task: Attempt):
+        for turn in range(10):
+            match limit:
+                case "max_journal_bytes":
+                    await task.step(str(turn), bytes, 3 << 20)
+                case "year":
+                    await task.sleep("long", timedelta(days=400))
+                case _:
+                    count = 1000 + (limit == "max_waits")
+                    await task.all(*(task.sleep(f"{turn}-{n}", 1) for n in range(count)))
+
+    run = await run_task(handler)
+    assert run.status is TaskStatus.FAILED
+    assert limit in run.message
