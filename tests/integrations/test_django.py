@@ -7,19 +7,33 @@ import subprocess
 import httpx
 import pytest
 
+from cronoq import TaskFilter
 from cronoq.testing import find_server
-from tests.integrations.environments import ROOT, background, page_with, python_with
+from tests.integrations.environments import ROOT, background, page_with, python_with, run
 from tests.ports import free_port
 
 
 @pytest.mark.parametrize("version", ["newest", "oldest"])
-def test_backend(version, env, tmp_path):
+@pytest.mark.parametrize(
+    "cases", ["ThroughOutbox OnCommit InTestCase Setup", "Retries Command", "Deployments"]
+)
+def test_backend(version, cases, env, tmp_path):
     """Django 6 with its own tasks, and Django 4.2 with `django-tasks`."""
     project = shutil.copytree(ROOT / "tests/integrations/django_project", tmp_path / "project")
-    command = python_with(version), "-m", "unittest", "-v", "backend_cases"
+    command = python_with(version), "-m", "unittest", "-v"
+    command += tuple(f"backend_cases.{name}" for name in cases.split())
     env = env | {"DJANGO_SETTINGS_MODULE": "shop.settings"}
     with background(*command, cwd=project, env=env) as cases:
         assert cases.wait(110) == 0
+
+
+def test_the_fixture_takes_the_place_of_the_settings(env, client, tmp_path):
+    """The project's server and outbox get nothing."""
+    project = shutil.copytree(ROOT / "tests/integrations/django_project", tmp_path / "project")
+    env = env | {"DJANGO_SETTINGS_MODULE": "shop.settings", "CRONOQ_SERVER": find_server()}
+    command = python_with("newest"), "-m", "pytest", "-p", "pytest_cronoq", "fixture_cases.py"
+    assert "4 passed" in run(*command, cwd=project, env=env)
+    assert not list(client.list(TaskFilter(kinds=["shop.tasks.purge"], pools=["idle"])))
 
 
 @pytest.mark.parametrize("name", ["schema.sql", "remove.sql"])

@@ -7,6 +7,10 @@ it before a test asks for a server.
 from __future__ import annotations
 
 import asyncio
+import json
+import os
+import re
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -76,20 +80,44 @@ def cronoq_server_args() -> Sequence[str]:
     return ()
 
 
+def _django_queues() -> set[str]:
+    """The queues in the settings of a Django project that uses this backend."""
+    conf = sys.modules.get("django.conf")
+    if conf is None or not (conf.settings.configured or os.getenv("DJANGO_SETTINGS_MODULE")):
+        return set()
+    backends = getattr(conf.settings, "TASKS", {}).values()
+    queues = {queue for backend in backends for queue in backend.get("QUEUES", ())}
+    return {queue for queue in queues if re.fullmatch(r"[A-Za-z0-9_.:-]{1,64}", queue)}
+
+
+def _start(args: Sequence[str]) -> tuple[_Hosted, TestServer]:
+    """Unless it has a configuration, the server gets a pool for each of Django's queues."""
+    hosted, queues = _Hosted(args), _django_queues()
+    is_configured = any(arg.startswith("--config") for arg in args) or "CRONOQ_POOLS" in os.environ
+    with pytest.MonkeyPatch.context() as patch:
+        if queues and not is_configured:
+            pools = (f"{{name = {json.dumps(name)}}}" for name in sorted({"default", *queues}))
+            patch.setenv("CRONOQ_POOLS", f"[{', '.join(pools)}]")
+        try:
+            return hosted, hosted.start()
+        except (FileNotFoundError, RuntimeError) as error:
+            pytest.fail(f"cronoq_server: {error}", pytrace=False)
+
+
 @pytest.fixture
 def cronoq_server(
     cronoq_server_args: Sequence[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[TestServer]:
     """A server in memory whose clock the test moves, one for each test; see `TestServer`.
 
-    CRONOQ_ENDPOINT names it during the test, so an `App` without an endpoint finds it.
+    CRONOQ_ENDPOINT names it during the test, so an `App` without an endpoint finds it. Django's
+    backend and worker use it whatever their settings say.
     """
-    hosted = _Hosted(cronoq_server_args)
-    try:
-        server = hosted.start()
-    except (FileNotFoundError, RuntimeError) as error:
-        pytest.fail(f"cronoq_server: {error}", pytrace=False)
+    hosted, server = _start(cronoq_server_args)
     monkeypatch.setenv("CRONOQ_ENDPOINT", server.endpoint)
+    monkeypatch.setenv("CRONOQ_TEST_ENDPOINT", server.endpoint)
     monkeypatch.delenv("CRONOQ_TOKEN", raising=False)
     yield server
+    if (backend := sys.modules.get("cronoq.django._backend")) is not None:
+        backend.close_clients(server.endpoint)
     hosted.stop()

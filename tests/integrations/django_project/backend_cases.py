@@ -10,8 +10,10 @@ import contextlib
 import os
 import subprocess
 import sys
+import time
 import unittest
 from datetime import datetime, timedelta
+from pathlib import Path
 
 import django
 
@@ -21,11 +23,11 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
-from django.test import override_settings
+from django.test import TestCase, override_settings
 from django.utils import timezone
-from shop import tasks
+from shop import added, tasks
 
-from cronoq import Priority, TaskFailedError, TaskStatus
+from cronoq import Priority, RetryPolicy, TaskFailedError, TaskStatus
 from cronoq.django import Backend
 from cronoq.django._tasks_api import exceptions, task_backends
 from cronoq.errors import TooLargeError
@@ -34,10 +36,12 @@ client = task_backends["default"].client
 
 
 @contextlib.contextmanager
-def worker(*options):
+def worker(*options, **env):
     """Runs the command, which must end without error."""
     command = [sys.executable, "-m", "django", "cronoq_worker", "--slots=1", *options]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, text=True, env=os.environ | env
+    ) as process:
         try:
             assert process.stdout.readline().startswith("Serving queue")
             yield process
@@ -56,6 +60,29 @@ def finished(result):
     client.wait(result.id, timeout=60)
     result.refresh()
     return result
+
+
+def eventually(condition):
+    """Polls until it holds."""
+    give_up_at = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < give_up_at
+        time.sleep(0.01)
+
+
+def signals_of(key):
+    """What the worker of the default queue has announced of a task."""
+    return finished(tasks.signals_of.enqueue(key)).return_value
+
+
+@contextlib.contextmanager
+def without_autocommit(alias):
+    """Manual transaction management."""
+    transaction.set_autocommit(False, alias)
+    try:
+        yield connections[alias]
+    finally:
+        transaction.set_autocommit(True, alias)
 
 
 class ThroughOutbox(unittest.TestCase):
@@ -137,6 +164,56 @@ class ThroughOutbox(unittest.TestCase):
         with self.assertRaises(exceptions.TaskResultDoesNotExist):
             dropped.refresh()
 
+    def assert_discarded(self, result):
+        assert tasks.signals_of.call(result.id) == []
+        with self.assertRaises(exceptions.TaskResultDoesNotExist):
+            result.refresh()
+
+    def assert_runs(self, result):
+        assert tasks.signals_of.call(result.id) == ["READY"]
+        assert finished(result).status == "SUCCESSFUL"
+
+    def test_any_database_can_roll_a_task_back(self):
+        for aliases in ["lite"], ["lite", "default"], ["default", "lite"]:
+            for failing in None, *aliases:
+                with self.subTest(aliases=aliases, failing=failing):
+                    with contextlib.ExitStack() as blocks:
+                        for alias in aliases:
+                            blocks.enter_context(transaction.atomic(alias))
+                        result = self.using(tasks.echo).enqueue()
+                        assert tasks.signals_of.call(result.id) == []
+                        if failing:
+                            transaction.set_rollback(True, failing)
+                    (self.assert_discarded if failing else self.assert_runs)(result)
+
+    def test_manual_transactions(self):
+        for alias in "default", "lite":
+            with self.subTest(alias), without_autocommit(alias) as database:
+                dropped = self.using(tasks.echo).enqueue()
+                database.rollback()
+                kept = self.using(tasks.echo).enqueue()
+                with transaction.atomic(alias):
+                    nested = self.using(tasks.echo).enqueue()
+                with transaction.atomic(alias):
+                    undone = self.using(tasks.echo).enqueue()
+                    transaction.set_rollback(True, alias)
+                assert tasks.signals_of.call(kept.id) == []
+                transaction.commit(alias)
+                for result in kept, nested:
+                    self.assert_runs(result)
+                for result in dropped, undone:
+                    self.assert_discarded(result)
+                database.rollback()
+
+    def test_a_database_that_is_only_read_holds_nothing_back(self):
+        self.addCleanup(connections["manual"].close)
+        connections["manual"].cursor().execute("SELECT 1")
+        self.assert_runs(self.using(tasks.echo).enqueue())
+
+    def test_rendered_templates_are_arguments_and_results(self):
+        result = finished(self.using(tasks.render).enqueue(tasks.render.call("Hello")))
+        assert result.return_value == "Hello!!"
+
     def test_oversized_arguments_are_refused_before_the_commit(self):
         with transaction.atomic(), self.assertRaisesRegex(TooLargeError, "MAX_MESSAGE_BYTES"):
             self.using(tasks.echo).enqueue("x" * 5_000_000)
@@ -155,12 +232,44 @@ class OnCommit(ThroughOutbox):
     alias = "direct"
 
 
+class InTestCase(TestCase):
+    """Django's `TestCase` keeps a transaction open on each of its databases."""
+
+    databases = frozenset({"default", "lite"})
+
+    def test_the_commit_hooks_of_the_default_database_suffice(self):
+        with self.captureOnCommitCallbacks(execute=True):
+            result = tasks.double.using(backend="direct").enqueue(2)
+        assert finished(result).return_value == 4
+
+
 class Setup(unittest.TestCase):
     """Outbox, migration and settings."""
 
     def test_the_outbox_needs_no_server_to_enqueue(self):
         backend = Backend("default", {"OPTIONS": {"OUTBOX": "default", "ENDPOINT": "not one"}})
         assert finished(backend.enqueue(tasks.double, [2], {})).return_value == 4
+
+    def test_the_row_is_part_of_a_transaction_around_that_of_another_database(self):
+        with transaction.atomic(), connection.cursor() as cursor:
+            with transaction.atomic("lite"):
+                result = tasks.echo.enqueue()
+            cursor.execute("SELECT count(*) FROM cronoq_outbox.find(%s)", [result.id])
+            assert cursor.fetchone() == (1,)
+
+    def test_a_database_whose_autocommit_is_off(self):
+        self.addCleanup(connections["manual"].close)
+        backend = Backend("default", {"OPTIONS": {"OUTBOX": "manual"}})
+        result = backend.enqueue(tasks.double, [2], {})
+        assert tasks.signals_of.call(result.id) == []
+        transaction.commit("manual")
+        assert (tasks.signals_of.call(result.id), finished(result).return_value) == (["READY"], 4)
+
+    def test_a_data_migration_enqueues_on_a_fresh_database(self):
+        connection.cursor().execute(f"CREATE DATABASE accounts_{os.getpid()}")
+        command = sys.executable, "-m", "django", "migrate", "--settings=accounts.settings"
+        env = os.environ | {"DATABASE": f"accounts_{os.getpid()}"}
+        assert "1 in the outbox" in subprocess.check_output(command, env=env, text=True)
 
     def test_a_refused_row_is_a_failed_task(self):
         result = tasks.echo.using(queue_name="missing").enqueue()
@@ -194,6 +303,85 @@ class Setup(unittest.TestCase):
             call_command("cronoq_worker", "--no-reload", "--queue", "idle", "missing")
 
 
+class Retries(unittest.TestCase):
+    """The worker of the default queue has no `RETRIES`: the task decides."""
+
+    flaky = tasks.flaky.using(backend="retrying")
+
+    def test_the_tasks_budget_counts_and_a_redrive_renews_it(self):
+        result = finished(self.flaky.enqueue(6))
+        assert (result.status, result.attempts) == ("FAILED", 4)
+        assert signals_of(result.id) == ["RUNNING"] * 4 + ["FAILED"]
+        client.retry(result.id)
+        assert (finished(result).status, result.attempts) == ("SUCCESSFUL", 7)
+
+    def test_a_policy_of_another_submitter_counts(self):
+        for policy, attempts in (RetryPolicy(max_attempts=5), 5), (None, 1):
+            handle = client.submit("shop.tasks.flaky", {"failures": 9}, retry=policy)
+            handle.wait(timeout=60)
+            assert client.get(handle.id).attempt == attempts
+
+    def test_retry_after(self):
+        result = tasks.misbehave.enqueue("later")
+        self.addCleanup(client.cancel, result.id)
+        eventually(lambda: result.refresh() or result.errors)
+        info = client.get(result.id)
+        assert info.status == TaskStatus.RETRYING
+        assert info.next_run_at >= info.started_at + timedelta(hours=1)
+
+    def test_cancel(self):
+        result = finished(tasks.misbehave.using(backend="retrying").enqueue("cancel"))
+        assert client.get(result.id).status == TaskStatus.CANCELLED
+        assert signals_of(result.id) == ["RUNNING", "FAILED"]
+
+    def test_a_result_that_is_too_large_is_a_final_failure(self):
+        result = finished(tasks.misbehave.using(backend="retrying").enqueue("large"))
+        assert [error.exception_class for error in result.errors] == [TooLargeError]
+        assert signals_of(result.id) == ["RUNNING", "FAILED"]
+
+
+class Deployments(unittest.TestCase):
+    """Workers that stop, and workers with older code."""
+
+    held = tasks.held.using(backend="retrying", queue_name="idle")
+
+    def started(self, result):
+        eventually(lambda: client.get(result.id).status == TaskStatus.RUNNING)
+        return result
+
+    def test_an_interruption_uses_up_no_retry(self):
+        options = "--backend=retrying", "--queue=idle", "--no-reload", "--drain-timeout=0"
+        with worker(*options):
+            result = self.started(self.held.enqueue(3))
+        with worker(*options):
+            assert (finished(result).status, result.attempts) == ("SUCCESSFUL", 5)
+
+    def test_sigterm_drains_under_the_reloader(self):
+        with worker("--queue=idle") as process:
+            result = self.started(self.held.enqueue(0))
+            process.terminate()
+            eventually(lambda: all(w.slots == 0 for w in client.workers() if w.pool == "idle"))
+            Path(result.id).touch()
+            process.wait(60)
+        assert (finished(result).status, result.attempts) == ("SUCCESSFUL", 1)
+
+    def test_a_task_waits_for_a_worker_that_can_import_it(self):
+        with worker("--queue=idle", "--no-reload", OLD_RELEASE="1"):
+            result = added.attempt.using(queue_name="idle").enqueue()
+            eventually(
+                lambda: client.detail(result.id).entries or client.get(result.id).finished_at
+            )
+        result.refresh()
+        assert (result.status, result.attempts, result.started_at) == ("READY", 0, None)
+        with worker("--queue=idle", "--no-reload"):
+            assert (finished(result).return_value, result.attempts, result.errors) == (1, 1, [])
+
+    def test_it_waits_no_longer_than_import_timeout(self):
+        with worker("--backend=retrying", "--queue=idle", "--no-reload"):
+            end = client.submit("shop.tasks.misspelt", pool="idle").wait(timeout=60)
+        assert (end.status, "misspelt" in end.message) == (TaskStatus.DEAD_LETTERED, True)
+
+
 class Command(unittest.TestCase):
     """The worker."""
 
@@ -203,6 +391,23 @@ class Command(unittest.TestCase):
             cursor.execute("SELECT pg_terminate_backend(%s, 10000)", [session])
             assert cursor.fetchone() == (True,)
         assert finished(tasks.pids.enqueue()).return_value[1] != session
+
+    if django.VERSION >= (5, 1):
+
+        def test_pooled_connections_that_the_database_closed_are_replaced(self):
+            _, session = finished(tasks.pids.enqueue("pooled")).return_value
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
+                    "WHERE application_name = 'pooled'"
+                )
+            assert finished(tasks.pids.enqueue("pooled")).return_value[1] != session
+
+    def test_a_plain_object_is_keyword_arguments(self):
+        for payload, value in ({"days": 30}, [30, 0]), ({"priority": 2}, [7, 2]), ({}, [7, 0]):
+            assert client.submit("shop.tasks.purge", payload).result()["return_value"] == value
+        end = client.submit("shop.tasks.purge", {"args": [], "days": 30}).wait()
+        assert (end.status, "'days' belongs in" in end.message) == (TaskStatus.FAILED, True)
 
     def test_only_tasks_are_called(self):
         assert client.submit("shop.tasks.double", {"args": [2]}).result()["return_value"] == 4

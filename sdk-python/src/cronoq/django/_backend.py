@@ -24,16 +24,14 @@ from cronoq.blocking import Client
 
 from . import _results as results
 from ._tasks_api import BaseTaskBackend, exceptions, normalize_json, signals
+from ._transactions import Pending, open_transactions
 
 _POOL_NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 
 _RESERVED_BYTES = 66 * 1024
 """What the server reserves of a message, plus room for a task's other fields."""
 
-# Django drops a commit hook after the commit or a rollback, and with it the entry.
-_UNCOMMITTED: weakref.WeakValueDictionary[str, functools.partial[None]] = (
-    weakref.WeakValueDictionary()
-)
+_UNCOMMITTED: weakref.WeakValueDictionary[str, Pending] = weakref.WeakValueDictionary()
 
 
 class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="upper"):
@@ -46,16 +44,26 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="u
     outbox: str | None = None
     retries: Annotated[int, msgspec.Meta(ge=0)] = 0
     timeout: Annotated[float, msgspec.Meta(gt=0)] = 10.0
+    import_timeout: Annotated[float, msgspec.Meta(ge=0, le=86_400)] = 3600.0
     max_message_bytes: Annotated[int, msgspec.Meta(gt=_RESERVED_BYTES)] = 4 * 1024 * 1024
 
     def __repr__(self) -> str:
         return f"Options({self.endpoint!r})"  # error pages show local variables
 
 
-@functools.cache
-def _client(endpoint: str, token: str | None, tls: TlsOptions | None, timeout: float) -> Client:
-    """One for the process: Django makes a backend for each thread or request."""
-    return Client(endpoint, token=token, tls=tls, deadline=timeout)
+_CLIENTS: dict[tuple[str, str | None, TlsOptions | None, float], Client] = {}
+"""Shared by the process: Django makes a backend for each thread or request."""
+
+
+def close_clients(endpoint: str) -> None:
+    """Closes the clients of a server that is gone."""
+    for access in [access for access in _CLIENTS if access[0] == endpoint]:
+        _CLIENTS.pop(access).close()
+
+
+def _test_endpoint() -> str | None:
+    """The server of the fixture `cronoq_server`, which takes the place of all settings."""
+    return os.getenv("CRONOQ_TEST_ENDPOINT") or None
 
 
 class Backend(BaseTaskBackend):
@@ -74,13 +82,42 @@ class Backend(BaseTaskBackend):
             raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
         if not isinstance(self.config.tls, TlsOptions | None):
             raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: TLS must be a TlsOptions")
-        self.endpoint = self.config.endpoint or os.getenv("CRONOQ_ENDPOINT") or DEFAULT_ENDPOINT
-        self.token = self.config.token or os.getenv("CRONOQ_TOKEN") or None
+
+    @property
+    def endpoint(self) -> str:
+        """Where the server is."""
+        configured = self.config.endpoint or os.getenv("CRONOQ_ENDPOINT")
+        return _test_endpoint() or configured or DEFAULT_ENDPOINT
+
+    @property
+    def token(self) -> str | None:
+        """The client's token."""
+        return (
+            (None if _test_endpoint() else self.config.token) or os.getenv("CRONOQ_TOKEN") or None
+        )
+
+    @property
+    def worker_token(self) -> str | None:
+        """The worker's token."""
+        return (None if _test_endpoint() else self.config.worker_token) or self.token
+
+    @property
+    def tls(self) -> TlsOptions | None:
+        """The TLS files of client and worker."""
+        return None if _test_endpoint() else self.config.tls
 
     @property
     def client(self) -> Client:
         """For what Django's interface lacks, such as `client.cancel(result.id)`."""
-        return _client(self.endpoint, self.token, self.config.tls, self.config.timeout)
+        endpoint, token, tls, timeout = access = (
+            self.endpoint,
+            self.token,
+            self.tls,
+            self.config.timeout,
+        )
+        if access not in _CLIENTS:
+            _CLIENTS.setdefault(access, Client(endpoint, token=token, tls=tls, deadline=timeout))
+        return _CLIENTS[access]
 
     @property
     def _connection(self) -> Any:
@@ -88,7 +125,9 @@ class Backend(BaseTaskBackend):
 
     @property
     def _has_outbox(self) -> bool:
-        return self.config.outbox is not None and self._connection.vendor == "postgresql"
+        """No test server relays the outbox, but the real one might."""
+        is_used = self.config.outbox is not None and not _test_endpoint()
+        return is_used and self._connection.vendor == "postgresql"
 
     def check(self, **_: Any) -> Iterator[Any]:
         """Finds mistakes in the settings, for `manage.py check`."""
@@ -105,7 +144,7 @@ class Backend(BaseTaskBackend):
             yield checks.Warning("No migration installs the outbox.", hint, id="cronoq.W001")
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Submits through the outbox, or else when the current transaction has committed."""
+        """Submits through the outbox, or else when the open transactions have committed."""
         self.validate_task(task)
         call = results.Call(
             args=normalize_json(args),
@@ -113,6 +152,7 @@ class Backend(BaseTaskBackend):
             priority=int(task.priority),
             run_after=results.aware(task.run_after),
             enqueued_at=datetime.now(UTC),
+            retries=self.config.retries,
         )
         payload, content_type = results.CODEC.encode(call)
         # The server's own refusal would come only after the commit.
@@ -126,35 +166,45 @@ class Backend(BaseTaskBackend):
             task.module_path,
             payload,
             content_type,
-            key="" if self._has_outbox else new_key(),
             pool=task.queue_name,
             priority=results.priority_class(task.priority),
             not_before=call.run_after,
             retry=RetryPolicy(max_attempts=retries + 1) if retries else None,
         )
-        key = spec.key or self._query("SELECT cronoq_outbox.submit(%s)", outbox_text(spec))[0]
+        transactions = open_transactions({DEFAULT_DB_ALIAS, self._connection.alias})
+        is_written = self._has_outbox and transactions in ([], [self._connection])
+        key = self._write(spec) if is_written else new_key()
         result = results.new_result(task, key, call)
-        committed = functools.partial(self._committed, result, spec)
-        if self._connection.in_atomic_block:
-            _UNCOMMITTED[key] = committed
-            self._connection.on_commit(committed)
+        unsent = [] if is_written else [msgspec.structs.replace(spec, key=key)]
+        proceed = functools.partial(self._proceed, result, unsent)
+        if transactions:
+            _UNCOMMITTED[key] = Pending(result, transactions, proceed)
         else:
-            committed()
+            proceed([])
         return result
 
-    def _committed(self, result: Any, spec: TaskSpec) -> None:
-        try:
-            if not self._has_outbox:
-                self.client.submit(spec)
-        finally:
-            _UNCOMMITTED.pop(result.id, None)
+    def _proceed(self, result: Any, unsent: list[TaskSpec], transactions: list[Any]) -> None:
+        """Sends a task once no transaction but the outbox's is left, and signals after the last."""
+        if transactions:
+            if unsent and self._has_outbox and transactions == [self._connection]:
+                self._write(unsent.pop())
+            return
+        _UNCOMMITTED.pop(result.id, None)
+        # Without autocommit, a row would begin a transaction that nobody commits.
+        if unsent and self._has_outbox and self._connection.get_autocommit():
+            self._write(unsent.pop())
+        elif unsent:
+            self.client.submit(unsent.pop())
         signals.task_enqueued.send(type(self), task_result=result)
+
+    def _write(self, spec: TaskSpec) -> str:
+        return str(self._query("SELECT cronoq_outbox.submit(%s)", outbox_text(spec))[0])
 
     def get_result(self, result_id: str) -> Any:
         """Reads a result; raises `TaskResultDoesNotExist`, or a `CronoqError` in an outage."""
         key = str(result_id)
-        if (hook := _UNCOMMITTED.get(key)) is not None:
-            return hook.args[0]
+        if (pending := _UNCOMMITTED.get(key)) is not None and not pending.is_rolled_back:
+            return pending.result
         try:
             return self._read_task(key)
         except (ImportError, UnicodeError, errors.PayloadError) as error:
@@ -170,7 +220,8 @@ class Backend(BaseTaskBackend):
     def _read_task(self, key: str) -> Any:
         detail = self.client.detail(key)
         info = detail.task
-        result = results.load_result(self.alias, key, info.kind, info.pool, detail.spec.payload)
+        call = results.read_call(detail.spec.payload)
+        result = results.load_result(self.alias, key, info.kind, info.pool, call)
         results.apply_detail(result, detail)
         if info.status is TaskStatus.SUCCEEDED:
             output = self.client.result(info.id, results.Output, timeout=self.config.timeout)
@@ -185,8 +236,8 @@ class Backend(BaseTaskBackend):
             return None
         task, message = json.loads(row[0]), row[1]
         try:
-            payload = base64.b64decode(task["payload_base64"])
-            result = results.load_result(self.alias, key, task["kind"], task["pool"], payload)
+            call = results.read_call(base64.b64decode(task["payload_base64"]))
+            result = results.load_result(self.alias, key, task["kind"], task["pool"], call)
         except (KeyError, ImportError, errors.PayloadError):  # not written by this backend
             return None
         if message is not None:

@@ -12,8 +12,9 @@ from django.conf import settings
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from cronoq import JsonCodec, Priority, TaskDetail, TaskStatus
+from cronoq import JsonCodec, PayloadError, Priority, TaskDetail, TaskStatus
 
+from ._imports import count_waits
 from ._tasks_api import base
 
 CODEC = JsonCodec()
@@ -33,6 +34,27 @@ class Call(msgspec.Struct, omit_defaults=True):
     priority: int = 0
     run_after: datetime | None = None
     enqueued_at: datetime | None = None
+    retries: int | None = None
+
+
+class NotATaskError(ImportError):
+    """The kind names something that is not decorated with `@task`."""
+
+
+def read_call(payload: bytes) -> Call:
+    """Decodes a call, or a plain object of keyword arguments.
+
+    Raises:
+        PayloadError: It is neither, or has fields that would be dropped.
+    """
+    fields = CODEC.decode(payload or b"{}", "application/json", dict[str, msgspec.Raw])
+    if "enqueued_at" not in fields:  # else a backend wrote it, which may be newer than this one
+        if not fields.keys() & {"args", "kwargs"}:
+            return Call(kwargs=CODEC.decode(payload or b"{}", "application/json", dict[str, Any]))
+        if unknown := sorted(fields.keys() - Call.__struct_fields__):
+            raise PayloadError(f'beside "args" or "kwargs", {unknown[0]!r:.80} belongs in "kwargs"')
+    call: Call = CODEC.decode(payload, "application/json", Call)
+    return call
 
 
 class Output(msgspec.Struct):
@@ -80,17 +102,15 @@ def new_result(task: Any, key: str, call: Call) -> Any:
     )
 
 
-def load_result(alias: str, key: str, kind: str, pool: str, payload: bytes) -> Any:
+def load_result(alias: str, key: str, kind: str, pool: str, call: Call) -> Any:
     """Like `new_result`, for a submitted task.
 
     Raises:
         ImportError: The kind is not the path of a function decorated with `@task`.
-        PayloadError: The payload is no call.
     """
     task = import_string(kind)
     if not isinstance(task, base.Task):
-        raise ImportError(f"{kind} is not decorated with @task")
-    call = CODEC.decode(payload or b"{}", "application/json", Call)
+        raise NotATaskError(f"{kind} is not decorated with @task")
     run_after = _for_django(call.run_after)
     task = task.using(priority=call.priority, queue_name=pool, run_after=run_after, backend=alias)
     return new_result(task, key, call)
@@ -107,18 +127,21 @@ def apply_detail(result: Any, detail: TaskDetail) -> None:
     info, attempts = detail.task, detail.attempts
     status = _STATUSES.get(info.status, "FAILED" if info.status.is_terminal else "READY")
     workers = {attempt.number: attempt.worker for attempt in attempts}
+    unrecorded = [number for number in range(1, info.attempt + 1) if number not in workers]
+    numbers = sorted([*workers, *unrecorded[count_waits(detail) :]])
     messages = [attempt.message or attempt.outcome for attempt in attempts if attempt.ended_at]
     ended_by_attempt = info.status in (TaskStatus.FAILED, TaskStatus.DEAD_LETTERED)
     if status == "FAILED" and not (ended_by_attempt and messages):
         messages.append(info.message or info.status.name.lower())
+    last_started_at = info.started_at if numbers else None
     update(
         result,
         status,
         enqueued_at=result.enqueued_at or _for_django(info.created_at),
-        started_at=_for_django(attempts[0].started_at if attempts else info.started_at),
-        last_attempted_at=_for_django(info.started_at),
+        started_at=_for_django(attempts[0].started_at if attempts else last_started_at),
+        last_attempted_at=_for_django(last_started_at),
         finished_at=_for_django(info.finished_at),
-        worker_ids=[workers.get(n + 1, UNKNOWN_WORKER) for n in range(info.attempt)],
+        worker_ids=[workers.get(number, UNKNOWN_WORKER) for number in numbers],
         errors=[read_error(message) for message in messages],
     )
 

@@ -13,10 +13,14 @@ DATABASES = {
     "default": {**_POSTGRES, "NAME": "postgres", "CONN_MAX_AGE": None},
     "fresh": {**_POSTGRES, "NAME": "template1"},
     "lite": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+    "manual": {**_POSTGRES, "NAME": "postgres", "AUTOCOMMIT": False},
 }
+if django.VERSION >= (5, 1):
+    _POOLED = {"pool": True, "application_name": "pooled"}
+    DATABASES["pooled"] = {**_POSTGRES, "NAME": "postgres", "OPTIONS": _POOLED}
 _BACKEND = {"BACKEND": "cronoq.django.Backend", "QUEUES": ["default", "idle", "missing"]}
 TASKS = {
     "default": {**_BACKEND, "OPTIONS": {"OUTBOX": "default"}},
     "direct": _BACKEND,
-    "retrying": {**_BACKEND, "OPTIONS": {"OUTBOX": "lite", "RETRIES": 3}},
+    "retrying": {**_BACKEND, "OPTIONS": {"OUTBOX": "lite", "RETRIES": 3, "IMPORT_TIMEOUT": 0.1}},
 }

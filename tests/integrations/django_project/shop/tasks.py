@@ -1,13 +1,18 @@
 """Tasks, and receivers that record the worker's signals."""
 
-import os
+import time
+import uuid
+from pathlib import Path
 
-from django.db import connection
+from django.db import connections
+from django.template import Context, Engine
 
+from cronoq import Cancel, Retryable
 from cronoq.django._tasks_api import base, signals
 
 task = base.task
 SIGNALS = []
+START = uuid.uuid4().hex
 
 
 def _record(task_result, **_):
@@ -36,7 +41,35 @@ def misbehave(how):
     """Fails in one of several ways."""
     if how == "return":
         return object()
-    raise {"raise": LookupError("ü" * 9000 + "the end"), "exit": SystemExit(1)}[how]
+    if how == "large":
+        return "x" * 5_000_000
+    raise {
+        "raise": LookupError("ü" * 9000 + "the end"),
+        "exit": SystemExit(1),
+        "cancel": Cancel("not needed"),
+        "later": Retryable("busy", retry_after=3600),
+    }[how]
+
+
+@task
+def purge(days=7, priority=0):
+    """Has defaults."""
+    return days, priority
+
+
+@task
+def render(greeting):
+    """Returns a subclass of str."""
+    return Engine().from_string("{{ greeting }}!").render(Context({"greeting": greeting}))
+
+
+@task(takes_context=True)
+def held(context, failures):
+    """Runs until a file has its id as name; attempts after the first fail at first."""
+    while context.attempt == 1 and not Path(context.task_result.id).exists():
+        time.sleep(0.01)
+    if 1 < context.attempt <= 1 + failures:
+        raise OSError
 
 
 @task(takes_context=True)
@@ -60,8 +93,8 @@ def signals_of(result_id):
 
 
 @task
-def pids():
-    """Of the worker, and of its database session."""
-    with connection.cursor() as cursor:
+def pids(database="default"):
+    """What tells this start of the worker from others, and the pid of its database session."""
+    with connections[database].cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
-        return os.getpid(), cursor.fetchone()[0]
+        return START, cursor.fetchone()[0]

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from concurrent.futures import Future
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
-from django.utils import autoreload
+from django.core.management.base import BaseCommand, CommandError, SystemCheckError
 
 from cronoq import GaveUpError
-from cronoq.django import Backend
+from cronoq.django import Backend, _reloading
 from cronoq.django._tasks_api import task_backends
 from cronoq.django._worker import DjangoWorker
 
@@ -19,7 +19,7 @@ class Command(BaseCommand):
     """Runs tasks until SIGTERM or SIGINT."""
 
     help = "Runs the tasks of a cronoq backend."
-    requires_system_checks = ()  # they run in `_work`, where a mistake does not end the reloader
+    requires_system_checks = ()  # they run in `handle`, where a mistake does not end the reloader
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Declares the options."""
@@ -32,15 +32,19 @@ class Command(BaseCommand):
         add("--no-reload", action="store_true", help="With DEBUG, do not restart on code changes.")
 
     def handle(self, *_: Any, **options: Any) -> None:
-        """Runs the worker, with `DEBUG` under Django's reloader."""
+        """Runs the worker; with `DEBUG`, again whenever code changes."""
         worker = self._worker(options)
         if not settings.DEBUG or options["no_reload"] or options["max_tasks"]:
-            self._work(worker)
+            self._work(worker, None)
             return
+        changed = _reloading.watch_files()
         try:
-            autoreload.run_with_reloader(self._work, worker)
-        finally:
-            worker.interrupt()
+            if not self._work(worker, changed):
+                return
+        except (SystemCheckError, SyntaxError, ImportError) as error:
+            self.stderr.write(f"{error}\nWaiting for a change of code.")
+            changed.result()
+        _reloading.restart()
 
     def _worker(self, options: dict[str, Any]) -> DjangoWorker:
         alias = options["backend"]
@@ -63,10 +67,10 @@ class Command(BaseCommand):
         except ValueError as error:
             raise CommandError(str(error)) from error
 
-    def _work(self, worker: DjangoWorker) -> None:
+    def _work(self, worker: DjangoWorker, until: Future[None] | None) -> bool:
         self.check()
         try:
-            worker.run()
+            return worker.run(until)
         except GaveUpError as error:
             raise CommandError(str(error)) from error
 

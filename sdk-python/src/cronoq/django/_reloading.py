@@ -1,0 +1,44 @@
+"""Restarts the worker when code changes.
+
+Django's `run_with_reloader` runs a command in a child process, which it kills at SIGTERM. Here the
+worker keeps the main thread and its signals, and the process replaces itself.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import subprocess
+import sys
+import threading
+from concurrent.futures import Future
+from typing import NoReturn
+
+from django.utils import autoreload
+
+
+def watch_files() -> Future[None]:
+    """Returns a future that is done at the first change."""
+    changed: Future[None] = Future()
+    changed.set_running_or_notify_cancel()
+
+    def watch() -> None:
+        try:
+            while True:
+                autoreload.get_reloader().run(threading.main_thread())
+        except SystemExit:  # how Django asks for a restart
+            changed.set_result(None)
+
+    threading.Thread(target=watch, name="cronoq-reloader", daemon=True).start()
+    return changed
+
+
+def restart() -> NoReturn:
+    """Runs the same command again, in place of this process."""
+    arguments = [os.fspath(argument) for argument in autoreload.get_child_arguments()]
+    logging.shutdown()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    if os.name == "nt":  # where exec would detach from the console
+        sys.exit(subprocess.call(arguments))
+    os.execv(arguments[0], arguments)

@@ -1,0 +1,112 @@
+"""Runs a callback once every open transaction of this thread has committed."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable, Collection
+from typing import Any
+
+from django.db import connections
+
+_MANUAL: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The connections that report their manual commits."""
+
+
+def open_transactions(own: Collection[str]) -> list[Any]:
+    """The connections whose rollback discards a task that is enqueued now.
+
+    Two kinds of transactions may never commit, and count only for the aliases in `own`: that of a
+    `TestCase`, and the implicit one of a database whose `AUTOCOMMIT` is off.
+    """
+    used = {one.alias for one in connections.all(initialized_only=True)}
+    found = []
+    for alias in sorted({*used, *own}):
+        connection = connections[alias]
+        by_default = connection.settings_dict["AUTOCOMMIT"]
+        if connection.in_atomic_block:
+            is_open = alias in own or not all(
+                one._from_testcase for one in connection.atomic_blocks
+            )
+        elif connection.connection is None:
+            is_open = alias in own and not by_default
+        else:
+            is_open = not connection.autocommit and (alias in own or by_default)
+        if is_open:
+            found.append(connection)
+    return found
+
+
+class Pending:
+    """Calls `on_commit` after each commit, with the connections that have yet to commit.
+
+    Only Django's lists of commit hooks refer to it, so it is gone when all transactions have ended.
+
+    Attributes:
+        result: What it is for.
+    """
+
+    def __init__(
+        self, result: Any, transactions: list[Any], on_commit: Callable[[list[Any]], None]
+    ) -> None:
+        self.result = result
+        self._on_commit = on_commit
+        self._hooks: dict[Any, weakref.ref[_Hook]] = {}
+        for connection in transactions:
+            hook = _Hook(self, connection)
+            self._hooks[connection] = weakref.ref(hook)
+            _register(connection, hook)
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether one of the transactions has dropped its hook, or is bound to."""
+        return any(hook() is None or one.needs_rollback for one, hook in self._hooks.items())
+
+    def committed(self, connection: Any) -> None:
+        """Notes the commit of one transaction."""
+        if self._hooks.pop(connection, None) is not None and not self.is_rolled_back:
+            self._on_commit(list(self._hooks))
+
+
+class _Hook:
+    def __init__(self, pending: Pending, connection: Any) -> None:
+        self._pending = pending
+        self.is_manual = not (connection.in_atomic_block and connection.commit_on_exit)
+        self._connection = connection
+
+    def __call__(self) -> None:
+        self._pending.committed(self._connection)
+
+
+def _register(connection: Any, hook: _Hook) -> None:
+    if not hook.is_manual:
+        connection.on_commit(hook)
+        return
+    # Django has no hook for a manual commit, but it does clear this list at a rollback.
+    connection.ensure_connection()
+    connection.run_on_commit.append((set(connection.savepoint_ids), hook, False))
+    if connection not in _MANUAL:
+        _MANUAL.add(connection)
+        for name in "commit", "set_autocommit":
+            setattr(connection, name, _then_manual_hooks(connection, getattr(connection, name)))
+
+
+def _then_manual_hooks(connection: Any, method: Callable[..., None]) -> Callable[..., None]:
+    """Wraps a method that ends a transaction successfully; turning autocommit on is one."""
+
+    @functools.wraps(method)
+    def wrapper(*args: Any, **kwargs: Any) -> None:
+        method(*args, **kwargs)
+        if method.__name__ != "commit" and not connection.autocommit:
+            return
+        hooks, others = [], []
+        for entry in connection.run_on_commit:
+            if isinstance(entry[1], _Hook) and entry[1].is_manual:
+                hooks.append(entry[1])
+            else:
+                others.append(entry)
+        connection.run_on_commit = others
+        for hook in hooks:
+            hook()
+
+    return wrapper

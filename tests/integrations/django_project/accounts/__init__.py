@@ -1,0 +1,1 @@
+"""An app whose migration sorts before that of the outbox."""
