@@ -1,5 +1,7 @@
 """What a step may return, and the journal calls that `run_handler` plays."""
 
+from collections import deque
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -59,7 +61,9 @@ async def step_returning(value, hint):
     return await run_handler(handler), got, bool(ran)
 
 
-@pytest.mark.parametrize("hint", [Opaque, list[Opaque] | None, Payment | Refund, str | bytes])
+@pytest.mark.parametrize(
+    "hint", [Opaque, deque[int], list[Opaque] | None, Payment | Refund, str | bytes]
+)
 async def test_a_type_that_cannot_be_decoded_is_refused_before_the_function_runs(hint):
     """Its effect could not be recorded."""
     outcome, _, ran = await step_returning(None, hint)
@@ -75,6 +79,7 @@ async def test_a_type_that_cannot_be_decoded_is_refused_before_the_function_runs
         (CardPayment(1, "visa"), Payment | CardPayment),
         ([Payment(1)], list[Payment | CardPayment]),
         (1, object),
+        ([{"a": 1}], Iterable[Mapping[str, int]]),
     ],
 )
 async def test_a_result_keeps_its_type(value, hint):

@@ -24,6 +24,7 @@ T = TypeVar("T")
 
 # As many as asyncio's default executor has.
 THREADS_MAX = min(32, (os.cpu_count() or 1) + 4)
+_TO_THREAD = asyncio.to_thread.__code__
 _POOLS: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, HandlerThreads] = (
     weakref.WeakKeyDictionary()
 )
@@ -33,12 +34,9 @@ def thread_call_of(value: object) -> functools.partial[Any] | None:
     """Takes over the call of an `asyncio.to_thread` that has not been awaited yet."""
     if not inspect.iscoroutine(value) or value.cr_code is not _TO_THREAD:
         return None
-    function, args, kwargs = list(inspect.getcoroutinelocals(value).values())[:3]
+    given = dict(inspect.getcoroutinelocals(value))
     value.close()
-    return functools.partial(function, *args, **kwargs)
-
-
-_TO_THREAD = asyncio.to_thread.__code__
+    return functools.partial(given["func"], *given["args"], **given["kwargs"])
 
 
 def start_in_thread(run: RunningAttempt, call: Callable[[], T]) -> concurrent.futures.Future[T]:

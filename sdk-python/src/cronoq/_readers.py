@@ -65,10 +65,12 @@ def require_readable(wanted: Any) -> None:
         if len(members := _dataclasses_of(part)) > 1:
             _require_distinct(members)
             reader(_JSON, part)
-        elif is_union(part) and not any(len(_dataclasses_of(one)) > 1 for one in _parts(part)):
+        elif not is_union(part):
+            cls = typing.get_origin(part) or part
+            if isinstance(cls, type) and not _is_record(cls) and _is_opaque(cls):
+                raise TypeError(f"{cls.__name__} is no dataclass, Struct, model or built-in type")
+        elif not any(len(_dataclasses_of(one)) > 1 for one in _parts(part)):
             _decoder(_JSON, part)
-        elif isinstance(part, type) and not _is_record(part) and _is_opaque(part):
-            raise TypeError(f"{part.__name__} is no dataclass, Struct, model or built-in type")
 
 
 def _is_opaque(cls: type) -> bool:

@@ -294,6 +294,8 @@ class StepExecution:
                 logger.warning(
                     "task %d: step %r has no try left", task_id, self._name, exc_info=error
                 )
+            if journal.host.protocol_version < WORKFLOWS_SINCE:
+                fields["error_type"] = ""  # A replay would not have it.
             self._error = StepFailedError(fields["failure"], self._name, fields["error_type"])
             self._error.__cause__ = error
             return fields
