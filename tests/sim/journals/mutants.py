@@ -5,11 +5,22 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cronoq_server.engine import reports, workers
-from cronoq_server.engine.model import EntryKind
+from cronoq_server.engine.model import EntryKind, EntryState
 from cronoq_server.engine.state import State
-from cronoq_server.engine.steps import suspension
+from cronoq_server.engine.steps import compensation, reopening, repair, restart, suspension, waits
 from cronoq_server.runtime import Session, loading
-from tests.sim.journals.oracle import ASLEEP, RECEIPT, SIGNAL, STEP, SUBTASK, WAIT
+from tests.sim.journals.oracle import (
+    ACTED,
+    ASLEEP,
+    COMPENSATION,
+    FIRST,
+    RECEIPT,
+    SIGNAL,
+    STEP,
+    SUBTASK,
+    SUBTASK_STEP,
+    WAIT,
+)
 
 
 def _receipt_with_heartbeat(patch):
@@ -46,6 +57,7 @@ def _not_loaded(kind):
 
 def _subtasks_outlive_starter(patch):
     patch(suspension, "cancel_task", lambda *_: None)
+    patch(suspension, "await_subtask", lambda *_: None)
 
 
 def _permits_kept_asleep(patch):
@@ -62,9 +74,53 @@ def _first_wait_wakes(patch):
     def wake(unit, task, journal):
         if task.due_at is not None and not any(w.subtask for w in journal.waits.values()):
             journal.waits.clear()
+            journal.first = ""
         settle(unit, task, journal)
 
     patch(suspension, "_settle", wake)
+
+
+def _every_failure_forgotten(patch):
+    def failures(_journal, calls, _end):
+        return {
+            k for k, e in calls.items() if e.kind == EntryKind.STEP and e.state == EntryState.FAILED
+        }
+
+    patch(repair, "_unhandled", failures)
+
+
+def _subtasks_started_anew(patch):
+    patch(repair, "_reopened", lambda _: ())
+
+
+def _redrive_drops_unread(patch):
+    state = reopening.JournalState
+    patch(reopening, "JournalState", lambda *args, **kept: state(*args, **{**kept, "unread": ()}))
+
+
+def _restart_drops_unread(patch):
+    rewrite = restart.rewrite
+
+    def without(unit, task, journal, head, rows):
+        journal.unread = ()
+        rewrite(unit, task, journal, head, rows)
+
+    patch(restart, "rewrite", without)
+
+
+def _losers_fail(patch):
+    drop = waits.drop_waits
+    patch(waits, "drop_waits", lambda unit, task, _, why: drop(unit, task, EntryState.FAILED, why))
+
+
+def _compensations_repeated(patch):
+    fold = compensation.fold
+    patch(compensation, "fold", lambda rows: fold(rows) * 2)
+
+
+def _compensations_in_order(patch):
+    fold = compensation.fold
+    patch(compensation, "fold", lambda rows: fold(rows)[::-1])
 
 
 BREAKS = {
@@ -76,6 +132,14 @@ BREAKS = {
     "subtasks-not-loaded": (_not_loaded(EntryKind.SUBTASK), SUBTASK),
     "subtasks-outlive-starter": (_subtasks_outlive_starter, SUBTASK),
     "permits-kept-asleep": (_permits_kept_asleep, ASLEEP),
+    "every-failure-forgotten": (_every_failure_forgotten, ACTED),
+    "subtasks-started-anew": (_subtasks_started_anew, SUBTASK_STEP),
+    "redrive-drops-unread": (_redrive_drops_unread, SIGNAL),
+    "restart-drops-unread": (_restart_drops_unread, SIGNAL),
+    "losers-fail": (_losers_fail, FIRST),
+    "compensations-not-recovered": (_not_recovered(compensations=0), COMPENSATION),
+    "compensations-repeated": (_compensations_repeated, COMPENSATION),
+    "compensations-in-order": (_compensations_in_order, COMPENSATION),
     "first-wait-wakes": (_first_wait_wakes, WAIT),
 }
 

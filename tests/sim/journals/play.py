@@ -20,6 +20,8 @@ from cronoq_server.engine.model import (
     Overflow,
     PoolSettings,
     ResourceSettings,
+    Rewind,
+    Status,
     TaskSpec,
 )
 from cronoq_server.runtime import DriverSettings, Refused
@@ -116,7 +118,13 @@ class JournalWorld(World):
         self.start(0)
         self.start(1)
         self._workers = [Worker(self) for _ in range(3)]
-        plan = {self._submit: 25, self._signal_any: 50, self._operate: 12, self._fault: 12}
+        plan = {
+            self._submit: 25,
+            self._signal_any: 50,
+            self._cancel: 12,
+            self._repair: 30,
+            self._fault: 12,
+        }
         for action, count in plan.items():
             for _ in range(count):
                 self.spawn(self._sometime(action))
@@ -164,12 +172,23 @@ class JournalWorld(World):
                 self.journals.acknowledged(SIGNAL, task_id, "go", name.encode())
             await self.pause(5 * SECOND)
 
-    async def _operate(self):
+    async def _cancel(self):
         if self.journals.live:
-            target = self.chance.choice(list(self.journals.live))
-            await self.ask(partial(events.Cancel, target=target))
+            target, force = self.chance.choice(list(self.journals.live)), self.unlucky(0.2)
+            if force:
+                self.journals.forced.add(target)
+            await self.ask(partial(events.Cancel, target=target, force=force))
             if target in self._submitted:
                 await self.ask(partial(events.Redrive, target=target))
+
+    async def _repair(self):
+        ends = self.journals.ends.items()
+        failed = [i for i, end in ends if end != Status.SUCCEEDED and i not in self.journals.live]
+        if failed:
+            target = self.chance.choice(failed)
+            names = [first or name for first, name in self.journals.entries[target]]
+            rewind = Rewind(self.chance.choice(["", *names])) if self.unlucky(0.3) else None
+            await self.ask(partial(events.Redrive, target=target, rewind=rewind))
 
     async def _fault(self):
         machine, worker = self.chance.randrange(2), self.chance.choice(self._workers)

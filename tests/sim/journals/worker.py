@@ -1,13 +1,22 @@
-"""A worker of protocol 5. Each task's payload seeds the program that its handler follows."""
+"""A worker of protocol 6. Each task's payload seeds the program that its handler follows."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+from typing import NamedTuple
 
 from cronoq_server.engine import effects, events
 from cronoq_server.engine.events import WaitSpec
-from cronoq_server.engine.model import MILLISECOND, SECOND, TaskSpec
+from cronoq_server.engine.model import (
+    MILLISECOND,
+    SECOND,
+    EntryKind,
+    EntryState,
+    RetryPolicy,
+    TaskSpec,
+)
+from cronoq_server.engine.mutations import JournalEntry, Unhandled
 from cronoq_server.runtime import Refused
 from cronoq_server.testing.builders import worker
 from tests.sim.journals.oracle import RECEIPT
@@ -15,27 +24,41 @@ from tests.sim.journals.oracle import RECEIPT
 DEPTH_MAX = 2
 
 
-def program(payload: bytes) -> list[str | list[WaitSpec]]:
-    """Names of steps, and groups of waits."""
-    chance = random.Random(payload)
+class Call(NamedTuple):
+    """One call of a handler; `handles` says whether it goes on after a failure."""
 
-    def wait(name):
+    verb: str
+    name: str
+    handles: bool = False
+    waits: tuple[WaitSpec, ...] = ()
+
+
+def program(payload: bytes, origin: bytes) -> list[Call]:
+    """The calls of a handler. `origin` tells its subtasks from those of other starters."""
+    chance, depth = random.Random(payload), payload.count(b"/")
+
+    def wait(name, call):
         limit = chance.choice((0, 1, 8)) * SECOND
         choices = [
             WaitSpec(name, limit_in=limit),
             WaitSpec(name, "go", limit_in=chance.choice((limit, None))),
         ]
-        if payload.count(b"/") < DEPTH_MAX:
-            spec = TaskSpec("", "work", payload + b"/" + name.encode(), priority=0)
-            choices.append(WaitSpec(name, subtask=spec))
+        if depth < DEPTH_MAX:
+            own = b"%s/%s.%s.%s" % (payload, origin, call.encode(), name.encode())
+            choices.append(WaitSpec(name, subtask=TaskSpec("", "work", own, priority=0)))
         return chance.choice(choices)
 
-    return [
-        f"step-{at}"
-        if chance.random() < 0.6
-        else [wait(f"wait-{at}-{n}") for n in range(chance.randint(1, 3))]
-        for at in range(chance.randint(1, 6))
-    ]
+    calls = []
+    for at in range(chance.randint(1, 6)):
+        verbs = ("step", "retried", "all", "first", "compensate")
+        (verb,) = chance.choices(verbs, (5, 1, 3, 2, 2 * (depth < DEPTH_MAX)))
+        name = f"{verb}-{at}"
+        count = chance.randint(1, 3) if verb in ("all", "first") else 0
+        waits = tuple(wait(f"{name}-{n}" if verb == "all" else str(n), name) for n in range(count))
+        calls.append(Call(verb, name, chance.random() < 0.6, waits))
+    if not payload.endswith(b"+") and chance.random() < 0.2:
+        calls.append(Call("restart", ""))
+    return calls
 
 
 class Worker:
@@ -74,7 +97,7 @@ class Worker:
     def _registration(self, number, token):
         named = {*self._handlers, *(report.lease for report, _ in self._unconfirmed.values())}
         resume = events.Resume(self._token, tuple(sorted(named))) if self._token else None
-        return worker(number, token, slots=3, protocol=5, resume=resume)
+        return worker(number, token, slots=3, protocol=6, resume=resume)
 
     async def _connect(self):
         world = self._world
@@ -149,33 +172,73 @@ class Worker:
         self._report(report)
 
     async def _handle(self, lease):
-        world, known = self._world, {entry.name for entry in lease.entries}
-        if lease.journal_rows and not known:
+        world, entries = self._world, lease.entries
+        if lease.journal_rows and not entries:
             view = await world.ask(lambda call: events.GetJournal(call, lease.lease))
             if view is None:
                 return events.Nacked(lease.lease, "no journal")
-            known = {entry.name for entry in view.entries}
-        for part in program(lease.spec.payload):
-            if isinstance(part, list):
-                if waits := tuple(wait for wait in part if wait.name not in known):
-                    return events.Suspended(lease.lease, waits)
-            elif part not in known and (end := await self._step(lease, part)):
-                return end
+            entries = view.entries
+        restarts = [entry.content for entry in entries if entry.kind == EntryKind.RESTART]
+        payload, received = restarts[0] if restarts else lease.spec.payload, []
+        for call in program(payload, b"%d.%d" % (lease.task_id, lease.generation)):
+            world.journals.acted_on(lease.task_id, received)
+            if call.verb == "restart":
+                return events.Restarted(lease.lease, payload + b"+")
+            outcome = await self._call(lease, payload, call, entries)
+            if not isinstance(outcome, list):
+                return outcome
+            received = [entry for entry in outcome if entry.state != EntryState.LOST]
+            failed = [e.first or e.name for e in received if e.state != EntryState.DONE]
+            if failed and not call.handles:
+                unhandled = Unhandled((), tuple(failed)) if call.waits else Unhandled(tuple(failed))
+                return events.Failed(lease.lease, "unhandled", permanent=True, unhandled=unhandled)
         return events.Completed(lease.lease, b"done", "")
 
-    async def _step(self, lease, name):
-        """Runs and records a step; returns a report if the attempt ends instead."""
-        world = self._world
+    async def _call(self, lease, payload, call, entries):
+        """Returns the entries that answer a call, or the report that ends the attempt."""
+        if call.verb == "first":
+            parts = [entry for entry in entries if entry.first == call.name]
+            return parts or events.Suspended(lease.lease, call.waits, call.name)
+        known = {entry.name: entry for entry in entries if not entry.first}
+        if call.verb == "all":
+            if pending := tuple(wait for wait in call.waits if wait.name not in known):
+                return events.Suspended(lease.lease, pending)
+            return [known[wait.name] for wait in call.waits]
+        entry = known.get(call.name)
+        if call.verb == "compensate":
+            if entry is None:
+                own = b"%s//%d.%d.%s" % (payload, lease.task_id, lease.lease, call.name.encode())
+                spec = TaskSpec("", "work", own, priority=0)
+                await self._record(
+                    lease, events.Recorded(lease.lease, call.name, compensation=spec)
+                )
+            return []
+        if entry is not None and entry.state != EntryState.OPEN:
+            return [entry]
+        tries = (entry.tries if entry else 0) + 1 if call.verb == "retried" else 0
+        return await self._step(lease, call.name, tries)
+
+    async def _step(self, lease, name, tries):
+        world, output = self._world, b"%d" % lease.lease
         if world.unlucky(0.05):
             return events.Suspended(lease.lease)
         world.journals.step_runs(lease, name)
         await world.pause(SECOND)
+        if 0 < tries < 3 and world.unlucky(0.5):
+            self._report(
+                events.Recorded(lease.lease, name, failure="", tries=tries, will_retry=True)
+            )
+            return events.Failed(lease.lease, "", step_retry=events.StepRetry(RetryPolicy(), tries))
         if world.unlucky(0.1):
-            return events.Failed(lease.lease, "broken", permanent=world.unlucky(0.2))
-        output = b"%d" % lease.lease
-        receipt = self._report(events.Recorded(lease.lease, name, output))
-        if world.unlucky(0.3):
+            return events.Failed(lease.lease, "broken", place=f"step:{name}")
+        failure = "declined" if world.unlucky(0.15) else None
+        await self._record(lease, events.Recorded(lease.lease, name, output, "", failure, 0))
+        state = EntryState.DONE if failure is None else EntryState.FAILED
+        return [JournalEntry(EntryKind.STEP, name, state, 0, lease.attempt)]
+
+    async def _record(self, lease, record):
+        receipt = self._report(record)
+        if self._world.unlucky(0.3):
             self._send_heartbeat()
         await receipt.wait()
-        world.journals.acknowledged(RECEIPT, lease.task_id, name, output)
-        return None
+        self._world.journals.acknowledged(RECEIPT, lease.task_id, record.name, record.output)

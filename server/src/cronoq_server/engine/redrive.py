@@ -224,7 +224,7 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
     if journal is not None and plan.waits:
         task.due_at = task.miss_at = None
         state.unbook(task)
-        reopen_waits(unit, task, journal, plan.waits, histories.outputs)
+        reopen_waits(unit, task, journal, plan.repair.reopened, plan.waits, histories.outputs)
         suspend(unit, task, journal)
     elif task.unmet:
         unit.transition(task, Cause.WAITS_FOR_PARENTS)

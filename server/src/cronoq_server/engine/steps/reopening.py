@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.model import EntryKind, Instant, Rewind, Status
+from cronoq_server.engine.model import EntryKind, EntryState, Instant, Rewind, Status
 from cronoq_server.engine.mutations import (
     JournalEntry,
     JournalState,
@@ -16,6 +16,7 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.engine.records import Task
 from cronoq_server.engine.steps.fold import keeps_older_key, marker
+from cronoq_server.engine.steps.guardians import abandon
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.steps.repair import Repair
 from cronoq_server.engine.steps.restart import rewrite
@@ -82,12 +83,22 @@ def reopen_waits(
     unit: UnitOfWork,
     task: Task,
     journal: Journal,
+    forgotten: Sequence[JournalEntry],
     waits: Sequence[JournalEntry],
     outputs: Mapping[int, Output],
 ) -> None:
-    """Opens forgotten waits again; a subtask that has succeeded ends its wait at once."""
+    """Opens the contenders among forgotten waits again.
+
+    A subtask that has succeeded ends its wait at once. The other parts of a decided `first` are
+    recorded as lost, so that their subtasks keep their ids through a further redrive.
+    """
     journal.first = waits[0].first
-    for entry in waits:
+    for entry in forgotten:
+        if len(waits) < len(forgotten) and entry not in waits:
+            unit.append(task, journal, _lost(entry, task, unit.now.wall))
+            if entry.subtask:
+                abandon(unit, task, entry.subtask, f"its starter, task {task.id}, has gone on")
+            continue
         wait = _opened(entry, unit.now.wall)
         open_wait(unit, task, journal, wait, entry.limit_in, entry.opened_in or entry.attempt)
         output = outputs.get(entry.subtask)
@@ -95,6 +106,22 @@ def reopen_waits(
             stored = OutputStored(entry.subtask, output.content, output.content_type)
             subtask_ended(unit, entry.subtask, Status.SUCCEEDED, "", stored)
     expire_waits(unit, task)
+
+
+def _lost(entry: JournalEntry, task: Task, wall: Instant) -> JournalEntry:
+    return JournalEntry(
+        entry.kind,
+        entry.name,
+        EntryState.LOST,
+        wall,
+        task.attempt,
+        limit_at=entry.limit_at,
+        signal=entry.signal,
+        subtask=entry.subtask,
+        first=entry.first,
+        limit_in=entry.limit_in,
+        opened_in=entry.opened_in or entry.attempt,
+    )
 
 
 def _opened(entry: JournalEntry, wall: Instant) -> OpenWait:

@@ -1,0 +1,306 @@
+"""Compensations of tasks that do not succeed."""
+
+from __future__ import annotations
+
+import pytest
+
+from cronoq_server.engine import events
+from cronoq_server.engine.effects import Done
+from cronoq_server.engine.model import (
+    SECOND,
+    BulkAction,
+    EdgeCondition,
+    ErrorReason,
+    Overflow,
+    PoolSettings,
+    RetryPolicy,
+    Rewind,
+    Status,
+    TaskFilter,
+)
+from tests.engine.harness import after, spec
+from tests.engine.journals import Journals, sleep, subtask
+
+TTL = 30 * SECOND
+
+
+def register(world, *names, **fields):
+    """The handler registers compensations whose kinds are their names."""
+    for name in names:
+        world.record(name, compensation=spec(name, **{"pool": "", "priority": 0, **fields}))
+
+
+def start(*names, slots=4, world=None, **fields):
+    """A running task with these compensations."""
+    world = (world or Journals()).start(slots, protocol=6, **fields)
+    register(world, *names)
+    return world
+
+
+def running(world):
+    """The ids of the running tasks, by kind."""
+    tasks = world.engine._state.tasks.values()
+    return {task.spec.kind: task.id for task in tasks if task.status == Status.RUNNING}
+
+
+def handlers_return(world):
+    """Every aborted handler returns."""
+    stuck = world.engine._state.sessions[world.worker].stuck
+    world.report(world.worker, *map(events.CancelledByWorker, list(stuck)))
+
+
+def run_all(world, failing=()):
+    """Runs the compensations as they come; returns their kinds in order."""
+    order = []
+    world.read_journals()
+    while now := running(world):
+        ((kind, task),) = now.items()
+        order.append(kind)
+        world.end(task, failure="broken" if kind in failing else None)
+        world.read_journals()
+    return order
+
+
+ENDS = {
+    Status.FAILED: lambda world: world.give_up(),
+    Status.DEAD_LETTERED: lambda world: world.fail(world.worker, message="broken"),
+    Status.CANCELLED: lambda world: (world.suspend(sleep()), world.cancel(world.task)),
+}
+
+
+@pytest.mark.parametrize("status", ENDS)
+def test_compensations_run_in_reverse_before_the_task_ends_as_it_would_have(status):
+    """EN-178."""
+    world = start("release", "refund", key="order", retry=RetryPolicy(max_attempts=1))
+    child = world.add(spec("child", dependencies=after(world.task, on=EdgeCondition.ON_COMPLETE)))
+    waiter = world.wait(world.task)
+    world.step(events.SlotsSet(world.worker, 4))
+    ENDS[status](world)
+    message = world.view(world.task).message
+
+    world.read_journals()
+    for kind in ("refund", "release"):
+        assert world.view(world.task).compensating
+        assert (world.told(waiter), world.status(child)) == ([], Status.BLOCKED)
+        assert world.submit(spec(key="order")).ids == [world.task]
+        assert list(running(world)) == [kind]
+        world.end(running(world)[kind])
+    assert world.told(waiter) == [(world.task, status)]
+    assert world.view(world.task).message == message
+
+
+def test_success_discards_the_registrations_even_if_the_starter_fails_later():
+    """EN-178."""
+    world = start()
+    world.suspend(subtask())
+    with world.acting_as(world.subtasks[0]):
+        register(world, "undo")
+        world.end(world.task)
+    world.give_up()
+
+    assert (run_all(world), world.status(world.task)) == ([], Status.FAILED)
+
+
+def test_failed_compensation_stops_no_other_and_can_be_redriven():
+    """EN-178."""
+    world = start("release", "refund")
+    world.give_up()
+
+    assert run_all(world, failing=["refund"]) == ["refund", "release"]
+    refund = world.subtasks[0]
+    assert world.view(world.task).message == f"broken\ncompensation 'refund' failed (task {refund})"
+    totals = world.ask(events.SnapshotQuery(world.call())).totals
+    assert dict(totals.compensations) == {"failed": 1, "succeeded": 1}
+    assert world.redrive(task=refund).changed
+
+
+def test_registration_reported_twice_runs_once():
+    """EN-178."""
+    world = start("undo", "undo")
+    world.give_up()
+
+    assert run_all(world) == ["undo"]
+
+
+def test_each_compensation_is_submitted_once_across_failovers():
+    """EN-178."""
+    world = start("a", "b", "c")
+    world.give_up()
+    for _ in range(3):
+        world.fail_over()
+        world.read_journals()
+        (task,) = running(world).values()
+        world.step(events.SlotsSet(world.worker, 0))
+        world.end(task)
+
+    assert [world.ledger.rows[each].spec.kind for each in world.subtasks] == ["c", "b", "a"]
+    assert world.status(world.task) == Status.FAILED
+
+
+@pytest.mark.parametrize("how", ["returns", "loses its lease", "is unknown after a failover"])
+def test_compensation_waits_for_the_cancelled_handler(how):
+    """EN-179."""
+    world = start("undo")
+    assert world.cancel(world.task) == Done(True, compensating=True)
+    if how == "is unknown after a failover":
+        world.fail_over()
+    world.advance(TTL - SECOND)
+    assert world.reads == []
+
+    if how == "returns":
+        handlers_return(world)
+    else:
+        world.advance(2 * SECOND)
+        world.join(protocol=6)
+    world.read_journals()
+    assert list(running(world)) == ["undo"]
+
+
+def test_compensation_waits_for_a_handler_that_timed_out_earlier():
+    """EN-179."""
+    world = start("undo", timeout=SECOND)
+    world.advance(SECOND + 1)
+    assert world.status(world.task) == Status.RETRYING
+    world.cancel(world.task)
+    assert world.reads == []
+
+    handlers_return(world)
+    assert run_all(world) == ["undo"]
+
+
+def test_starter_waits_for_handlers_and_compensations_at_any_depth():
+    """EN-179."""
+    world = start("outer")
+    world.suspend(subtask("middle"))
+    with world.acting_as(running(world)["middle"]):
+        world.suspend(subtask("plain"), subtask("booking"))
+    with world.acting_as(running(world)["booking"]):
+        register(world, "inner")
+        world.suspend(sleep())
+    world.cancel(world.task)
+
+    assert run_all(world) == ["inner"]
+    handlers_return(world)
+    assert run_all(world) == ["outer"]
+    assert world.status(world.task) == Status.CANCELLED
+
+
+def test_second_cancel_changes_nothing():
+    """EN-180."""
+    world = start("undo")
+    world.give_up()
+
+    assert world.cancel(world.task) == Done(False, compensating=True)
+    assert (run_all(world), world.status(world.task)) == (["undo"], Status.FAILED)
+
+
+def test_forced_cancel_skips_the_compensations_of_the_whole_tree():
+    """EN-180."""
+    world = start("outer")
+    world.suspend(subtask())
+    with world.acting_as(world.subtasks[0]):
+        register(world, "inner")
+
+    assert world.ask(events.Cancel(world.call(), world.task, force=True)) == Done(True)
+    assert (world.engine._state.tasks, world.reads) == ({}, [])
+    handlers_return(world)
+    assert world.redrive().changed
+
+
+def test_forced_cancel_ends_a_compensation_that_hangs():
+    """EN-180."""
+    world = start("release", "refund")
+    world.give_up()
+    world.read_journals()
+    world.ask(events.Cancel(world.call(), world.task, force=True))
+
+    assert world.status(world.task) == Status.FAILED
+    assert [world.status(each) for each in world.subtasks] == [Status.CANCELLED]
+
+
+def test_bulk_cancel_leaves_running_compensations_alone():
+    """EN-180."""
+    world = start("undo")
+    world.give_up()
+    world.read_journals()
+    world.ask(events.Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, 10))
+
+    assert run_all(world) == ["undo"]
+
+
+def test_full_pool_sheds_no_compensation():
+    """EN-170."""
+    pool = PoolSettings("default", max_pending=2, overflow=Overflow.SHED_LOWEST)
+    world = start("undo", world=Journals(pool), priority=4)
+    world.step(events.SlotsSet(world.worker, 0))
+    world.give_up()
+    world.read_journals()
+
+    assert world.submit(spec(priority=1)).reason == ErrorReason.SHED_NONE
+
+
+@pytest.mark.parametrize(
+    ("rewind", "is_allowed"),
+    [(None, False), (Rewind("book"), False), (Rewind("release"), True), (Rewind(), True)],
+)
+def test_compensated_task_is_redriven_only_from_before_its_first_registration(rewind, is_allowed):
+    """EN-181."""
+    world = start("release")
+    world.record("book")
+    register(world, "refund")
+    world.give_up()
+    run_all(world)
+
+    answer = world.redrive(rewind)
+    if is_allowed:
+        assert world.entries() == {}
+        world.give_up()
+        assert world.status(world.task) == Status.FAILED
+    else:
+        assert (answer.reason, dict(answer.details)["cause"]) == ("not_redrivable", "compensated")
+
+
+def test_starter_of_a_compensated_subtask_is_not_redriven():
+    """EN-181."""
+    world = start()
+    world.suspend(subtask())
+    (child,) = world.subtasks
+    with world.acting_as(child):
+        register(world, "undo")
+        world.give_up()
+    world.read_journals()
+    world.end(running(world)["undo"])
+    world.give_up(waits=["sub"])
+
+    assert dict(world.redrive().details) == {"cause": "compensated", "task_id": str(child)}
+
+
+def test_registration_reserves_its_rows():
+    """EN-168."""
+    world = start("undo", world=Journals(max_journal_rows=4))
+    world.record("fits")
+    world.record("does not")
+    handlers_return(world)
+
+    assert run_all(world) == ["undo"]
+    assert len(world.ledger.journals[world.task]) == 4
+
+
+def test_invalid_registration_fails_the_task_before_its_effect():
+    """EN-168."""
+    world = start()
+    register(world, "undo", pool="gone")
+
+    assert "no pool" in world.view(world.task).message
+    assert world.status(world.task) == Status.FAILED
+
+
+def test_damaged_journal_ends_the_task_and_says_so():
+    """EN-168."""
+    world = start("undo")
+    world.give_up()
+    (read,) = world.reads
+    world.step(events.JournalRead(read.task_id, read.number, None))
+
+    assert world.status(world.task) == Status.FAILED
+    assert "compensations failed" in world.view(world.task).message

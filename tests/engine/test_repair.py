@@ -1,0 +1,362 @@
+"""What a redrive forgets of a journal, and what it does with subtasks."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from cronoq_server.engine import effects, events
+from cronoq_server.engine.effects import Done
+from cronoq_server.engine.model import (
+    SECOND,
+    BulkAction,
+    EntryKind,
+    ErrorReason,
+    RetryPolicy,
+    Rewind,
+    Status,
+    TaskFilter,
+)
+from cronoq_server.engine.mutations import Damage, JournalEntry
+from cronoq_server.engine.steps.fold import REDRIVE_MARKER, fold
+from tests.engine.journals import (
+    DONE,
+    FAILED,
+    OPEN,
+    TIMED_OUT,
+    Journals,
+    receive,
+    sleep,
+    subtask,
+)
+
+ONCE = RetryPolicy(max_attempts=1)
+
+
+def start(slots=4, **fields):
+    """A world with a worker of protocol 6."""
+    return Journals().start(slots, protocol=6, **fields)
+
+
+def forgotten(answer):
+    """The names of the entries that a redrive forgets."""
+    return [entry.name for entry in answer.forgotten]
+
+
+def cause(refusal):
+    """Why a task is not redrivable."""
+    assert refusal.reason == ErrorReason.NOT_REDRIVABLE
+    return dict(refusal.details)["cause"]
+
+
+@pytest.mark.parametrize("protocol", [5, 6])
+def test_failure_with_a_fallback_is_kept(protocol):
+    """EN-169: the card is not charged on top of the invoice."""
+    world = Journals().start(protocol=protocol)
+    world.record("card", failure="declined")
+    world.record("invoice")
+    world.record("ship", failure="no carrier")
+    if protocol == 5:
+        world.fail(world.worker, permanent=True)
+    else:
+        world.give_up(["ship"])
+
+    assert forgotten(world.redrive()) == ["ship"]
+    assert world.entries() == {"card": (FAILED, b""), "invoice": (DONE, b"")}
+
+
+def test_failure_is_kept_if_its_fallback_began_and_recorded_nothing():
+    """EN-169."""
+    world = start()
+    world.record("card", failure="declined")
+    world.give_up()
+
+    answer = world.redrive()
+    assert (forgotten(answer), answer.repeats_failure) == ([], True)
+
+
+def test_failure_that_an_earlier_attempt_acted_on_is_kept_whatever_the_worker_lists():
+    """EN-169."""
+    world = start()
+    world.record("card", failure="declined")
+    world.record("invoice")
+    world.suspend()
+    world.give_up(["card"])
+
+    assert forgotten(world.redrive()) == []
+
+
+def test_dead_letter_keeps_every_outcome_and_its_unread_signals():
+    """EN-169."""
+    world = start(retry=ONCE)
+    for number in "123":
+        world.signal(number.encode(), signal_id=number)
+    world.record("card", failure="declined")
+    world.suspend(receive("one"))
+    world.fail(world.worker)
+
+    answer = world.redrive()
+    assert (forgotten(answer), answer.unread_signals) == ([], ("go", "go"))
+    assert world.signal(b"again", signal_id="3") == Done(False)
+    world.suspend(receive("two"), receive("three"))
+    assert [world.entries()[name][1] for name in ("one", "two", "three")] == [b"1", b"2", b"3"]
+
+
+def test_timeout_that_was_skipped_takes_no_later_signal():
+    """EN-169: the approval of the small refund does not pay the large one."""
+    world = start()
+    world.suspend(receive("5000", SECOND))
+    world.leap(SECOND)
+    world.record("request 5", failure="down")
+    world.give_up(["request 5"])
+    world.redrive()
+    world.signal(b"yes")
+
+    assert world.entries() == {"5000": (TIMED_OUT, b"")}
+
+
+def test_failure_beside_a_sibling_is_forgotten_alone():
+    """EN-169: the sibling began before the handler received the failure."""
+    world = start()
+    world.record("a", failure="no")
+    world.record("b", overlaps=1, withheld=1)
+    world.record("after b", withheld=1)
+    world.give_up(["a"])
+
+    assert forgotten(world.redrive()) == ["a"]
+
+
+def test_waits_that_never_woke_are_forgotten_unless_they_succeeded():
+    """EN-169."""
+    world = start()
+    world.suspend(sleep("slept", 0), receive("late", 0), receive("open"))
+    world.cancel(world.task)
+
+    assert forgotten(world.redrive()) == ["late", "open"]
+    assert list(world.entries()) == ["slept"]
+
+
+def test_undecodable_signal_is_dropped_by_its_field_and_never_by_the_message():
+    """EN-169."""
+    world = start()
+    world.suspend(receive())
+    world.signal(b"bad")
+    world.give_up(signal="go")
+    assert world.redrive().dropped_signals == ("go",)
+
+    world.suspend(receive())
+    world.signal(b"good")
+    text = "the signal for 'go' is not decodable: no"
+    world.end(world.task, failure=text)
+    assert forgotten(world.redrive()) == []
+
+
+def test_marker_of_the_last_release_folds_as_it_did():
+    """EN-169."""
+    rows = [
+        JournalEntry(EntryKind.STEP, "declined", FAILED, 1, 1),
+        JournalEntry(EntryKind.STEP, "paid", DONE, 1, 1),
+        JournalEntry(EntryKind.SIGNAL, "unread", OPEN, 1, 1),
+        JournalEntry(REDRIVE_MARKER, "", DONE, 2, 1),
+    ]
+
+    assert [entry.name for entry in fold(rows)] == ["paid"]
+
+
+def _failed_with_its_subtask():
+    world = start()
+    world.suspend(subtask())
+    (child,) = world.subtasks
+    with world.acting_as(child):
+        world.record("charge")
+        world.record("ship", failure="no carrier")
+        world.give_up(["ship"])
+    world.give_up(waits=["sub"])
+    return world, child
+
+
+def test_starter_reopens_its_subtask_under_the_same_id_in_one_commit():
+    """EN-172."""
+    world, child = _failed_with_its_subtask()
+    position = world.ledger.position
+    answer = world.redrive()
+
+    assert (answer.redriven_subtasks, world.ledger.position) == ((child,), position + 1)
+    assert world.view(world.task).waiting_for == (f"subtask {child}",)
+    assert [entry.name for entry in fold(world.ledger.journals[child])] == ["charge"]
+    world.end(child, b"parcel")
+    assert (world.entries(), world.subtasks) == ({"sub": (DONE, b"parcel")}, [child])
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_starter_takes_up_a_subtask_that_was_redriven_first(has_ended):
+    """EN-172."""
+    world, child = _failed_with_its_subtask()
+    world.redrive(task=child)
+    if has_ended:
+        world.end(child, b"parcel")
+    assert world.redrive().redriven_subtasks == ()
+    if not has_ended:
+        world.end(child, b"parcel")
+
+    assert world.entries() == {"sub": (DONE, b"parcel")}
+    assert world.status(world.task) == Status.RUNNING
+
+
+def test_cancelled_tree_is_reopened_at_any_depth():
+    """EN-172."""
+    world = Journals(checks=False).start(protocol=6)
+    for _ in range(1100):
+        lease = world.lease(world.worker).lease
+        world.report(world.worker, events.Suspended(lease, (subtask(),)))
+    world.cancel(world.task)
+
+    assert list(world.redrive().redriven_subtasks) == world.subtasks
+
+
+def test_starter_whose_subtask_is_gone_is_refused_unchanged():
+    """EN-172."""
+    world, child = _failed_with_its_subtask()
+    world.ask(events.Delete(world.call(), child))
+
+    assert cause(world.redrive()) == "subtask_gone"
+    assert world.status(world.task) == Status.FAILED
+    assert forgotten(world.redrive(Rewind("sub"))) == ["sub"]
+
+
+def test_subtask_that_ended_after_the_lookup_is_not_redriven_from_old_rows():
+    """EN-172."""
+    world, child = _failed_with_its_subtask()
+    late = world.redrive_event()
+    world.redrive(task=child)
+    world.end(child, b"parcel")
+
+    assert world.ask(late).reason == ErrorReason.NOT_TERMINAL
+
+
+def test_damaged_rows_are_never_run():
+    """EN-172."""
+    world, child = _failed_with_its_subtask()
+    event = world.redrive_event()
+    del event.histories.journals[child]
+    assert cause(world.ask(event)) == "damaged"
+
+    event = world.redrive_event(Rewind())
+    event.found[world.task] = replace(event.found[world.task], damage=Damage.SPEC)
+    assert cause(world.ask(event)) == "damaged"
+
+
+def test_bulk_redrive_skips_subtasks_and_counts_them():
+    """EN-116."""
+    world = start()
+    world.suspend(subtask())
+    (child,) = world.subtasks
+    world.end(child, failure="declined")
+    world.record("fallback")
+    world.give_up()
+    found = tuple(world.ledger.find([world.task, child], []).values())
+    bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
+
+    answer = world.ask(replace(bulk, histories=world.ledger.histories()))
+    assert answer == effects.Bulked(1, 1, 0, skipped_subtasks=1)
+    assert world.status(child) == Status.FAILED
+
+
+@pytest.mark.parametrize(
+    ("name", "names"),
+    [
+        ("a", ["a", "after a", "go", "nap", "last"]),
+        ("b", ["b", "go", "nap", "last"]),
+        ("go", ["go", "last"]),
+        ("", ["first", "a", "after a", "b", "go", "nap", "last"]),
+    ],
+)
+def test_rewind_forgets_what_began_after_the_entry_and_keeps_its_siblings(name, names):
+    """EN-173."""
+    world = start()
+    world.record("first")
+    world.record("a")
+    world.record("after a")
+    world.record("b", overlaps=2)
+    world.signal(b"yes", signal_id="taken")
+    world.signal(b"later", name="other", signal_id="unread")
+    world.suspend(receive(), sleep(length=0))
+    world.record("last")
+    world.give_up()
+    before, position = list(world.entries()), world.ledger.position
+
+    preview = world.redrive(Rewind(name), dry_run=True)
+    assert (forgotten(preview), world.ledger.position) == (names, position)
+    assert (preview.dropped_signals, preview.unread_signals) == (("go",), ("other",))
+    assert world.redrive(Rewind(name)) == preview
+    assert list(world.entries()) == [each for each in before if each not in names]
+    assert world.signal(signal_id="taken") == Done(True)
+    assert world.signal(signal_id="unread") == Done(False)
+    world.suspend(events.WaitSpec("other", "other"))
+    assert world.entries()["other"] == (DONE, b"later")
+
+
+def test_rewind_to_an_unknown_entry_is_refused():
+    """EN-173."""
+    world = start()
+    world.record("charge")
+    world.give_up()
+
+    assert world.redrive(Rewind("chrage")).reason == ErrorReason.INVALID_FIELD
+
+
+def test_rewind_cancels_the_live_subtask_that_it_forgets():
+    """EN-173."""
+    world, child = _failed_with_its_subtask()
+    world.redrive(task=child)
+
+    assert world.redrive(Rewind("sub")).cancelled_subtasks == (child,)
+    assert world.status(child) == Status.CANCELLED
+
+
+def test_rewind_to_the_start_empties_a_full_journal():
+    """EN-173."""
+    world = Journals(max_journal_rows=3).start(protocol=6)
+    for name in "abcd":
+        world.record(name)
+    world.report(world.worker, events.CancelledByWorker(world.held))
+    world.redrive(Rewind())
+    world.record("a")
+    world.record("b")
+
+    assert world.status(world.task) == Status.RUNNING
+
+
+def test_only_a_rewind_changes_the_keys_of_steps_without_a_record():
+    """EN-174."""
+    world = start()
+
+    def generations():
+        entries = fold(world.ledger.journals[world.task])
+        return world.lease_of(world.task).generation, {e.name: e.generation for e in entries}
+
+    world.record("kept", failure="no", duration=1)
+    world.record("again", duration=1)
+    world.give_up()
+    world.redrive()
+    assert generations() == (0, {"kept": 0, "again": 0})
+
+    world.give_up()
+    world.redrive(Rewind("again"))
+    assert generations() == (1, {"kept": 0})
+
+    world.give_up(["kept"])
+    world.redrive()
+    assert (generations(), world.entries()) == ((1, {"kept": 0}), {"kept": (OPEN, b"")})
+    world.record("kept", duration=1)
+    world.suspend()
+    assert generations() == (1, {"kept": 0})
+
+
+def test_rewind_changes_the_keys_of_a_task_without_a_journal():
+    """EN-174."""
+    world = start()
+    world.give_up()
+    world.redrive(Rewind())
+
+    assert world.lease_of(world.task).generation == 1
