@@ -290,7 +290,40 @@ async def test_upgrade_is_answered_as_if_it_had_not_been_asked(stage: Stage) -> 
     line = await stage.line()
     line.send("GET", "/a", connection="Upgrade", upgrade="h2c")
     assert (await line.answer()).body == b"/a"
-    assert await line.ended() == b""
+    line.send("GET", "/b")
+    assert (await line.answer()).body == b"/b"
+
+
+UPGRADE = (
+    b"POST /x HTTP/1.1\r\nhost: localhost\r\nconnection: Upgrade, HTTP2-Settings\r\n"
+    b"http2-settings: AAEAAEAA\r\nUpgrade: h2c\r\n"
+)
+
+
+@pytest.mark.parametrize("step", [1, 1_000_000], ids=["byte by byte", "at once"])
+@pytest.mark.parametrize(
+    "rest",
+    [b"content-length: 4\r\n\r\nbody", b"transfer-encoding: chunked\r\n\r\n4\r\nbody\r\n0\r\n\r\n"],
+    ids=["length", "chunked"],
+)
+async def test_upgrade_keeps_the_body(stage: Stage, rest: bytes, step: int) -> None:
+    """Java's client and `curl --http2` offer h2c with every request."""
+    stage.lead()
+    line, requests = await stage.line(), (UPGRADE + rest) * 2
+    for at in range(0, len(requests), step):
+        line.writer.write(requests[at : at + step])
+        await asyncio.sleep(0)
+    assert [(await line.answer()).body for _ in range(2)] == [b"body", b"body"]
+
+
+async def test_upgrade_with_a_large_body_after_continue(stage: Stage) -> None:
+    """The body does not count towards the limit of the head."""
+    stage.lead()
+    line, body = await stage.line(), b"y" * 1_000_000
+    line.writer.write(UPGRADE + b"expect: 100-continue\r\ncontent-length: 1000000\r\n\r\n")
+    assert (await line.answer()).status == 100
+    line.writer.write(body)
+    assert (await line.answer()).body == body
 
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
@@ -565,3 +598,10 @@ async def test_a_standby_that_cannot_take_over_says_so_without_the_cause(stage):
     answer = await line.answer()
     assert (answer.status, b"cannot take over" in answer.body) == (200, True)
     assert b"password" not in answer.body
+
+
+async def test_null_in_place_of_a_text_is_named(edge: Edge) -> None:
+    """The message says what it got."""
+    line = await Line.open(edge.server.http_address)
+    line.send("POST", "/v1/tasks", submission(key=None))
+    assert b"got null" in (await line.answer()).body

@@ -25,6 +25,8 @@ from uvicorn.config import Config
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 from uvicorn.server import ServerState
 
+from cronoq_server.api.http.padding import Padded
+
 HEAD_TIMEOUT_S: Final = 10.0
 STANDBY_AGE_S: Final = 1.0
 STALL_TIMEOUT_S: Final = 30.0
@@ -112,6 +114,7 @@ class Connection(HttpToolsProtocol):
         self._head_bytes = 0
         self._room = 0
         self._in_head = True
+        self._plain_head = b""
         self._certificate_names: tuple[str, ...] = ()
 
     # Coming and going
@@ -140,6 +143,10 @@ class Connection(HttpToolsProtocol):
             # With pipelined requests, this is not the one that the base class knows of.
             answering.disconnected = True
             self._task.cancel()
+        # These refer back to the connection, and collections are too rare to free unread bodies.
+        self.pipeline.clear()
+        self.app = self._serving
+        self.scope = self.cycle = None  # type: ignore[assignment]
 
     def abort(self) -> None:
         """Closes without sending a response."""
@@ -170,9 +177,9 @@ class Connection(HttpToolsProtocol):
         self._head_bytes += len(data)
         self._room -= len(data)
         try:
-            self.parser.feed_data(data)
+            self._parse(data)
         except httptools.HttpParserUpgrade:
-            # Answered as if it had not asked; what follows is not HTTP any more.
+            # CONNECT is answered like any other method; what follows it is not HTTP.
             self._end_after_this()
         except httptools.HttpParserError:
             self._refuse(*_MALFORMED)
@@ -180,6 +187,31 @@ class Connection(HttpToolsProtocol):
         # A body has its own limit; this one is for what the parser keeps.
         if self._head_bytes > HEAD_BYTES_MAX if self._in_head else self._room < 0:
             self._refuse(*_HEAD_TOO_LARGE)
+
+    def _parse(self, data: bytes | memoryview) -> None:
+        """Feeds the parser, and ignores offers to change the protocol (RFC 9110, 7.8).
+
+        The parser skips the body of a request with `Upgrade`, which Java's client and `curl
+        --http2` send by default. A new parser therefore reads its head again without that header.
+        """
+        while True:
+            try:
+                self.parser.feed_data(data)
+            except httptools.HttpParserUpgrade as upgrade:
+                head, self._plain_head = self._plain_head, b""
+                if not head:
+                    raise
+                data = memoryview(data)[upgrade.args[0] :]
+                self.parser = httptools.HttpRequestParser(self)
+                self.parser.set_dangerous_leniencies(lenient_data_after_close=True)
+                self.parser.feed_data(head)
+            else:
+                return
+
+    def _head_without_upgrade(self) -> bytes:
+        method, version = self.parser.get_method(), self.parser.get_http_version().encode()
+        lines = [b"%s: %s\r\n" % header for header in self.headers if header[0] != b"upgrade"]
+        return b"%s %s HTTP/%s\r\n%s\r\n" % (method, self.url, version, b"".join(lines))
 
     def on_message_begin(self) -> None:
         """Starts the timeout for the request's headers."""
@@ -192,6 +224,9 @@ class Connection(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         """A request can be answered."""
+        if self.parser.should_upgrade() and self.parser.get_method() != b"CONNECT":
+            self._plain_head = self._head_without_upgrade()
+            return
         self._in_head = False
         self._room = self._head_bytes + HEAD_BYTES_MAX
         self._set_timer(None)
@@ -209,6 +244,11 @@ class Connection(HttpToolsProtocol):
         """Credits a piece of the body to the budget for chunk framing."""
         self._room += len(body) * (1 + CHUNK_COST_MAX)
         super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        """Ends the body, unless the parser has skipped it."""
+        if not self._plain_head:
+            super().on_message_complete()
 
     def _refuse(self, status: int, reason: str, message: str) -> None:
         if self._unanswered and not self._gives_up_body():
@@ -254,14 +294,18 @@ class Connection(HttpToolsProtocol):
         scope[CERTIFICATE_NAMES] = self._certificate_names
         scope[TRY_WRITE] = self.try_write
         joined = Joined(self.transport)
+        padded: Padded | None = None
 
         async def send_joined(message: Any) -> None:
+            nonlocal padded
             if message["type"] == "http.response.start":
                 cycle.transport = joined
                 await send(message)
             else:
                 await send(message)
                 joined.flush()
+                if padded is None and cycle.chunked_encoding and not cycle.response_complete:
+                    cycle.transport = padded = Padded(self.transport, self.loop)
 
         try:
             await self._serving(scope, receive, send_joined)
@@ -270,6 +314,9 @@ class Connection(HttpToolsProtocol):
                 raise
             self.transport.close()  # whether it has left or sent what can't be read
         finally:
+            if padded is not None:
+                padded.stop()
+            cycle.body = bytearray()  # an idle connection keeps its last cycle
             if self._answering is cycle:
                 self._task = self._answering = None
 
@@ -284,7 +331,7 @@ class Connection(HttpToolsProtocol):
         if self.flow.write_paused or transport.is_closing():
             return False
         if content:  # an empty chunk would end the body
-            transport.write(b"%x\r\n%s\r\n" % (len(content), content))
+            cycle.transport.write(b"%x\r\n%s\r\n" % (len(content), content))
         return True
 
     def on_response_complete(self) -> None:

@@ -164,6 +164,8 @@ class Middleware:
             await answer(closing(reply), scope, send)
         else:
             await self._inner(scope, receive, send)
+        finally:
+            scope.pop(BODY, None)  # the connection keeps the scope until its next request
 
     async def _body(self, headers: Mapping[str, str], receive: Receive) -> bytes:
         """The whole body.

@@ -134,7 +134,7 @@ def misshapen(error: msgspec.ValidationError, whole: str, within: str = "") -> R
 def _in_words(match: re.Match[str]) -> str:
     """The JSON name of a type."""
     kinds = [_WORDS.get(kind, kind) for kind in match[1].split(" | ")]
-    return " or ".join(kind for kind in kinds if kind != "null")
+    return " or ".join(kind for kind in kinds if kind != "null") or "null"
 
 
 def renamed(refusal: Refusal, index: int | None = None) -> Refusal:
