@@ -262,7 +262,10 @@ def _guarded(
                 context.set_trailing_metadata((*PROTOCOL_METADATA, *missing_metadata()))
             return answer
         except Refused as refused:
-            await abort(context, refused.refusal, submitting=submitting)
+            refusal = refused.refusal
+        # gRPC keeps the abort's exception in a cycle, and with it this frame: it holds no request.
+        request = message = None
+        return await abort(context, refusal, submitting=submitting)
 
     return call
 

@@ -187,6 +187,12 @@ class WorkerStream:
             for task in (reader, writer):
                 task.cancel()
             results = await asyncio.gather(reader, writer, return_exceptions=True)
+        # Both tasks' tracebacks hold their last messages, and the collector runs rarely.
+        session.on_cut_off = None
+        del reader, writer, task
+        for result in results:
+            if isinstance(result, BaseException):
+                result.__traceback__ = None
         for result in results:
             if isinstance(result, Refused):
                 raise result
