@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -106,6 +107,20 @@ async def test_standby_closes_silent_connections(listener: Listener) -> None:
     reader, writer = await asyncio.open_connection(host, port)
     await closed(reader)
     writer.close()
+
+
+async def test_busy_standby_still_says_not_leader(listener: Listener) -> None:
+    """A call outlives its connection's age while the event loop is blocked."""
+    await listener.stand_by()
+    retired = threading.Event()
+    with grpc.insecure_channel(str(listener.address)) as channel:
+        grpc.channel_ready_future(channel).result(30)
+        call = channel.unary_unary("/cronoq.v1.Tasks/Submit").future(b"")
+        channel.subscribe(lambda state: state is grpc.ChannelConnectivity.IDLE and retired.set())
+        assert retired.wait(30)
+        with pytest.raises(grpc.FutureTimeoutError):
+            call.result(0.3)
+        assert reason_of(await asyncio.to_thread(call.exception))[0] == "NOT_LEADER"
 
 
 async def test_roles_change_on_one_port(listener: Listener) -> None:

@@ -43,7 +43,9 @@ QUIET_S = 0.003
 QUIET_TRIES = 30
 """A server stops once no call has come for `QUIET_S`, or after so many of those."""
 
-STANDBY_GRACE_MS = 100
+STANDBY_GRACE_MS = 10_000
+"""Time for calls in flight to get `not_leader`; one that is cut off has an unknown outcome."""
+
 SERVICES = ("cronoq.v1.Tasks", "cronoq.v1.Workers", "cronoq.v1.Admin")
 TESTING = "cronoq.v1.Testing"
 """The extra service of a server with a test clock."""
