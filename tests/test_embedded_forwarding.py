@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import os
 import sys
+import tempfile
 from contextlib import aclosing
 from pathlib import Path
 
@@ -95,3 +98,30 @@ async def test_an_unreachable_leader_is_named(
             await standby.submit()
     with pytest.raises(ValueError, match="not a socket"):
         Scheduler(pools=pools, store=store, forward=sys.executable)
+
+
+@pytest.mark.parametrize("is_whole_folder", [False, True])
+async def test_a_removed_socket_is_restored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_whole_folder: bool
+) -> None:
+    """Cleaners of temporary files remove it; the one of systemd respects a lock."""
+    monkeypatch.setattr("cronoq_server.embedded.forwarding.CHECK_EVERY_S", 0.01)
+    monkeypatch.setattr("cronoq_server.embedded.forwarding.LEADER_WAIT_S", 20)
+    pools, store = [Pool("default", str.upper)], SqliteStore(tmp_path / "q.db")
+    with tempfile.TemporaryDirectory() as short:
+        monkeypatch.setattr(tempfile, "tempdir", short)
+        async with (
+            Scheduler(pools=pools, store=store, forward=True),
+            Scheduler(pools=pools, store=store, forward=True) as standby,
+        ):
+            assert await standby.result(await standby.submit("a")) == "A"
+            folder = Path(short, f"cronoq-{os.getuid()}")
+            (socket,) = os.listdir(folder)
+            os.unlink(folder / socket)
+            if is_whole_folder:
+                os.rmdir(folder)
+            assert await standby.result(await standby.submit("b")) == "B"
+            descriptor = os.open(folder, os.O_RDONLY)
+            with pytest.raises(BlockingIOError):
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.close(descriptor)

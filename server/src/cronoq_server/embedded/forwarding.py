@@ -15,10 +15,11 @@ import logging
 import os
 import re
 import stat
+import sys
 import tempfile
 import time
 import typing
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from pathlib import Path
 from types import GenericAlias
 from typing import Any, Final
@@ -38,6 +39,8 @@ LEADER_WAIT_S = 60.0
 """How long a call waits for a reachable leader."""
 WARN_AFTER_S: Final = 3.0
 RETRY_S: Final = 0.05
+CHECK_EVERY_S = 1.0
+"""How often the leader checks that its socket still exists."""
 PATH_BYTES_MAX: Final = 90
 """The shortest limit of a socket address (104, macOS), less room for a temporary name."""
 
@@ -68,26 +71,55 @@ def socket_path(forward: bool | str | Path, config: Config) -> Path:
     """The socket that all processes of this user and host derive for one store.
 
     Raises:
-        ValueError: The store has no name to derive it from, or the path is too long.
+        ValueError: The store has no name to derive it from, the path is too long, or the
+            system has no Unix sockets.
         PermissionError: The default directory is not private.
     """
+    if sys.platform == "win32":
+        raise ValueError("forward: needs Unix sockets, so Linux or macOS")
     store = config.store
     if not isinstance(forward, bool):
         path = Path(forward).absolute()
     elif store.kind == "memory":
         raise ValueError("forward: needs a SQLite or PostgreSQL store, or a socket path")
     else:
-        folder = Path(tempfile.gettempdir(), f"cronoq-{os.getuid()}")
-        folder.mkdir(mode=0o700, exist_ok=True)
-        found = folder.lstat()
-        if found.st_uid != os.getuid() or stat.S_IMODE(found.st_mode) & 0o077:
-            raise PermissionError(f"forward: {folder} must be accessible to this user only")
-        path = folder / hashlib.sha256(os.fsencode(_identity(config))).hexdigest()[:16]
+        path = _default_folder() / hashlib.sha256(os.fsencode(_identity(config))).hexdigest()[:16]
+        _prepare_folder(path.parent)
     if len(bytes(path)) > PATH_BYTES_MAX:
         raise ValueError(f"forward: {path} exceeds {PATH_BYTES_MAX} bytes; pass a shorter path")
     if path.exists() and not path.is_socket():
         raise ValueError(f"forward: {path} exists and is not a socket")
     return path
+
+
+def _default_folder() -> Path:
+    return Path(tempfile.gettempdir(), f"cronoq-{os.getuid()}")
+
+
+def _prepare_folder(folder: Path) -> None:
+    """Creates a socket's directory if it is missing.
+
+    Raises:
+        PermissionError: It is the default one, which anybody could have created, and not private.
+    """
+    folder.mkdir(mode=0o700, exist_ok=True)
+    if folder == _default_folder():
+        found = folder.lstat()
+        if found.st_uid != os.getuid() or stat.S_IMODE(found.st_mode) & 0o077:
+            raise PermissionError(f"forward: {folder} must be accessible to this user only")
+
+
+@contextlib.contextmanager
+def _kept_from_cleanup(folder: Path) -> Iterator[None]:
+    """Holds a BSD lock on a directory, which makes `systemd-tmpfiles` skip it."""
+    import fcntl  # absent on Windows, where this module is still imported
+
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # a removed socket is restored anyway
+            descriptor = os.open(folder, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        yield
 
 
 def _identity(config: Config) -> str:
@@ -125,24 +157,54 @@ class Forwarder:
     @contextlib.asynccontextmanager
     async def serving(self) -> AsyncIterator[None]:
         """Answers the standbys while the context is open."""
+        async with contextlib.AsyncExitStack() as listeners:
+            await self._listen(listeners)
+            await self._disconnect()
+            restoring = asyncio.create_task(self._restore_socket(listeners))
+            try:
+                yield
+            finally:
+                restoring.cancel()
+                await asyncio.wait([restoring])
+
+    async def _listen(self, listeners: contextlib.AsyncExitStack) -> None:
+        """Publishes a new socket, which is served until `listeners` closes."""
+        folder = self._path.parent
+        _prepare_folder(folder)
         methods: dict[str, Any] = {
             name: grpc.unary_stream_rpc_method_handler(functools.partial(self._answer, name))
             for name in vars(Calls)
             if not name.startswith("_")
         }
         handler = grpc.method_handlers_generic_handler(_SERVICE, methods)
-        server = grpc.aio.server(handlers=[handler], options=_OPTIONS)
-        try:
-            # gRPC unlinks the name it bound when it stops, which must not hit a successor's socket.
-            with tempfile.TemporaryDirectory(prefix="", dir=self._path.parent) as private:
-                server.add_insecure_port(f"unix:{quote(private)}/s")
-                await server.start()
-                os.chmod(f"{private}/s", 0o600)
-                os.replace(f"{private}/s", self._path)
-            await self._disconnect()
-            yield
-        finally:
-            await server.stop(1.0)
+        # gRPC unlinks the name it bound when it stops, which must not hit a successor's socket.
+        with tempfile.TemporaryDirectory(prefix="", dir=folder) as private:
+            server = grpc.aio.server(handlers=[handler], options=_OPTIONS)
+            listeners.push_async_callback(server.stop, 1.0)
+            server.add_insecure_port(f"unix:{quote(private)}/s")
+            await server.start()
+            os.chmod(f"{private}/s", 0o600)
+            os.replace(f"{private}/s", self._path)
+        if folder == _default_folder():
+            listeners.enter_context(_kept_from_cleanup(folder))
+
+    async def _restore_socket(self, listeners: contextlib.AsyncExitStack) -> None:
+        """Replaces the socket whenever it is removed; a successor's socket is left alone."""
+        has_warned = False
+        while True:
+            await asyncio.sleep(CHECK_EVERY_S)
+            if os.path.lexists(self._path) or not self._replica.leading:  # noqa: ASYNC240
+                continue
+            try:
+                await listeners.aclose()
+                await self._listen(listeners)
+            except (OSError, RuntimeError) as error:  # gRPC reports a failed bind as the latter
+                if not has_warned:
+                    log.warning("cannot restore %s: %s; retrying", self._path, error)
+                has_warned = True
+            else:
+                has_warned = False
+                log.warning("restored %s, which had been removed", self._path)
 
     async def _answer(self, name: str, request: bytes, _context: object) -> AsyncIterator[bytes]:
         call = getattr(self._local, name)(*msgpack.decode(request, type=_types(name)[0]))
@@ -182,7 +244,11 @@ class Forwarder:
                 yield event
 
     async def _call(self, name: str, *arguments: Any) -> Any:
-        idempotent = all(spec.key for spec in arguments[0]) if name == "submit" else name != "retry"
+        idempotent = (
+            all(spec.key for spec in arguments[0])
+            if name == "submit"
+            else name not in ("retry", "redrive")
+        )
         began = None
         while True:
             try:
@@ -246,10 +312,13 @@ class Forwarder:
         """The channel to the current leader, if it is connected."""
         try:
             found = self._path.stat()
+            socket_id = (found.st_ino, found.st_mtime_ns)
+            if socket_id != self._socket_id:
+                _prepare_folder(self._path.parent)  # it may have been replaced too
         except OSError:
             return None
         # A deposed leader that is frozen keeps its connections open; a new socket reveals it.
-        if (socket_id := (found.st_ino, found.st_mtime_ns)) != self._socket_id:
+        if socket_id != self._socket_id:
             self._socket_id = socket_id
             await self._disconnect()
         if self._is_closed:
