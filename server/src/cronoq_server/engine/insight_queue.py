@@ -64,11 +64,13 @@ def _start_in(
         session
         for session in state.sessions.values()
         if session.connected
+        and not session.unresponsive
         and session.pool == spec.pool
         and (not session.kinds or spec.kind in session.kinds)
         and all(label in session.labels for label in spec.labels)
     ]
-    slots = sum(session.granted for session in sessions)
+    # An aborted handler that still runs may never end, so its slot and permits promise nothing.
+    slots = sum(max(0, session.granted - len(session.stuck)) for session in sessions)
     if pool.paused or not slots or pool.mean is None or not task.demand.is_possible:
         return None
     if SLOTS_HELD in state.placement.waiting_for(task):
@@ -86,9 +88,13 @@ def _start_in(
         begins = 0 if is_bound else round(max(0, ahead - rivals) * per_start)
         if not account.is_bucket:
             mean = pool.means.get(spec.kind, pool.mean)
+            permits = account.capacity
             if account.available < amount:
                 mean = max(mean, _held_for(state, account, mono))
-            longest = max(longest, begins + lacking * mean // account.capacity)
+                permits -= _stuck_permits(state, account)
+            if permits < amount:
+                return None
+            longest = max(longest, begins + lacking * mean // permits)
         elif account.rate:
             longest = max(longest, begins + lacking * SECOND // account.rate)
     return longest
@@ -99,6 +105,12 @@ def _held_for(state: State, account: Resource, mono: Instant) -> Duration:
     attempts = (one for session in state.sessions.values() for one in session.leases.values())
     began = [one.began for one in islice(attempts, ATTEMPTS_MAX) if _needs(account, one.task)]
     return mono - max(began) if began and next(attempts, None) is None else 0
+
+
+def _stuck_permits(state: State, account: Resource) -> int:
+    """The permits of aborted handlers that still run."""
+    stuck = (held for one in state.sessions.values() for held in one.stuck.values() if held)
+    return sum(amount for held in stuck for needed, amount in held.needs if needed is account)
 
 
 def crowded_out(state: State, task: Task) -> tuple[str, ...]:
