@@ -40,7 +40,14 @@ from cronoq_server.assembly import (
     topology,
     webhooks,
 )
-from cronoq_server.config import Address, Config, ConfigError, ignored_variables, localized
+from cronoq_server.config import (
+    Address,
+    Config,
+    ConfigError,
+    ignored_variables,
+    localized,
+    within_store_limits,
+)
 from cronoq_server.engine import Engine, Reconfigured
 from cronoq_server.feeds.volumes import volumes_of
 from cronoq_server.ha import Outcome, Replica
@@ -128,6 +135,7 @@ class Server:
         Raises:
             AddressInUse: The address is taken.
         """
+        config = within_store_limits(config)
         self.address = claim(config.server.grpc_addr)
         if config.server.http_addr.port:
             claim(config.server.http_addr)
@@ -281,7 +289,7 @@ class Server:
             ConfigError: It would remove all credentials; nothing has changed.
             OSError: A file is gone since it was checked; nothing has changed.
         """
-        config, taken, waiting = plan(self._config, read)
+        config, taken, waiting = plan(self._config, within_store_limits(read))
         if self.certificates is not None:
             self.certificates.replace(config.server.tls)
         self.authenticator.replace(config.auth)

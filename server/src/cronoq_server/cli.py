@@ -11,7 +11,7 @@ Exit codes:
 
     0   served and stopped gracefully, or there was only something to print or check
     1   the server failed, and the log says why; or what was asked for could not be done
-    2   the command line or the configuration is wrong
+    2   the command line or the configuration is wrong, or the system is not supported
     3   an address is in use, or can't be bound
     130 a second signal ended a shutdown that was under way
 
@@ -51,6 +51,8 @@ FAILED = 1
 WRONG_CONFIG = 2
 ADDRESS_IN_USE = 3
 
+UNSUPPORTED_SYSTEM = "the server runs on Linux and macOS; on Windows, use WSL 2 or a container"
+
 EPOCH_ABOVE_MAX = 1 << 40
 """Highest epoch that `--above` takes."""
 
@@ -88,6 +90,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _shards(config)
     if given.command == "raise-epoch":
         return _raise_epoch(config, given.above)
+    if sys.platform == "win32":
+        print(f"cronoq-server: {UNSUPPORTED_SYSTEM}", file=sys.stderr)
+        return WRONG_CONFIG
     return _serve(config, lambda: configured(given), test_clock=given.test_clock)
 
 
