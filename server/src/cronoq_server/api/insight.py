@@ -13,6 +13,7 @@ from cronoq_server.api.call_context import caller
 from cronoq_server.api.console.history import ENDS, History, Sample
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.insight_servers import Servers
+from cronoq_server.api.listings import cap_load, thin_history
 from cronoq_server.api.messages import admin, validators
 from cronoq_server.engine import SECOND, Duration, GetLoad, LoadView, Status, headline, signature
 
@@ -73,6 +74,7 @@ class InsightCalls:
             )
         for resource in view.resources:
             admin.fill_resource(response.resources.add(), resource)
+        cap_load(response, self._engine.limits.max_message_bytes)
         return response
 
     async def get_history(
@@ -89,6 +91,7 @@ class InsightCalls:
         for name in samples[-1].pools if samples else ():
             if who.may_use(name):
                 _fill_points(response.pools.add(pool=name), samples, step)
+        thin_history(response, self._engine.limits.max_message_bytes)
         return response
 
     async def list_servers(self, _request: task_pb2.Empty) -> admin_pb2.ListServersResponse:

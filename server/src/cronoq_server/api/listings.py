@@ -92,3 +92,19 @@ def cap_values(response: WithResources, bytes_max: int) -> None:
     del response.resources[:]
     response.resources.extend(one for one in resources if one.name not in dropped)
     response.values_omitted += len(dropped)
+
+
+def cap_load(response: admin_pb2.GetLoadResponse, bytes_max: int) -> None:
+    """Halves the longest list, whose least busy entries come last, until the response fits."""
+    lists: list[Any] = [response.tenants, response.resources, response.kinds, response.unserved]
+    while response.ByteSize() > bytes_max - MARGIN:
+        longest = max(lists, key=len)
+        del longest[len(longest) // 2 :]
+
+
+def thin_history(response: admin_pb2.GetHistoryResponse, bytes_max: int) -> None:
+    """Drops every second point, but not the newest, until the response fits."""
+    pools = response.pools
+    while response.ByteSize() > bytes_max - MARGIN and any(len(one.points) > 1 for one in pools):
+        for pool in pools:
+            del pool.points[len(pool.points) % 2 :: 2]

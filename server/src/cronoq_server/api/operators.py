@@ -21,12 +21,14 @@ from cronoq_server.engine import (
     Backfilled,
     BackfillSchedule,
     Done,
+    ErrorReason,
     GetSchedule,
     ListResources,
     ListSchedules,
     ListWorkers,
     PauseSchedule,
     PutSchedule,
+    Refusal,
     RemoveSchedule,
     ResizeResource,
     ResourceView,
@@ -38,6 +40,7 @@ from cronoq_server.engine import (
     Triggered,
     TriggerSchedule,
 )
+from cronoq_server.runtime.refusals import Refused
 
 PREVIEW_MAX = 100
 PREVIEW_DEFAULT = 10
@@ -259,7 +262,13 @@ class OperatorCalls:
             key_max = self._engine.limits.max_key_len
             _, calendar = admin.read_schedule(request.spec, self._reader, key_max, "spec.")
         else:
-            calendar = admin.calendar_of((await self._stored(request)).spec)
+            stored = await self._stored(request)
+            if stored.is_quarantined:
+                message = (
+                    f"name: schedule {stored.spec.name!r} is quarantined: {stored.skip_reason}"
+                )
+                raise Refused(Refusal(ErrorReason.DATA_DAMAGED, message))
+            calendar = admin.calendar_of(stored.spec)
         instants = calendar.upcoming(self._engine.wall(), request.count or PREVIEW_DEFAULT)
         return admin_pb2.PreviewRecurringResponse(at_unix_ns=instants)
 

@@ -16,7 +16,7 @@ from cronoq_server.api.backend import Backend, Stream
 from cronoq_server.api.call_context import call_context, caller, missing_shards
 from cronoq_server.api.feeds import feed_wait_s
 from cronoq_server.api.insight import list_failures
-from cronoq_server.api.listings import SCHEDULES, WORKERS, cap_values
+from cronoq_server.api.listings import SCHEDULES, WORKERS, cap_load, cap_values, thin_history
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import is_search
 from cronoq_server.api.shards import feeds, streams, submits
@@ -55,15 +55,15 @@ def all_shards(shards: ShardClient) -> Backend:
         "ListTasks": _list_tasks,
         "Bulk": _bulk,
         "GetOutput": _own_shard,
-        "Snapshot": _with_resources,
+        "Snapshot": partial(_fitted, cap_values),
         "ListFailures": _list_failures,
-        "GetLoad": _summed,
-        "GetHistory": _summed,
+        "GetLoad": partial(_fitted, cap_load),
+        "GetHistory": partial(_fitted, thin_history),
         "ListServers": _summed,
         "ListWorkers": partial(merged_page, WORKERS),
         "ListWorkersPage": partial(merged_page, WORKERS),
         "ListPools": _summed,
-        "ListResources": _with_resources,
+        "ListResources": partial(_fitted, cap_values),
         "ListRecurring": partial(merged_page, SCHEDULES),
         "ListRecurringPage": partial(merged_page, SCHEDULES),
         "PausePool": _by_pool,
@@ -201,9 +201,12 @@ async def _summed(shards: ShardClient, method: str, request: Message) -> Any:
     return total
 
 
-async def _with_resources(shards: ShardClient, method: str, request: Message) -> Any:
+async def _fitted(
+    fit: Callable[[Any, int], None], shards: ShardClient, method: str, request: Message
+) -> Any:
+    """The sum of all shards' responses, cut by `fit` to the size of one message."""
     total = await _summed(shards, method, request)
-    cap_values(total, shards.engine.limits.max_message_bytes)
+    fit(total, shards.engine.limits.max_message_bytes)
     return total
 
 
