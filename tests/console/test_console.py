@@ -11,6 +11,7 @@ import pytest
 from playwright.async_api import expect
 
 from cronoq_server._proto import admin_pb2, task_pb2
+from tests.api.test_listings import put
 from tests.console.conftest import Visit
 
 EVIL = '"><img src=x onerror="window.ran=1"><script>window.ran=1</script>${7*7}'
@@ -99,6 +100,35 @@ async def test_no_text_runs_and_no_page_has_barriers(
             await expect(tab.page.locator("main")).to_contain_text("onerror")
         assert not await tab.barriers(axe), place
         assert await tab.page.evaluate("window.ran") is None, place
+    assert not tab.complaints
+
+
+async def test_characters_that_reorder_text_are_shown_as_escapes(visit: Callable[..., Any]) -> None:
+    """Links keep the real name."""
+    tab: Visit = await visit()
+    name = "invoice\u202efdp.exe"
+    task = await tab.edge.submit(kind=name, key=name, tags={"a": name}, payload=name.encode())
+    for place, heading in (("tasks", "Tasks"), (f"task/{task}", "Task")):
+        await tab.go(place, heading)
+        await expect(tab.page.locator("main")).to_contain_text("a=invoice\\u202efdp.exe")
+        assert "\u202e" not in await tab.page.locator("main").inner_text() + await tab.page.title()
+    await tab.page.get_by_role("link", name="invoice\\u202efdp.exe", exact=True).click()
+    await expect(tab.page.get_by_role("link", name=str(task))).to_be_visible()
+
+
+async def test_schedules_are_paged_and_searched(visit: Callable[..., Any]) -> None:
+    """The page holds no more than the server lists at once."""
+    tab: Visit = await visit("[limits]\nmax_list = 2\n")
+    for name in ("first", "second", "third"):
+        await put(tab.edge, name)
+    names = tab.page.locator("td[data-label=Name]")
+    await tab.go("schedules", "Schedules")
+    await expect(names).to_have_text(["first", "second"])
+    await tab.page.get_by_role("link", name="Next page").click()
+    await expect(names).to_have_text(["third"])
+    await tab.page.get_by_role("searchbox").fill("SEC")
+    await tab.page.get_by_role("button", name="Search").click()
+    await expect(names).to_have_text(["second"])
     assert not tab.complaints
 
 

@@ -23,7 +23,7 @@ from cronoq.errors import (
 )
 
 from .connection import Misconfigured, Target, choose
-from .show import Output
+from .show import Output, escaped
 
 T = TypeVar("T")
 
@@ -170,7 +170,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
 def _told(error: Exception) -> int:
     reason = getattr(error, "reason", None)
     named = f" ({reason.value})" if reason is not None else ""
-    print(f"cronoq: {error}{named}", file=sys.stderr)
+    print(escaped(f"cronoq: {error}{named}"), file=sys.stderr)
     if reason is not None and reason.value in HINTS:
         print(f"hint: {HINTS[reason.value]}", file=sys.stderr)
     return next(code for kind, code in CODES if isinstance(error, kind))

@@ -20,15 +20,11 @@ from cronoq.spec import TaskStatus
 
 from .app import FAILED, app, session
 from .inputs import target, words
-from .show import Output, content
+from .show import Output, content, json_escaped, printable
 
 STYLES = {"debug": "dim", "info": "", "warning": "yellow", "error": "red"}
 NO_LINES = "no log lines; workers capture them with cronoq.LogHandler() or write with attempt.log()"
 NO_CHUNKS = "no live output; it is kept in memory only, and `cronoq output` shows a task's result"
-
-_CONTROLS = {
-    code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"
-}
 
 
 class Level(enum.IntEnum):
@@ -104,7 +100,7 @@ async def _show_lines(output: Output, lines: AsyncIterator[LogLine], lowest: Lev
             _write(output, f"{_json(line)}\n")
             continue
         head = f"{line.at.astimezone().isoformat(timespec='milliseconds')} {line.position} "
-        text = _printable(line.text).rstrip("\n").replace("\n", "\n    ")
+        text = printable(line.text).rstrip("\n").replace("\n", "\n    ")
         if output.console.is_terminal:
             parts = ((head, "dim"), (level, STYLES[line.level]), f" {text}")
             output.console.print(Text.assemble(*parts))
@@ -124,7 +120,7 @@ async def _show_chunks(output: Output, chunks: AsyncIterator[Chunk]) -> bool:
             _write(output, f"\n[attempt {chunk.attempt}]\n")
         if chunk.missed:
             output.warn(f"[{chunk.missed} chunks missed]")
-        shown = _printable(value if isinstance(value, str) else f"{_json(value)}\n")
+        shown = printable(value if isinstance(value, str) else f"{_json(value)}\n")
         _write(output, shown)
         text = shown or text
     if text and not text.endswith("\n"):
@@ -133,11 +129,7 @@ async def _show_chunks(output: Output, chunks: AsyncIterator[Chunk]) -> bool:
 
 
 def _json(value: Any) -> str:
-    return msgspec.json.encode(value).decode()
-
-
-def _printable(text: str) -> str:
-    return text.replace("\r\n", "\n").translate(_CONTROLS)
+    return json_escaped(msgspec.json.encode(value).decode())
 
 
 def _write(output: Output, text: str) -> None:

@@ -68,8 +68,10 @@ def read_lines(lines: Iterable[str], defaults: TaskSpec) -> Iterator[tuple[int, 
 
 
 def _spec(line: bytes, defaults: TaskSpec) -> TaskSpec:
+    if line.startswith(b"["):
+        raise ValueError("expected one object per line, not an array; convert it: jq -c '.[]'")
     if not (line.startswith(b"{") and line.endswith(b"}")):
-        raise ValueError("must be one complete JSON object")
+        raise ValueError("must be one complete JSON object; compact indented ones: jq -c .")
     fields: dict[str, Any] = {}
     for name, raw in msgspec.json.decode(line, type=dict[str, msgspec.Raw]).items():
         if name not in TaskSpec.__struct_fields__:

@@ -38,7 +38,10 @@ def list_schedules(context: typer.Context) -> None:
     else:
         head = ("name", "cron", "zone", "pool", "kind", "overlap", "next", "paused")
         rows = [
-            (s.name, s.cron, s.tz, s.pool, s.kind, s.overlap, s.next_at, s.paused) for s in found
+            (s.name, None, None, None, None, None, "quarantined", None)
+            if s.quarantined
+            else (s.name, s.cron, s.tz, s.pool, s.kind, s.overlap, s.next_at, s.paused)
+            for s in found
         ]
         here.output.table(head, rows)
     here.output.missing(found.unavailable_shards)
@@ -53,6 +56,9 @@ def show_schedule(context: typer.Context, name: Name, pool: InPool = None) -> No
         here.output.value(found)
         return
     info = found.schedule
+    if info.quarantined:
+        here.output.fields((("name", info.name), ("quarantined", info.skip_reason)))
+        return
     here.output.fields(
         (
             ("name", info.name), ("cron", info.cron), ("zone", info.tz), ("pool", info.pool),
@@ -231,15 +237,21 @@ def resume_pool(context: typer.Context, name: Name) -> None:
 
 
 @resources.command("list")
-def list_resources(context: typer.Context) -> None:
-    """List the resources."""
+def list_resources(
+    context: typer.Context,
+    text: Annotated[str, typer.Argument(help="Only values whose name contains this.")] = "",
+) -> None:
+    """List the resources and their busiest values."""
     here = session(context)
-    found = here.run(lambda client: client.resources())
+    found = here.run(lambda client: client.resources(text=text))
     if here.output.as_json:
         here.output.value(list(found))
     else:
         binding_first = sorted(found, key=lambda one: -one.waiting)
         here.output.table(RESOURCE_HEAD, map(resource_row, binding_first))
+    if found.omitted:
+        hint = "find one with: cronoq resources list TEXT"
+        here.output.warn(f"{found.omitted} less busy values are left out; {hint}")
     here.output.missing(found.unavailable_shards)
 
 

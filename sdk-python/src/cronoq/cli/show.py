@@ -28,7 +28,11 @@ CONTENT_MAX = 200
 
 # Decimals stay unparsed, so that they keep every digit.
 _READER = msgspec.json.Decoder(float_hook=msgspec.Raw)
-_CONTROLS = {code: repr(chr(code))[1:-1] for code in (*range(0x20), *range(0x7F, 0xA0))}
+# Beyond ASCII's controls: those of C1, line separators, and the characters that reorder text.
+_UNSAFE = (*range(0x7F, 0xA0), *range(0x2028, 0x202F), *range(0x2066, 0x206A))
+_CONTROLS = {code: repr(chr(code))[1:-1] for code in (*range(0x20), *_UNSAFE)}
+_TEXT_CONTROLS = {**_CONTROLS, ord("\t"): "\t", ord("\n"): "\n", ord("\r"): "\\x0d"}
+_JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _UNSAFE}
 
 STYLES = {
     TaskStatus.SUCCEEDED: "green",
@@ -101,7 +105,7 @@ class Output:
 
     def warn(self, text: str) -> None:
         """A line beside the answer."""
-        self.errors.print(text, style="yellow")
+        self.errors.print(escaped(text), style="yellow")
 
     def missing(self, shards: Iterable[str]) -> None:
         """Names shards that an answer lacks."""
@@ -155,6 +159,11 @@ def escaped(text: str) -> str:
     return "\n".join(line.translate(_CONTROLS) for line in text.split("\n"))
 
 
+def printable(text: str) -> str:
+    """Like `escaped`, for running text: tabs stay, and CRLF is a line break."""
+    return text.replace("\r\n", "\n").translate(_TEXT_CONTROLS)
+
+
 def status(of: TaskStatus) -> Text:
     """A status in its colour."""
     return Text(of.name.lower(), style=STYLES.get(of, ""))
@@ -202,7 +211,14 @@ def duration(seconds: float) -> str:
 
 def dumped(value: Any) -> str:
     """A value as JSON: ids as texts, instants in ISO 8601, bytes as text or base64."""
-    return msgspec.json.format(msgspec.json.encode(_jsonable(value)), indent=0).decode()
+    return json_escaped(
+        msgspec.json.format(msgspec.json.encode(_jsonable(value)), indent=0).decode()
+    )
+
+
+def json_escaped(document: str) -> str:
+    """The same JSON value, safe for a terminal."""
+    return document if document.isascii() else document.translate(_JSON_ESCAPES)
 
 
 def _jsonable(value: Any, name: str = "") -> Any:
@@ -272,5 +288,5 @@ def journal_row(entry: JournalEntry) -> Sequence[Any]:
         entry.message,
         value if len(value) <= CONTENT_MAX else f"{value[:CONTENT_MAX]}...",
     )
-    state = "unread" if entry.kind is EntryKind.SIGNAL else entry.state
+    state = "unread" if is_open and entry.kind is EntryKind.SIGNAL else entry.state
     return entry.kind, entry.name, state, entry.at, entry.attempt, [one for one in details if one]

@@ -39,6 +39,7 @@ from .show import (
     duration,
     escaped,
     journal_row,
+    printable,
     status,
     task_rows,
 )
@@ -142,7 +143,7 @@ def write_output(output: Output, result: TaskResult) -> None:
     if sys.stdout.isatty() or "json" in result.content_type:
         value = content(raw) if raw else ""
         text = value if isinstance(value, str) else dumped(raw)
-        output.console.out(text, highlight=False)
+        output.console.out(printable(text) if sys.stdout.isatty() else text, highlight=False)
     else:
         sys.stdout.buffer.write(raw)
         sys.stdout.buffer.flush()

@@ -20,6 +20,7 @@ from cronoq.views import TaskInfo
 
 from .app import Session, app, session
 from .operating import POOL_HEAD, pool_rows, worker_state
+from .show import escaped
 
 KEPT = 120
 FAILURES = 12
@@ -179,10 +180,10 @@ class Top(App[int]):
 
         table = self.query_one(f"#{name}", DataTable)
         table.clear()
-        table.add_rows([tuple(Text(cell) for cell in row) for row in rows])
+        table.add_rows([tuple(Text(escaped(cell)) for cell in row) for row in rows])
 
     def _say(self, text: str) -> None:
-        self.query_one("#line", Static).update(text)
+        self.query_one("#line", Static).update(escaped(text))
 
 
 @app.command()

@@ -22,7 +22,8 @@ _parse_entries: Final = task_pb2.FeedEntries.FromString
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _CONTROLS: Final = {
     code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"
-}
+} | {code: f"\\u{code:04x}" for code in (*range(0x2028, 0x202F), *range(0x2066, 0x206A))}
+"""Terminal controls, line separators, and the characters that reorder text."""
 
 
 class LiveQuery(Request, kw_only=True):

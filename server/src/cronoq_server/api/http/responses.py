@@ -319,6 +319,9 @@ class Schedule(Answer, kw_only=True):
     last_task_id: Digits | None = None
     skipped_unix_ns: Annotated[Digits | None, Meta(description="The last skip.")] = None
     skip_reason: str | None = None
+    quarantined: Annotated[
+        bool, Meta(description="Its stored row cannot be read, so only its name is known.")
+    ] = False
 
 
 class ScheduleDetail(Answer, kw_only=True):

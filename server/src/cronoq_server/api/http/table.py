@@ -115,7 +115,7 @@ def _single(tasks: TaskRoutes) -> list[Route]:
     """What can be done to one task, by id and by key."""
     kinds: list[tuple[str, str, Make, str, dict[int, Answers], tuple[int, ...], str]] = [
         ("GET", "", tasks.get, "Show {}", answered(responses.Task, TASK), (), "Get"),
-        ("GET", "detail", tasks.detail, "Show the details of {}", _DETAIL, (), "Describe"),
+        ("GET", "detail", tasks.detail, "Show the details of {}", _DETAIL, (409,), "Describe"),
         (
             "GET",
             "output",

@@ -1,5 +1,5 @@
 // What needs a person: failures by cause, and whatever keeps tasks from running.
-import { html } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { call, query } from "./api.js";
 import { count, counted, lacks, millis, nanos, seconds } from "./format.js";
 import { useLoad, usePoll } from "./hooks.js";
@@ -113,6 +113,7 @@ function limitItem(one, _, all) {
 
 // Why a schedule did not run since then, or null.
 export function missed(one, sinceMs) {
+  if (one.quarantined) return `It is quarantined: ${one.skip_reason}.`;
   if (one.paused && one.next_unix_ns && millis(one.next_unix_ns) < Date.now()) return html`It is paused, and was due at <${Time} ns=${one.next_unix_ns}/>.`;
   if (one.skipped_unix_ns && millis(one.skipped_unix_ns) >= sinceMs) return html`Skipped at <${Time} ns=${one.skipped_unix_ns}/>: ${one.skip_reason}.`;
   return null;
@@ -174,6 +175,7 @@ export function Attention({ who, values, pools, resources = [], unserved = [], s
     ${sections.map((one) => html`<${Items} key=${one.noun} ...${one}/>`)}
     ${failures?.more && html`<p class="dim">${failures.total < FAILURES_MAX ? `Counting… ${counted(failures.total, "failure")} so far.` : `Counted the newest ${counted(failures.total, "failure")}; there may be more.`}</p>`}
     ${!error && sections.every((one) => !one.items.length) && (isKnown ? html`<p class="note good">Nothing needs attention.</p>` : html`<p class="dim">Checking…</p>`)}
+    ${[["schedules", schedules], ["workers", workers]].map(([of, page]) => page?.next_after && html`<p class="dim">Only the first ${count(page[of].length)} ${of} were checked.</p>`)}
     ${!isAdmin && html`<p class="dim">Your role cannot list tasks, so failures are not shown.</p>`}
   </section>`;
 }

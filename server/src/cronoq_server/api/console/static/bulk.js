@@ -1,5 +1,6 @@
 // Acts on all tasks of a filter: counts first, then goes page by page, and can be stopped.
-import { html, useEffect, useRef, useState } from "./lib/preact.js";
+import { useEffect, useRef, useState } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { call } from "./api.js";
 import { count, counted } from "./format.js";
 

@@ -1,5 +1,6 @@
 // The last hours as charts, from the samples that the server keeps.
-import { html, useEffect, useMemo, useRef, useState } from "./lib/preact.js";
+import { useEffect, useMemo, useRef, useState } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { count, millis, nanos, rate, seconds, words } from "./format.js";
 import { usePoll } from "./hooks.js";
 import { Choice, Time, Trouble } from "./parts.js";

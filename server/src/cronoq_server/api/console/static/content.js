@@ -1,5 +1,6 @@
 // What users wrote: payloads, outputs and errors. Always as text.
-import { html, useMemo, useState } from "./lib/preact.js";
+import { useMemo, useState } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { counted } from "./format.js";
 import { exceptions } from "./frames.js";
 

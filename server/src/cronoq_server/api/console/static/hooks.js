@@ -1,6 +1,7 @@
 // Loading data while a page is looked at.
 import { useCallback, useEffect, useRef, useState } from "./lib/preact.js";
 import { call, query } from "./api.js";
+import { visible } from "./markup.js";
 
 // A slow load is repeated less often, so that no tab keeps the server busy.
 const REST_FACTOR = 10;
@@ -51,6 +52,13 @@ export function usePoll(path, everyMs) {
   return useLoad(path, (signal) => call(path, { signal }), everyMs, POLL_REST_MAX_MS);
 }
 
+const PAGE_SIZE = 500;
+
+// One page of "schedules" or "workers".
+export function useListing(of, filter, everyMs) {
+  return usePoll(`/v1/${of}${query({ ...filter, limit: PAGE_SIZE })}`, everyMs);
+}
+
 // Ids are consecutive, except for large jumps between leaders and between shards.
 function idsBetween(from, to) {
   const step = from && to ? Math.abs(Number(BigInt(to) - BigInt(from))) : 0;
@@ -77,5 +85,5 @@ export function useTasks(filter, limit, everyMs) {
 
 export function useTitle(...parts) {
   const title = [...parts, "cronoq"].filter(Boolean).join(" · ");
-  useEffect(() => { document.title = title; }, [title]);
+  useEffect(() => { document.title = visible(title); }, [title]);
 }

@@ -1,5 +1,6 @@
 // A task's journal as a timeline, with a form for each signal that it waits for.
-import { html, useState } from "./lib/preact.js";
+import { useState } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { call } from "./api.js";
 import { Content, Traceback, textOf } from "./content.js";
 import { count, words } from "./format.js";

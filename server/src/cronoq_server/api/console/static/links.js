@@ -1,5 +1,6 @@
 // Addresses of pages, and links that turn into plain text where the visitor's role has no access.
-import { createContext, html, useContext } from "./lib/preact.js";
+import { createContext, useContext } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { query } from "./api.js";
 
 export const Allowed = createContext([]);

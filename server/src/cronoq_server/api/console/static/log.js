@@ -1,5 +1,6 @@
 // A task's log and live output, followed by long polling: EventSource could not send the token.
-import { html, useEffect, useLayoutEffect, useRef, useState } from "./lib/preact.js";
+import { useEffect, useLayoutEffect, useRef, useState } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { call, query } from "./api.js";
 import { Copy, Traceback } from "./content.js";
 import { counted } from "./format.js";

@@ -1,6 +1,7 @@
 // Who looks, which page they see, and how they get to others.
 
-import { html, render, useEffect, useState } from "./lib/preact.js";
+import { render, useEffect, useState } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { call, session } from "./api.js";
 import { RETRY_MS } from "./hooks.js";
 import { Allowed } from "./links.js";

@@ -1,6 +1,7 @@
 // Small parts of pages: badges, times, notes, buttons and fields.
-import { html, useRef, useState } from "./lib/preact.js";
-import { call } from "./api.js";
+import { useRef, useState } from "./lib/preact.js";
+import { html } from "./markup.js";
+import { call, query } from "./api.js";
 import { ago, exact, instant, millis } from "./format.js";
 
 const GOOD = new Set(["succeeded"]);
@@ -25,6 +26,12 @@ export function Missing({ shards }) {
   return shards?.length
     ? html`<p class="note warn" role="status">Not included, because they don't answer: ${shards.join(", ")}.</p>`
     : null;
+}
+
+// Links to the next page of a listing and back to its first; `filter` is the page's query.
+export function Pager({ path, filter, next }) {
+  const link = (after, text) => html`<a href=${`#/${path}${query({ ...filter, after })}`}>${text}</a>`;
+  return (filter.after || next) && html`<p class="row">${filter.after && link("", "First page")} ${next && link(next, "Next page")}</p>`;
 }
 
 // A button that does something once, says what came of it, and asks first if that is wise.

@@ -1,5 +1,5 @@
 // The tables that several pages show. On a phone, each row becomes a block with labelled cells.
-import { html } from "./lib/preact.js";
+import { html } from "./markup.js";
 import { attemptOf, count, lacks, pairs, seconds } from "./format.js";
 import { headline } from "./frames.js";
 import { Link, Named, PENDING, to } from "./links.js";
@@ -88,10 +88,8 @@ export function TenantTable({ tenants, most }) {
   ]}/>`;
 }
 
-const WORKERS_SHOWN = 500;
-
 export function WorkerTable({ workers }) {
-  return html`<${Table} label="Workers" rows=${workers?.slice(0, WORKERS_SHOWN)} id=${(one) => `${one.pool}/${one.id}`} empty="No such worker is connected." columns=${[
+  return html`<${Table} label="Workers" rows=${workers} id=${(one) => `${one.pool}/${one.id}`} empty="No such worker is connected." columns=${[
     ["Name", (one) => html`<${Named} of="worker" name=${one.name} pool=${one.pool}/>`, "text bare"],
     ["State", (one) => html`<span class=${`badge ${one.unresponsive ? "bad" : one.busy ? "good" : ""}`}>${one.unresponsive ? "unresponsive" : one.busy ? "working" : "idle"}</span>`, "bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
@@ -100,6 +98,5 @@ export function WorkerTable({ workers }) {
     ["Kinds", (one) => (one.kinds.length ? one.kinds.map((kind) => html`<${Named} of="kind" name=${kind}/>${" "}`) : "any"), "text"],
     ["SDK", (one) => one.sdk, "text"],
     ["Connected", (one) => html`<${Time} ns=${one.connected_unix_ns} relative/>`, "short"],
-  ]}/>
-  ${workers?.length > WORKERS_SHOWN && html`<p class="dim">The first ${WORKERS_SHOWN} of ${count(workers.length)}.</p>`}`;
+  ]}/>`;
 }

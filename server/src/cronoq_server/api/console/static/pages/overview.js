@@ -1,5 +1,5 @@
 // The first page: what needs a person, then pools, tenants and history.
-import { html } from "../lib/preact.js";
+import { html } from "../markup.js";
 import { Attention } from "../attention.js";
 import { Charts } from "../charts.js";
 import { count } from "../format.js";

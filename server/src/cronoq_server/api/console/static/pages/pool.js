@@ -1,16 +1,16 @@
 // One pool: what is wrong with it, what its workers run, and what waits longest.
-import { html } from "../lib/preact.js";
+import { html } from "../markup.js";
 import { Attention } from "../attention.js";
 import { Charts } from "../charts.js";
-import { usePoll, useTasks, useTitle } from "../hooks.js";
+import { useListing, usePoll, useTasks, useTitle } from "../hooks.js";
 import { Link, to } from "../links.js";
-import { Missing, Trouble } from "../parts.js";
+import { Missing, Pager, Trouble } from "../parts.js";
 import { PoolTable, TaskTable, WorkerTable } from "../tables.js";
 
 export function Pool({ who, values }) {
   const name = values.get("name") ?? "";
   const [view, error, again] = usePoll("/v1/pools", 2000);
-  const [workers] = usePoll("/v1/workers", 3000);
+  const [workers] = useListing("workers", { pool: name }, 3000);
   const [load] = usePoll("/v1/load?limit=1", 5000);
   const pools = view?.pools.filter((one) => one.name === name);
   useTitle(`Pool ${name}`);
@@ -21,7 +21,8 @@ export function Pool({ who, values }) {
     <section class="card"><${PoolTable} pools=${pools} who=${who} changed=${again}/></section>
     ${pools?.length > 0 && html`
       <${Attention} who=${who} values=${values} pools=${pools} unserved=${load?.unserved} pool=${name}/>
-      <section class="card"><h2>Workers</h2><${WorkerTable} workers=${workers?.workers.filter((one) => one.pool === name)}/></section>
+      <section class="card"><h2>Workers</h2><${WorkerTable} workers=${workers?.workers}/>
+        <${Pager} path="workers" filter=${{ pool: name }} next=${workers?.next_after}/></section>
       ${who.role === "admin" && ["running", "ready"].map((status) => html`<${Oldest} filter=${{ pool: name, status }}/>`)}
       <${Charts} pool=${name}/>`}`;
 }

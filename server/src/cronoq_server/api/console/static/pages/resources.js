@@ -1,5 +1,6 @@
 // Limits that tasks share, and resizing them: whole, or one value at a time.
-import { html, useRef, useState } from "../lib/preact.js";
+import { useRef, useState } from "../lib/preact.js";
+import { html } from "../markup.js";
 import { call, query } from "../api.js";
 import { isSum } from "../attention.js";
 import { count } from "../format.js";

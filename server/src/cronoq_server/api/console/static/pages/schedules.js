@@ -1,41 +1,49 @@
 // Schedules: when they are due, in their own zone, and what can be done to them.
 
-import { html, useEffect, useState } from "../lib/preact.js";
-import { call } from "../api.js";
+import { useEffect, useState } from "../lib/preact.js";
+import { html } from "../markup.js";
+import { call, query } from "../api.js";
 import { missed } from "../attention.js";
 import { count, millis, nanos, words } from "../format.js";
-import { usePoll, useTasks, useTitle } from "../hooks.js";
+import { useListing, usePoll, useTasks, useTitle } from "../hooks.js";
 import { Named, to } from "../links.js";
-import { Act, Missing, Time, Trouble } from "../parts.js";
+import { Act, Find, Missing, Pager, Time, Trouble } from "../parts.js";
 import { Table, TaskTable } from "../tables.js";
 
 const NEXT = 6;
 
+function state(one) {
+  const [level, text] = one.quarantined ? ["bad", "quarantined"] : one.paused ? ["warn", "paused"] : ["good", "on"];
+  return html`<span class=${`badge ${level}`}>${text}</span>`;
+}
+
 export function Schedules({ who, values }) {
-  const [view, error, again] = usePoll("/v1/schedules", 5000);
   const open = values.get("open") ?? "";
   const pool = values.get("pool") ?? "";
-  const rows = view?.schedules.filter((one) => (!open || one.name === open) && (!pool || one.pool === pool));
+  const filter = { open, pool, text: values.get("text") ?? "", after: values.get("after") };
+  const [view, error, again] = useListing("schedules", { pool, text: open || filter.text, after: filter.after }, 5000);
+  const rows = view?.schedules.filter((one) => !open || one.name === open);
   const why = open && rows?.length > 0 && missed(rows[0], 0);
   const title = open ? `Schedule ${open}` : "Schedules";
   useTitle(title);
   return html`
     <h1>${title}</h1>
+    ${!open && html`<${Find} label="Part of a schedule's name" text=${filter.text} address=${(text) => `#/schedules${query({ pool, text })}`}/>`}
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
     ${why && html`<p class="note warn">${why}</p>`}
     <section class="card"><${Table} label="Schedules" rows=${rows} id=${(one) => `${one.pool}/${one.name}`} empty="No schedules." columns=${[
       ["Name", (one) => html`<${Named} of="schedule" name=${one.name} pool=${one.pool}/>`, "text bare"],
-      ["State", (one) => (one.paused ? html`<span class="badge warn">paused</span>` : html`<span class="badge good">on</span>`), "bare"],
+      ["State", state, "bare"],
       ["Cron", (one) => html`<code>${one.cron}</code> ${one.tz}`, "bare"],
       ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
       ["Kind", (one) => html`<${Named} of="kind" name=${one.kind}/>`, "text"],
-      ["Overlap", (one) => words(one.overlap)],
+      ["Overlap", (one) => !one.quarantined && words(one.overlap)],
       ["Next", (one) => (one.next_unix_ns ? html`<${Time} ns=${one.next_unix_ns}/>` : "never again"), "short"],
       ["Last task", (one) => html`<${Named} of="task" name=${one.last_task_id}/>`],
       ["Last skipped", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
-    ]}/></section>
-    ${open && who.role === "admin" && html`
+    ]}/><${Pager} path="schedules" filter=${filter} next=${view?.next_after}/></section>
+    ${open && who.role === "admin" && !rows?.[0]?.quarantined && html`
       <${Recent} filter=${{ schedule: open, pool }}/>
       <${Schedule} key=${`${pool}/${open}`} name=${open} pool=${pool} changed=${again}/>`}`;
 }

@@ -1,5 +1,5 @@
 // Leaders and standbys: whether they could take over, and whether their settings agree.
-import { html } from "../lib/preact.js";
+import { html } from "../markup.js";
 import { seconds } from "../format.js";
 import { usePoll, useTitle } from "../hooks.js";
 import { Named } from "../links.js";

@@ -1,5 +1,6 @@
 // Everything about one task.
-import { html, useState } from "../lib/preact.js";
+import { useState } from "../lib/preact.js";
+import { html } from "../markup.js";
 import { Content, Copy, Traceback, textOf } from "../content.js";
 import { attemptOf, between, counted, lacks, nanos, pairs, seconds, words } from "../format.js";
 import { exceptions } from "../frames.js";
@@ -15,6 +16,7 @@ export function Task({ parts, who }) {
   const [detail, error, again] = usePoll(`/v1/tasks/${encodeURIComponent(id)}/detail`, 2000);
   const [attempt, setAttempt] = useState(0);
   useTitle(detail ? `${detail.task.kind} ${detail.task.key ?? id}` : `Task ${id}`, detail && words(detail.task.status));
+  if (error?.reason === "data_damaged") return html`<${Damaged} id=${id} error=${error}/>`;
   if (!detail) return html`<h1>Task <span class="mono">${id}</span></h1><${Trouble} error=${error}/>`;
   const { task, spec, parents, children } = detail;
   const ended = ENDED.includes(task.status);
@@ -23,7 +25,7 @@ export function Task({ parts, who }) {
     <div class="head"><h1>Task <span class="mono">${task.id}</span> <${Status} of=${task.status}/></h1><div class="row">
       <${Act} label="Redrive" disabled=${!ended || task.status === "succeeded"} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>
       <${Act} label="Cancel" kind="danger" disabled=${ended} path=${`/v1/tasks/${task.id}/cancel`} done=${again} ask="The task ends now. A running handler is told to stop."/>
-      <${Act} label="Delete" kind="danger" method="DELETE" disabled=${!ended} path=${`/v1/tasks/${task.id}`} done=${() => { location.hash = "#/tasks"; }} ask="The task and its output are deleted."/>
+      <${Delete} task=${task}/>
     </div></div>
     <${Trouble} error=${error}/>
     <${Waiting} task=${task} queue=${detail.queue}/>
@@ -37,6 +39,20 @@ export function Task({ parts, who }) {
     <${Attempts} task=${task} attempts=${detail.attempts} showLog=${showLog}/>
     ${task.attempt > 0 && html`<${LiveOutput} task=${task}/>${showLog && html`<${Log} task=${task} attempt=${attempt} setAttempt=${setAttempt}/>`}`}
     ${parents.length + children.length > 0 && html`<section class="card graph"><h2>Dependencies</h2><${Graph} task=${task} parents=${parents} children=${children}/></section>`}`;
+}
+
+function Delete({ task }) {
+  return html`<${Act} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
+    done=${() => { location.hash = "#/tasks"; }} ask="The task and its output are deleted."/>`;
+}
+
+// Its details cannot be read, but its state can.
+function Damaged({ id, error }) {
+  const [task] = usePoll(`/v1/tasks/${encodeURIComponent(id)}`, 0);
+  return html`
+    <div class="head"><h1>Task <span class="mono">${id}</span> ${task && html`<${Status} of=${task.status}/>`}</h1>${task && html`<${Delete} task=${task}/>`}</div>
+    <${Trouble} error=${error}/>
+    ${task?.message && html`<${Failure} task=${task} attempts=${[]}/>`}`;
 }
 
 function Waiting({ task, queue }) {

@@ -1,5 +1,6 @@
 // Searching for tasks. The filter lives in the address, so that it can be sent to somebody else.
-import { html, useLayoutEffect, useState } from "../lib/preact.js";
+import { useLayoutEffect, useState } from "../lib/preact.js";
+import { html } from "../markup.js";
 import { call } from "../api.js";
 import { Bulk } from "../bulk.js";
 import { instant, nanos, words } from "../format.js";
@@ -67,7 +68,7 @@ export function Tasks({ who, values }) {
 function useKnown(mayAsk, tasks) {
   const [load] = usePoll(mayAsk && "/v1/load?limit=200", 0);
   const [pools] = usePoll(mayAsk && "/v1/pools", 0);
-  const [schedules] = usePoll(mayAsk && "/v1/schedules", 0);
+  const [schedules] = usePoll(mayAsk && "/v1/schedules?limit=500", 0);
   const names = (all) => all?.map((one) => one.name);
   const known = { kind: load?.kinds, tenant: load?.tenants.map((one) => one.tenant), resource: names(load?.resources), pool: names(pools?.pools), schedule: names(schedules?.schedules) };
   return (field) => [...new Set([...(known[field] ?? []), ...tasks.map((task) => task[field])])].filter(Boolean).sort();

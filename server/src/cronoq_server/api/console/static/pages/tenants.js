@@ -1,5 +1,5 @@
 // Which tenant causes the load.
-import { html } from "../lib/preact.js";
+import { html } from "../markup.js";
 import { query } from "../api.js";
 import { usePoll, useTitle } from "../hooks.js";
 import { to } from "../links.js";

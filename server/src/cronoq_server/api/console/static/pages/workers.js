@@ -1,21 +1,25 @@
 // The connected workers, or one of them with what it runs.
-import { html } from "../lib/preact.js";
-import { usePoll, useTasks, useTitle } from "../hooks.js";
-import { Missing, Trouble } from "../parts.js";
+import { html } from "../markup.js";
+import { query } from "../api.js";
+import { useListing, useTasks, useTitle } from "../hooks.js";
+import { Find, Missing, Pager, Trouble } from "../parts.js";
 import { TaskTable, WorkerTable } from "../tables.js";
 
 const RUNNING_MAX = 10_000;
 
 export function Workers({ who, values }) {
   const [name, pool] = [values.get("name"), values.get("pool")];
-  const [view, error] = usePoll("/v1/workers", 3000);
+  const filter = { name, pool, text: values.get("text") ?? "", after: values.get("after") };
+  const [view, error] = useListing("workers", { pool, text: name ?? filter.text, after: filter.after }, 3000);
   const [running, tasksError] = useTasks(name && who.role === "admin" && { pool, status: "running" }, RUNNING_MAX, 5000);
   const title = name ? `Worker ${name}` : "Workers";
   useTitle(title);
   return html`
     <h1>${title}</h1>
+    ${!name && html`<${Find} label="Part of a worker's name" text=${filter.text} address=${(text) => `#/workers${query({ pool, text })}`}/>`}
     <${Trouble} error=${error ?? tasksError}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    <section class="card"><${WorkerTable} workers=${view?.workers.filter((one) => (!name || one.name === name) && (!pool || one.pool === pool))}/></section>
+    <section class="card"><${WorkerTable} workers=${view?.workers.filter((one) => !name || one.name === name)}/>
+      <${Pager} path="workers" filter=${filter} next=${view?.next_after}/></section>
     ${running && html`<section class="card"><h2>Running now</h2><${TaskTable} page=${{ ...running, tasks: running.tasks.filter((task) => task.worker === name) }}/></section>`}`;
 }
