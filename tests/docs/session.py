@@ -133,7 +133,9 @@ class Session:
             self._ensure_server()
         program = self._save(file if way == "as" else "program.py", self._here(text))
         done = self._do([sys.executable, "-W", "error", program.name])
-        assert (done.returncode, done.stderr) == (0, ""), f"{block}\n{done.stdout}{done.stderr}"
+        # A worker logs the tasks that an example fails on purpose.
+        is_quiet = not done.stderr or ("raise " in text and "Warning" not in done.stderr)
+        assert (done.returncode, is_quiet) == (0, True), f"{block}\n{done.stdout}{done.stderr}"
         if block.output is not None:
             assert shows(block.output, done.stdout), f"{block} printed\n{done.stdout}"
 
