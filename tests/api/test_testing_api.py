@@ -112,3 +112,40 @@ async def test_only_operators_move_time() -> None:
             except grpc.aio.AioRpcError as error:
                 ends[role] = reason_of(error)[0]
         assert ends == {"admin": "OK", "client": "ROLE_NOT_ALLOWED", "nobody": "UNAUTHENTICATED"}
+
+
+async def test_advance_waits_for_the_attempts_that_it_wakes(still: Edge) -> None:
+    """Three sleeps of a day pass in one call, and no lease expires on the way."""
+    worker = await still.worker(protocol_version=5)
+    task_id = await still.submit()
+
+    async def sleep(day: int) -> None:
+        (lease,) = await worker.leases(1)
+        suspend = {"lease": lease.lease, "waits": [{"name": str(day), "limit_s": 24 * HOUR_S}]}
+        await worker.say(reports={"number": day, "reports": [{"suspend": suspend}]})
+
+    await sleep(1)
+    await worker.receipt(1)
+    advance = clock_of(still).Advance(testing_pb2.AdvanceRequest(seconds=72 * HOUR_S))
+    await sleep(2)
+    await sleep(3)
+    (last,) = await worker.leases(1)
+    await worker.complete(4, last)
+    await advance
+
+    assert (last.attempt, await still.status(task_id)) == (4, task_pb2.TASK_STATUS_SUCCEEDED)
+    await worker.close()
+
+
+async def test_settling_attempts_counts_those_that_still_run(still: Edge) -> None:
+    """A handler that is held on purpose is reported, and one that returns is waited for."""
+    worker = await still.worker()
+    await still.submit()
+    (lease,) = await worker.leases(1)
+    settle = clock_of(still).SettleAttempts
+    assert (await settle(testing_pb2.SettleAttemptsRequest(timeout_s=0.01))).running == 1
+
+    waiting = settle(testing_pb2.SettleAttemptsRequest(timeout_s=60))
+    await worker.complete(1, lease)
+    assert (await waiting).running == 0
+    await worker.close()

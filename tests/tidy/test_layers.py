@@ -38,7 +38,7 @@ CALENDAR_MAY_IMPORT = {
     "cron.py": {"datetime"},
     "cron_pattern.py": {"croniter", "datetime", "re"},
     "insight_signature.py": {"re"},
-    "journal.py": {"re"},
+    "repair.py": {"re"},
     "zones.py": {"datetime", "importlib", "zoneinfo"},
 }
 STORES_MAY_IMPORT_OF_ENGINE = {"filters", "ids", "model", "mutations"}

@@ -12,6 +12,9 @@ from cronoq_server.stores.codec import signed
 from cronoq_server.stores.timebase import shift_entry
 from cronoq_server.stores.validate_rows import is_valid_entry
 
+ROWS_AT_ONCE = 256
+"""Rows that are decoded in one piece, so that a long journal holds up no other call."""
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(JournalEntry).decode
 
@@ -32,10 +35,12 @@ def begun(appended: Sequence[JournalAppended]) -> list[int]:
     return [signed(each.task_id) for each in appended if each.row == 1]
 
 
-def read_journal(task_id: int, rows: Iterable[tuple[int, bytes]], base: int) -> list[JournalEntry]:
-    """The entries of rows in order; raises `Unreadable` at a gap or a damaged one."""
+def read_journal(
+    task_id: int, rows: Iterable[tuple[int, bytes]], base: int, first: int = 1
+) -> list[JournalEntry]:
+    """The entries of the rows from `first` on; raises `Unreadable` at a gap or a damaged one."""
     entries: list[JournalEntry] = []
-    for expected, (number, blob) in enumerate(rows, 1):
+    for expected, (number, blob) in enumerate(rows, first):
         try:
             entry = _decode(blob)
         except (msgspec.DecodeError, UnicodeDecodeError):

@@ -6,6 +6,7 @@ statement sees one state of the database, so most look-ups need no transaction.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -29,7 +30,7 @@ from cronoq_server.stores.codec import (
     unsigned,
 )
 from cronoq_server.stores.groups import BLOCK_MASK, Group, read_live_members, spans, with_payloads
-from cronoq_server.stores.journals import read_journal
+from cronoq_server.stores.journals import ROWS_AT_ONCE, read_journal
 from cronoq_server.stores.pages import Statement, Window
 from cronoq_server.stores.postgres.changes import last_changes
 from cronoq_server.stores.postgres.keys import KeyFilter
@@ -127,7 +128,13 @@ async def outputs(db: Connection, segments: Segments, ids: Sequence[int]) -> dic
 async def journal(db: Connection, task_id: int, base: int) -> list[JournalEntry]:
     """The rows of a task's journal."""
     select = "SELECT number, entry FROM cronoq_journals WHERE id = $1 ORDER BY number"
-    return read_journal(task_id, await db.fetch(select, signed(task_id)), base)
+    rows = await db.fetch(select, signed(task_id))
+    entries: list[JournalEntry] = []
+    for start in range(0, len(rows), ROWS_AT_ONCE):
+        if start:
+            await asyncio.sleep(0)
+        entries += read_journal(task_id, rows[start : start + ROWS_AT_ONCE], base, start + 1)
+    return entries
 
 
 async def named(

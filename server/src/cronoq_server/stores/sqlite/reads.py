@@ -36,7 +36,7 @@ from cronoq_server.stores.codec import (
     unsigned,
 )
 from cronoq_server.stores.groups import read_live_members, with_payloads
-from cronoq_server.stores.journals import read_journal
+from cronoq_server.stores.journals import ROWS_AT_ONCE, read_journal
 from cronoq_server.stores.pages import FAILURE, Statement, Window
 from cronoq_server.stores.recovery import read_settings
 from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, groups, id_list, task_of
@@ -138,13 +138,15 @@ def outputs(db: sqlite3.Connection, ids: Sequence[int]) -> dict[int, Output]:
 
 def journal(db: sqlite3.Connection, task_id: int, base: int) -> list[JournalEntry]:
     """The rows of a task's journal."""
-    (text,) = db.execute(
+    parts = db.execute(
         "SELECT json_group_array(json_array(CAST(number AS INTEGER), hex(entry))) "
-        "FROM cronoq_journals WHERE id = ?",
-        (signed(task_id),),
-    ).fetchone()
-    rows = sorted((number, bytes.fromhex(entry)) for number, entry in msgspec.json.decode(text))
-    return read_journal(task_id, rows, base)
+        "FROM cronoq_journals WHERE id = ?1 GROUP BY CAST(number AS INTEGER) / ?2",
+        (signed(task_id), ROWS_AT_ONCE),
+    )
+    rows = [
+        (n, bytes.fromhex(entry)) for (text,) in parts for n, entry in msgspec.json.decode(text)
+    ]
+    return read_journal(task_id, sorted(rows), base)
 
 
 def named(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPage:

@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from cronoq_server.engine.model import EntryKind, EntryState, Status, TaskFilter
+from cronoq_server.engine.model import EntryKind, EntryState, Status, TaskFilter, TaskSpec
 from cronoq_server.engine.mutations import (
     JournalAppended,
     JournalEntry,
@@ -79,6 +79,20 @@ class TestJournals:
         assert await _journal(store, 1) == [STEP, STEP]
         await store.commit(term, batch(2, JournalAppended(1, 1, WAIT)))
         assert await _journal(store, 1) == [WAIT]
+
+    async def test_a_restart_replaces_the_rows_of_its_own_batch(self, place: Place) -> None:
+        """A task may record a step and restart before the next commit."""
+        store, term = await opened(place)
+        if not store.capabilities.journals:
+            return
+        long = [JournalAppended(1, row, replace(STEP, name=str(row))) for row in range(1, 601)]
+        await store.commit(term, batch(1, inserted(1), *long))
+        assert await _journal(store, 1) == [row.entry for row in long]
+        undo = replace(STEP, kind=EntryKind.COMPENSATION, began_at=STEP.at, spec=TaskSpec("", "u"))
+        await store.commit(
+            term, batch(2, JournalAppended(1, 601, STEP), JournalAppended(1, 1, undo))
+        )
+        assert await _journal(store, 1) == [undo]
 
     async def test_a_journal_goes_with_its_task(self, place: Place) -> None:
         """Deleted or pruned; a redriven task and a kept one keep theirs."""
