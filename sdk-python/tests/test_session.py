@@ -7,7 +7,16 @@ from typing import Any
 import pytest
 from scripted_server import make_lease
 
-from cronoq._outcome import MESSAGE_BYTES_MAX, Cancelled, Completed, Failed, Nacked, clean_message
+from cronoq._outcome import (
+    MESSAGE_BYTES_MAX,
+    Cancelled,
+    Completed,
+    Failed,
+    Nacked,
+    StepRecord,
+    Suspension,
+    clean_message,
+)
 from cronoq._proto import workers_pb2
 from cronoq._session import Received, RunningAttempt, Session, Stop
 
@@ -498,3 +507,16 @@ def test_long_messages_are_cut_and_marked(text: str) -> None:
     cut = clean_message(text)
     assert cut.endswith("(cut)")
     assert MESSAGE_BYTES_MAX - 4 < len(cut.encode()) <= MESSAGE_BYTES_MAX
+
+
+def test_a_server_of_version_5_gets_no_report_that_it_would_misread() -> None:
+    """After a failover to it, a failed try would become the step's outcome."""
+    peer = Peer()
+    peer.connect(protocol_version=6)
+    trying, racing, done = peer.lease(*(make_lease(n) for n in (1, 2, 3)))
+    failed_try = StepRecord("a", b"", "", "busy", pytest.fail, will_retry=True)
+    peer.session.report([(trying, failed_try), (racing, Suspension((), "race")), _done(done)], 0)
+    peer.session.broken()
+    peer.connect(protocol_version=5, adopted=[1, 2, 3])
+    kinds = [report.WhichOneof("report") for report in peer.written[0].reports.reports]
+    assert kinds == ["fail", "fail", "complete"]

@@ -71,6 +71,9 @@ def test_enums_stand_for_their_values_in_options(base):
         return outbox_text(one, key=one, pool=one, **options)
 
     assert text(name) == text(derived("a")) == text("a")
+    app = App()
+    app.task(kind=name, pool=name)(lambda: None)
+    assert (list(app.tasks), app.pools(), app.worker(name).options.pool) == (["a"], ["a"], "a")
 
 
 @dataclasses.dataclass

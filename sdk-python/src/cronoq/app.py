@@ -22,6 +22,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, TypeVarTuple, Unp
 
 from ._app_blocking import BlockingApp
 from ._app_handles import AppHandle
+from ._convert import enum_values
 from ._payload import Codec, JsonCodec, Transform, TransformingCodec
 from ._schedules import Cron, as_cron, put_if_new
 from ._shutdown import run_with_signals
@@ -154,7 +155,7 @@ class App:
         """
 
         def register(function: Any) -> TaskFunction[..., Any]:
-            name = kind or getattr(function, "__name__", "")
+            name = enum_values(kind) or getattr(function, "__name__", "")
             if not callable(function) or not name:
                 raise TypeError(f"app.task: {function!r} is no function with a name")
             if name in self._tasks:
@@ -337,7 +338,7 @@ class App:
 
     def pools(self) -> list[str]:
         """Returns the pools that the task functions name."""
-        return sorted({task.pool for task in self._tasks.values()})
+        return sorted({enum_values(task.pool) for task in self._tasks.values()})
 
     @contextlib.asynccontextmanager
     async def running(

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Self, TypeVar, overload
 
+from ._convert import enum_values
 from ._endpoint import parse_configured
 from ._handlers import AnyHandler, Handler, Handlers
 from ._payload import Codec
@@ -94,7 +95,7 @@ class Worker:
         defaults = WorkerOptions()
         self.options = WorkerOptions(
             endpoint=endpoint,
-            pool=pool,
+            pool=enum_values(pool),
             slots=slots,
             name=name or f"{socket.gethostname()}:{os.getpid()}",
             labels=dict(labels or {}),
@@ -139,6 +140,7 @@ class Worker:
             ValueError: The kind has a handler already.
             TypeError: The signature cannot be called; see `cronoq` on handlers.
         """
+        kind = enum_values(kind)
         name = kind if isinstance(kind, str) else getattr(kind, "__name__", None)
         if name is None:
             raise TypeError(f"kind: expected text or a function with a name, got {kind!r}")
