@@ -6,8 +6,6 @@ not do.
 
 from __future__ import annotations
 
-from cronoq_server.engine.cron import Calendar, parse
-from cronoq_server.engine.ending import edge_holds
 from cronoq_server.engine.events import PutSchedule
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -21,6 +19,8 @@ from cronoq_server.engine.model import (
     Status,
     TaskSpec,
 )
+from cronoq_server.engine.schedules.cron import Calendar, parse
+from cronoq_server.engine.tasks.ending import edge_holds
 from tests.engine.harness import World
 
 ENDS = tuple(status for status in Status if status >= FIRST_TERMINAL)

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from html import escape
 from typing import NamedTuple
 
-from cronoq_server.engine import lifecycle
+from cronoq_server.engine.core import lifecycle
 from cronoq_server.engine.model import Status
 
 INK, PAPER, FILL, ACCENT, QUIET = "#1d2733", "#ffffff", "#eef3f8", "#0f766e", "#5b6b7b"

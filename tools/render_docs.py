@@ -25,7 +25,7 @@ from cronoq_server.api.access.auth import PERMISSIONS, Operation, Role
 from cronoq_server.api.errors import STATUSES
 from cronoq_server.api.metrics import FAMILIES
 from cronoq_server.config import Config, parse
-from cronoq_server.engine import lifecycle
+from cronoq_server.engine.core import lifecycle
 from tools import (
     doc_blocks,
     grpc_reference,

@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from cronoq_server.engine import SECOND, EngineSettings, PoolSettings, TaskSpec
-from cronoq_server.engine.cron import Calendar, parse
 from cronoq_server.engine.events import PutSchedule, WorkerJoined
 from cronoq_server.engine.model import ScheduleSpec
+from cronoq_server.engine.schedules.cron import Calendar, parse
 from tests.bench.environment import describe, print_result, save
 from tests.bench.lives import Lives
 

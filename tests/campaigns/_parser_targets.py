@@ -27,9 +27,9 @@ from cronoq_server.api.shards.merging import MergedWatch
 from cronoq_server.config import ConfigError, LimitsConfig, to_toml
 from cronoq_server.config import parse as parse_config
 from cronoq_server.engine import StatusEvent
-from cronoq_server.engine.cron import Calendar, Fold, Gap
-from cronoq_server.engine.cron import parse as parse_cron
 from cronoq_server.engine.model import SECOND, YEAR, Progress, Refusal
+from cronoq_server.engine.schedules.cron import Calendar, Fold, Gap
+from cronoq_server.engine.schedules.cron import parse as parse_cron
 from cronoq_server.runtime import cursors
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watch_stream import WatchBatch

@@ -13,6 +13,12 @@ import msgspec
 
 from cronoq_server.engine import events
 from cronoq_server.engine.engine import Engine, Step
+from cronoq_server.engine.insight.views import (
+    stored_detail,
+    stored_event,
+    stored_result,
+    stored_view,
+)
 from cronoq_server.engine.model import (
     SECOND,
     EngineSettings,
@@ -29,7 +35,6 @@ from cronoq_server.engine.mutations import (
     StatusChanged,
     TaskInserted,
 )
-from cronoq_server.engine.views import stored_detail, stored_event, stored_result, stored_view
 from cronoq_server.stores import codec
 
 NOW = Now(1_700_000_000 * SECOND, 1_000 * SECOND)

@@ -13,7 +13,7 @@ from playwright.async_api import Locator, Route, expect
 
 from cronoq import RetryPolicy, ScheduleSpec, TaskFilter, TaskSpec, TaskStatus
 from cronoq_server.api import tasks
-from cronoq_server.engine import views
+from cronoq_server.engine.insight import views
 from tests.console.conftest import Visit
 from tests.console.incident import CONFIG, incident, retrying, working
 

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from cronoq_server.engine.lifecycle import TRANSITIONS
+from cronoq_server.engine.core.lifecycle import TRANSITIONS
 from cronoq_server.engine.model import Status
 from tools import grpc_reference, pictures
 from tools.check_text import ROOT

@@ -8,9 +8,9 @@ from itertools import product
 
 from hypothesis import strategies as st
 
-from cronoq_server.engine.cron import Calendar, Fold, Gap, occurrence_key, parse
 from cronoq_server.engine.model import SECOND
-from cronoq_server.engine.zones import load_zone
+from cronoq_server.engine.schedules.cron import Calendar, Fold, Gap, occurrence_key, parse
+from cronoq_server.engine.schedules.zones import load_zone
 from tests.engine.cron_oracle import unix
 
 DAY = 86_400

@@ -16,7 +16,9 @@ from typing import Any
 import msgspec
 
 from cronoq_server.engine import effects, events
+from cronoq_server.engine.core.policies import Chance
 from cronoq_server.engine.engine import Engine, Step
+from cronoq_server.engine.insight.views import merge_page, stored_view
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     SECOND,
@@ -33,8 +35,6 @@ from cronoq_server.engine.model import (
     TaskRef,
     TaskSpec,
 )
-from cronoq_server.engine.policies import Chance
-from cronoq_server.engine.views import merge_page, stored_view
 from tests.engine.invariants import check
 from tests.engine.ledger import Ledger
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 
+from cronoq_server.engine.core.records import Attempt, HeldPermits, Task
+from cronoq_server.engine.core.state import State
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.model import PENDING, Status
 from cronoq_server.engine.placement.waiting import OUT, STARTED
-from cronoq_server.engine.records import Attempt, HeldPermits, Task
-from cronoq_server.engine.state import State
 
 
 def check(engine: Engine) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from cronoq_server.engine.timers import NEVER
+from cronoq_server.engine.core.timers import NEVER
 from tests.engine.harness import MONO_ZERO, WALL_ZERO, Taken
 
 _INSTANTS = {"at", "created_at", "due_at", "deadline_at", "started_at", "ended_at", "finished_at"}

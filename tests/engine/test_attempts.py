@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
-from cronoq_server.engine import effects, policies
+from cronoq_server.engine import effects
+from cronoq_server.engine.core import policies
+from cronoq_server.engine.core.records import Total
 from cronoq_server.engine.events import (
     AttemptsReported,
     Cancel,
@@ -35,7 +37,6 @@ from cronoq_server.engine.model import (
     RetryPolicy,
     Status,
 )
-from cronoq_server.engine.records import Total
 from tests.engine.harness import Dice, Highest, Lowest, World, after, spec
 
 TTL = 30 * SECOND

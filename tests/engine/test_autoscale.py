@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.autoscale import Autoscaler
+from cronoq_server.engine.core.timers import NEVER
+from cronoq_server.engine.insight.autoscale import Autoscaler
 from cronoq_server.engine.model import SECOND, AutoscaleSettings, PoolSettings, ResourceSettings
-from cronoq_server.engine.timers import NEVER
 from tests.engine.harness import World, spec
 
 PLAIN = AutoscaleSettings()

@@ -2,11 +2,11 @@
 
 import pytest
 
-from cronoq_server.engine.cron import CatchUp
 from cronoq_server.engine.events import PauseSchedule
 from cronoq_server.engine.model import SECOND, Overlap, Status
-from cronoq_server.engine.readiness import STEP_TIMERS_MAX
-from cronoq_server.engine.schedules import STEP_OCCURRENCES_MAX
+from cronoq_server.engine.schedules.cron import CatchUp
+from cronoq_server.engine.schedules.recurring import STEP_OCCURRENCES_MAX
+from cronoq_server.engine.tasks.readiness import STEP_TIMERS_MAX
 from tests.engine.harness import World, spec
 from tests.engine.test_schedules import HOUR, MINUTE, TO_MINUTE, occurrences, put, stored
 

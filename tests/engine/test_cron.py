@@ -15,7 +15,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cronoq_server.engine.cron import (
+from cronoq_server.engine.model import SECOND
+from cronoq_server.engine.schedules.cron import (
     LAST_INSTANT,
     Calendar,
     Fold,
@@ -23,7 +24,6 @@ from cronoq_server.engine.cron import (
     occurrence_key,
     trigger_key,
 )
-from cronoq_server.engine.model import SECOND
 from tests.engine.cron_cases import (
     CALENDARS,
     DAY,

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cronoq_server.engine.cron import Calendar, CatchUp, Due, Gap, decide_due
 from cronoq_server.engine.model import SECOND
+from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Due, Gap, decide_due
 from tests.engine.cron_cases import CALENDARS, DAY, INSTANTS, at, calendar_of, calls_made, shown
 from tests.engine.cron_oracle import unix
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.cron import Calendar, parse
 from cronoq_server.engine.effects import Admitted
 from cronoq_server.engine.events import (
     Cancel,
@@ -24,6 +23,7 @@ from cronoq_server.engine.model import (
     ScheduleSpec,
     Status,
 )
+from cronoq_server.engine.schedules.cron import Calendar, parse
 from tests.engine.harness import World, after, spec
 
 

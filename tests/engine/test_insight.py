@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine import SECOND, events, insight_tenants, signature, views
+from cronoq_server.engine import SECOND, events, signature
+from cronoq_server.engine.insight import views
 from cronoq_server.engine.model import PoolSettings, ResourceSettings, Status, TaskFilter
 from tests.engine.harness import World, spec
 
@@ -51,7 +52,7 @@ def test_tenants_are_counted_within_a_scope_and_over_a_failover() -> None:
 
 def test_only_idle_tenants_are_forgotten(monkeypatch) -> None:
     """Those idle for longest go first."""
-    monkeypatch.setattr(insight_tenants, "IDLE_MAX", 2)
+    monkeypatch.setattr("cronoq_server.engine.insight.tenants.IDLE_MAX", 2)
     world = World()
     world.cancel(world.add(spec(tenant="back")))
     world.add(spec(tenant="back"))

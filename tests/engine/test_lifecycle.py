@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from cronoq_server.engine import unit_of_work
+from cronoq_server.engine.core import unit_of_work
+from cronoq_server.engine.core.lifecycle import TRANSITIONS, Cause, InvariantError, next_status
 from cronoq_server.engine.events import (
     AttemptsReported,
     CancelledByWorker,
@@ -19,7 +20,6 @@ from cronoq_server.engine.events import (
     WaitSpec,
     WorkerJoined,
 )
-from cronoq_server.engine.lifecycle import TRANSITIONS, Cause, InvariantError, next_status
 from cronoq_server.engine.model import (
     SECOND,
     MissPolicy,

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cronoq_server.engine.filters import passes
-from cronoq_server.engine.index import Postings
 from cronoq_server.engine.model import TaskFilter, TaskSpec
+from cronoq_server.engine.tasks.index import Postings
 
 KINDS = ("default", "mail", "report")
 TENANTS = ("", "a", "b")

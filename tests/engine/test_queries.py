@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cronoq_server.engine import effects, views
+from cronoq_server.engine import effects
 from cronoq_server.engine.events import (
     Cancel,
     Forget,
@@ -19,6 +19,7 @@ from cronoq_server.engine.events import (
     Wait,
     Watch,
 )
+from cronoq_server.engine.insight import views
 from cronoq_server.engine.model import (
     SECOND,
     EdgeCondition,

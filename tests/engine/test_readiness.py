@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.events import ClockSet
 from cronoq_server.engine.model import (
     SECOND,
@@ -14,7 +15,6 @@ from cronoq_server.engine.model import (
     RetryPolicy,
     Status,
 )
-from cronoq_server.engine.timers import NEVER
 from tests.engine.harness import World, after, spec
 
 HOUR = 3600 * SECOND

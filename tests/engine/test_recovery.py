@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from cronoq_server.engine import effects
-from cronoq_server.engine.cron import Calendar, parse
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.state import State
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.events import (
     ListResources,
@@ -32,8 +33,7 @@ from cronoq_server.engine.model import (
     Status,
 )
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged
-from cronoq_server.engine.records import Task
-from cronoq_server.engine.state import State
+from cronoq_server.engine.schedules.cron import Calendar, parse
 from tests.engine.harness import Highest, World, after, spec
 from tests.engine.ledger import Ledger
 from tests.engine.workloads import Workload, everything_ends

@@ -482,7 +482,7 @@ def test_deletion_and_redrive_in_one_step_agree() -> None:
 
 def test_deleted_tasks_are_remembered_for_a_while_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """EN-115: the memory of what was deleted has a bound."""
-    monkeypatch.setattr("cronoq_server.engine.state.DELETED_MAX", 1000)
+    monkeypatch.setattr("cronoq_server.engine.core.state.DELETED_MAX", 1000)
     world = World(checks=False)
     for _ in range(1100):
         task = world.add(spec(delay=SECOND))

@@ -7,11 +7,12 @@ from collections import Counter
 
 import pytest
 
-from cronoq_server.engine import events, runs
-from cronoq_server.engine.index import IdIndex
+from cronoq_server.engine import events
+from cronoq_server.engine.core.state import State
 from cronoq_server.engine.model import MILLISECOND, SECOND, Overflow, PoolSettings, ResourceSettings
 from cronoq_server.engine.placement import placement
-from cronoq_server.engine.state import State
+from cronoq_server.engine.tasks import runs
+from cronoq_server.engine.tasks.index import IdIndex
 from tests.engine.harness import World, after, spec
 
 OPTIONS = (

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from cronoq_server.engine import effects
-from cronoq_server.engine.cron import Calendar, CatchUp, Fold, Gap, parse
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.events import (
     BackfillSchedule,
     ClockSet,
@@ -34,7 +34,7 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.mutations import ScheduleRemoved, ScheduleSaved, TaskInserted
-from cronoq_server.engine.timers import NEVER
+from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap, parse
 from tests.engine.harness import FOREVER, WALL_ZERO, World, after, spec
 
 DONE = effects.Done(changed=True)

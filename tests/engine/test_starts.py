@@ -5,7 +5,6 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cronoq_server.engine.bookings import Bookings
 from cronoq_server.engine.events import SubmitMode
 from cronoq_server.engine.model import (
     SECOND,
@@ -16,6 +15,7 @@ from cronoq_server.engine.model import (
     RetryPolicy,
     Status,
 )
+from cronoq_server.engine.schedules.bookings import Bookings
 from tests.engine.harness import World, after, spec
 
 MINUTE = 60 * SECOND

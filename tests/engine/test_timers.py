@@ -12,9 +12,9 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from cronoq_server.engine import timers
-from cronoq_server.engine.index import IdIndex
-from cronoq_server.engine.timers import NEVER, ExpiryList, Node, TimerHeap
+from cronoq_server.engine.core import timers
+from cronoq_server.engine.core.timers import NEVER, ExpiryList, Node, TimerHeap
+from cronoq_server.engine.tasks.index import IdIndex
 
 INSTANTS = st.integers(min_value=0, max_value=50)
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from cronoq_server.engine.cron import parse
 from cronoq_server.engine.model import ErrorReason, Refusal
-from cronoq_server.engine.zones import Change, load_zone
+from cronoq_server.engine.schedules.cron import parse
+from cronoq_server.engine.schedules.zones import Change, load_zone
 from tests.engine.cron_oracle import offset_changes, unix
 
 NAMES = resources.files("tzdata").joinpath("zones").read_text(encoding="ascii").split()
@@ -21,7 +21,7 @@ SHORTEST = 6 * 86_400
 """Twice the distance of the probes that look for changes."""
 
 PRINT_NEXT = """
-from cronoq_server.engine.cron import occurrence_key, parse
+from cronoq_server.engine.schedules.cron import occurrence_key, parse
 for zone in ("Europe/Berlin", "Australia/Lord_Howe"):
     print(occurrence_key("", parse("0 12 * * *", zone).next_after(1_790_000_000 * 10**9)))
 """

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from cronoq_server.engine import effects
-from cronoq_server.engine.cron import Calendar, parse
 from cronoq_server.engine.events import (
     AttemptsReported,
     BackfillSchedule,
@@ -69,6 +68,7 @@ from cronoq_server.engine.model import (
     TaskRef,
     TaskSpec,
 )
+from cronoq_server.engine.schedules.cron import Calendar, parse
 from tests.engine.harness import Dice, World
 
 MINUTE = 60 * SECOND

@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.effects import Admitted, Dispatch, Done, Effect, Lease, Reply
 from cronoq_server.engine.engine import Engine, Step
 from cronoq_server.engine.events import Cancel, Event, Get, Submit
 from cronoq_server.engine.model import SECOND, Now, TaskSpec
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk
-from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime import Driver, DriverSettings, Ending, Session
 from cronoq_server.stores.base import TimeBase
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore

@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import pytest
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.model import Now
-from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime import SteadyWall, SystemClock, after, within
 from cronoq_server.testing.faults import ManualClock, settle
 from tests.runtime.rig import seconds

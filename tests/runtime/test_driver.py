@@ -10,6 +10,7 @@ from typing import get_args
 
 import pytest
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.effects import (
     Admitted,
     Dispatch,
@@ -33,7 +34,6 @@ from cronoq_server.engine.events import (
     WorkerLost,
 )
 from cronoq_server.engine.model import ErrorReason, Now
-from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime import Ending, Inbox, Refused, ShutdownNotice, WatchFilter, WatchStream
 from cronoq_server.stores.base import Batch, Leadership
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from cronoq_server.engine.core.records import Attempt, Task
+from cronoq_server.engine.core.state import WEIGHT_ONE, State
 from cronoq_server.engine.effects import Dispatch, Lease
 from cronoq_server.engine.model import PENDING, Now, Status
 from cronoq_server.engine.mutations import TaskInserted
@@ -16,8 +18,6 @@ from cronoq_server.engine.placement.fair_queue import COST_MIN
 from cronoq_server.engine.placement.resources import NANO
 from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import STARTED
-from cronoq_server.engine.records import Attempt, Task
-from cronoq_server.engine.state import WEIGHT_ONE, State
 from tests.engine.invariants import permits_of_aborted
 
 if TYPE_CHECKING:

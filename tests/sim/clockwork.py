@@ -15,8 +15,8 @@ from asyncio import base_events
 from collections.abc import Callable
 from typing import Any
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
-from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime.clock import Alarm, Clock, SteadyWall
 from cronoq_server.testing.builders import EPOCH_START
 

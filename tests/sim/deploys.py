@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import CancelAttempt, Dispatch, Lease
 from cronoq_server.engine.engine import Step
 from cronoq_server.engine.events import Event
 from cronoq_server.engine.model import SECOND, Now, Outcome, Status
-from cronoq_server.engine.state import State
 from cronoq_server.stores.base import Batch
 
 if TYPE_CHECKING:

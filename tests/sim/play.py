@@ -20,7 +20,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from cronoq_server.engine import events
-from cronoq_server.engine.cron import Calendar, Fold, Gap, parse
 from cronoq_server.engine.model import (
     MILLISECOND,
     SECOND,
@@ -32,6 +31,7 @@ from cronoq_server.engine.model import (
     TaskRef,
     TaskSpec,
 )
+from cronoq_server.engine.schedules.cron import Calendar, Fold, Gap, parse
 from cronoq_server.runtime.driver import DriverSettings
 from tests.sim.callers import Callers, Watcher
 from tests.sim.clockwork import Stalled, VirtualLoop

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.cron import occurrence_key
 from cronoq_server.engine.model import SECOND, PoolSettings, ScheduleSpec
 from cronoq_server.engine.mutations import Mutation, ScheduleSaved, StoredSchedule, TaskInserted
 from cronoq_server.engine.placement.fair_queue import FairQueue
+from cronoq_server.engine.schedules.cron import occurrence_key
 from cronoq_server.stores.base import Batch
 from tests.engine.harness import WALL_ZERO, World, spec
 from tests.sim.accounts import Accounts

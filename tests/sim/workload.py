@@ -9,7 +9,6 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from cronoq_server.engine.cron import CatchUp, Fold, Gap
 from cronoq_server.engine.events import SubmitMode
 from cronoq_server.engine.model import (
     MILLISECOND,
@@ -28,6 +27,7 @@ from cronoq_server.engine.model import (
     TaskRef,
     TaskSpec,
 )
+from cronoq_server.engine.schedules.cron import CatchUp, Fold, Gap
 from tests.sim.worker import Temper
 
 LABELS = (("zone", "a"), ("zone", "b"), ("gpu", ""))

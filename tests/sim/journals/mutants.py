@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cronoq_server.engine import reports, workers
+from cronoq_server.engine.core.state import State
 from cronoq_server.engine.model import EntryKind, EntryState
-from cronoq_server.engine.state import State
 from cronoq_server.engine.steps import compensation, reopening, repair, restart, suspension, waits
+from cronoq_server.engine.workers import reports, sessions
 from cronoq_server.runtime import Session, loading
 from tests.sim.journals.oracle import (
     ACTED,
@@ -28,13 +28,13 @@ def _receipt_with_heartbeat(patch):
 
 
 def _dropped_step_adopted(patch):
-    resume = workers._resume_aborted
+    resume = sessions._resume_aborted
 
     def adopt_all(unit, old, *rest):
         old.unrecorded.clear()
         return resume(unit, old, *rest)
 
-    patch(workers, "_resume_aborted", adopt_all)
+    patch(sessions, "_resume_aborted", adopt_all)
 
 
 def _not_recovered(**lost):

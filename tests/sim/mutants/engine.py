@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from cronoq_server.engine import admission, attempts, ids, recovery, reports, schedules, workers
+from cronoq_server.engine import ids
+from cronoq_server.engine.core.records import Session
+from cronoq_server.engine.core.timers import TimerHeap
 from cronoq_server.engine.placement import Placement
 from cronoq_server.engine.placement.fifo_queue import FifoQueue
 from cronoq_server.engine.placement.resources import Resources
-from cronoq_server.engine.records import Session
-from cronoq_server.engine.timers import TimerHeap
+from cronoq_server.engine.schedules import recurring
+from cronoq_server.engine.tasks import admission, recovery
+from cronoq_server.engine.workers import attempts, reports, sessions
 
 if TYPE_CHECKING:
     from tests.sim.mutants import Patch
@@ -63,26 +66,26 @@ def id_reuse(patch: Patch) -> None:
 
 def double_dispatch_on_resume(patch: Patch) -> None:
     """What a worker says that it runs is taken for lost, and offered again."""
-    resume = workers._resume
+    resume = sessions._resume
 
     def forget(unit: Any, session: Any, event: Any) -> Any:
         if event.resume is not None:
             event = replace(event, resume=replace(event.resume, leases=()))
         return resume(unit, session, event)
 
-    patch(workers, "_resume", forget)
+    patch(sessions, "_resume", forget)
 
 
 def token_changed_by_resume(patch: Patch) -> None:
     """A worker that has not heard that it was resumed has a token that is worth nothing."""
-    resume = workers._resume
+    resume = sessions._resume
 
     def change(unit: Any, session: Any, event: Any) -> Any:
         adopted = resume(unit, session, event)
         session.token = event.token
         return adopted
 
-    patch(workers, "_resume", change)
+    patch(sessions, "_resume", change)
 
 
 def overlap_guard_lost_at_failover(patch: Patch) -> None:
@@ -179,7 +182,7 @@ def permits_freed_at_abort(patch: Patch) -> None:
 
 def undelivered_lease_counted(patch: Patch) -> None:
     """Leases on their way to a stopping worker fail their attempts."""
-    patch(workers, "_may_have_run", lambda _session, attempt: attempt.released)
+    patch(sessions, "_may_have_run", lambda _session, attempt: attempt.released)
 
 
 def interruption_counted(patch: Patch) -> None:
@@ -194,4 +197,4 @@ def frozen_worker_gets_work(patch: Patch) -> None:
 
 def schedules_wait_for_the_old_clock(patch: Patch) -> None:
     """Schedules stay where a clock that was ahead left them."""
-    patch(schedules, "clock_set", lambda *_: None)
+    patch(recurring, "clock_set", lambda *_: None)

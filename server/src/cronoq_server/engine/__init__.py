@@ -15,8 +15,9 @@ Rules for every module in this package:
 7. No IO, no await, no clock, no logging: the runtime logs from mutations and effects.
 """
 
-from cronoq_server.engine.cron import Calendar, CatchUp, Fold, Gap
-from cronoq_server.engine.cron import parse as parse_cron
+from cronoq_server.engine.core.lifecycle import InvariantError
+from cronoq_server.engine.core.policies import Chance
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.effects import (
     Admitted,
     Backfilled,
@@ -94,8 +95,8 @@ from cronoq_server.engine.events import (
     WorkerJoined,
 )
 from cronoq_server.engine.filters import SCHEDULE_TAG
-from cronoq_server.engine.insight_signature import headline, signature
-from cronoq_server.engine.lifecycle import InvariantError
+from cronoq_server.engine.insight.quality import Spread
+from cronoq_server.engine.insight.signature import headline, signature
 from cronoq_server.engine.model import (
     MILLISECOND,
     SECOND,
@@ -130,9 +131,8 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.mutations import JournalEntry, StoredSchedule, Unhandled
-from cronoq_server.engine.policies import Chance
-from cronoq_server.engine.quality import Spread
-from cronoq_server.engine.timers import NEVER
+from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap
+from cronoq_server.engine.schedules.cron import parse as parse_cron
 
 __all__ = [
     "MILLISECOND",

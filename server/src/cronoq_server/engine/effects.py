@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from cronoq_server.engine.insight.quality import Spread
 from cronoq_server.engine.model import (
     Instant,
     Pairs,
@@ -22,7 +23,6 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.mutations import JournalEntry, StoredSchedule
-from cronoq_server.engine.quality import Spread
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):

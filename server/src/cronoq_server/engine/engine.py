@@ -15,32 +15,28 @@ from typing import Any
 
 import msgspec
 
-from cronoq_server.engine import (
+from cronoq_server.engine import events
+from cronoq_server.engine.capacity import changes
+from cronoq_server.engine.core.policies import Chance
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.timers import NEVER
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Effect
+from cronoq_server.engine.insight import load, queries, views
+from cronoq_server.engine.model import SECOND, EngineSettings, Now
+from cronoq_server.engine.mutations import Mutation, RecoveredChunk
+from cronoq_server.engine.schedules import recurring
+from cronoq_server.engine.steps import recording, signals, suspension
+from cronoq_server.engine.tasks import (
     admission,
-    attempts,
     bulk,
-    capacity,
     deletion,
-    events,
-    insight_load,
-    queries,
     readiness,
     recovery,
     redrive,
-    reports,
-    schedules,
     validation,
-    views,
-    workers,
 )
-from cronoq_server.engine.effects import Effect
-from cronoq_server.engine.model import SECOND, EngineSettings, Now
-from cronoq_server.engine.mutations import Mutation, RecoveredChunk
-from cronoq_server.engine.policies import Chance
-from cronoq_server.engine.state import State
-from cronoq_server.engine.steps import recording, signals, suspension
-from cronoq_server.engine.timers import NEVER
-from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.workers import attempts, reports, sessions
 
 LISTENING_GAP: int = SECOND
 """A longer gap between steps counts as a stall of the leader, during which leases do not age."""
@@ -88,9 +84,9 @@ class Engine:
             events.HeartbeatsRead: attempts.heartbeats,
             events.Released: attempts.released,
             events.Unsent: attempts.unsent,
-            events.WorkerJoined: workers.joined,
-            events.WorkerLost: workers.lost,
-            events.SlotsSet: workers.slots_set,
+            events.WorkerJoined: sessions.joined,
+            events.WorkerLost: sessions.lost,
+            events.SlotsSet: sessions.slots_set,
             events.Cancel: queries.cancel,
             events.Get: queries.get,
             events.GetRelatives: queries.get_relatives,
@@ -109,19 +105,19 @@ class Engine:
             events.Redrive: redrive.redrive,
             events.Delete: deletion.delete,
             events.Bulk: bulk.bulk,
-            events.PutSchedule: schedules.put,
-            events.RemoveSchedule: schedules.remove,
-            events.GetSchedule: schedules.get,
-            events.ListSchedules: schedules.list_all,
-            events.PauseSchedule: schedules.pause,
-            events.TriggerSchedule: schedules.trigger,
-            events.BackfillSchedule: schedules.backfill,
-            events.SetPoolPaused: capacity.set_pool_paused,
-            events.ResizeResource: capacity.resize_resource,
-            events.GetLoad: insight_load.get_load,
-            events.ListResources: capacity.list_resources,
-            events.Reconfigured: capacity.reconfigure,
-            events.Prune: capacity.prune,
+            events.PutSchedule: recurring.put,
+            events.RemoveSchedule: recurring.remove,
+            events.GetSchedule: recurring.get,
+            events.ListSchedules: recurring.list_all,
+            events.PauseSchedule: recurring.pause,
+            events.TriggerSchedule: recurring.trigger,
+            events.BackfillSchedule: recurring.backfill,
+            events.SetPoolPaused: changes.set_pool_paused,
+            events.ResizeResource: changes.resize_resource,
+            events.GetLoad: load.get_load,
+            events.ListResources: changes.list_resources,
+            events.Reconfigured: changes.reconfigure,
+            events.Prune: changes.prune,
             events.ClockSet: _clock_set,
             events.DispatchStopped: _dispatch_stopped,
             events.DispatchRested: _dispatch_rested,
@@ -165,7 +161,7 @@ class Engine:
         unit = UnitOfWork(state, now)
         unit.may_dispatch = readiness.wake(unit)
         if unit.due_schedules or state.due_schedules or state.late_schedules:
-            schedules.fire_due(unit)
+            recurring.fire_due(unit)
         handlers = self._handlers
         for event in happened:
             handlers[type(event)](unit, event)
@@ -182,7 +178,7 @@ class Engine:
         if type(event) is events.Submit:
             return validation.wants(state, event)
         if type(event) is events.BackfillSchedule:
-            return [], schedules.backfill_keys(state, event)
+            return [], recurring.backfill_keys(state, event)
         return [], []
 
     @property
@@ -219,7 +215,7 @@ class Engine:
         """Settles what the events left open, dispatches, and puts the step together."""
         state = self._state
         if unit.regrant:
-            workers.top_up(unit)
+            sessions.top_up(unit)
         while True:
             if state.parked:
                 admission.unpark(unit)
@@ -231,7 +227,7 @@ class Engine:
             # Dispatch makes room in the queue, and tasks admitted then may start at once.
             if not (unit.room_made and state.parked):
                 break
-        capacity.sample_pools(unit)
+        changes.sample_pools(unit)
         self._number += 1
         if unit.attempts:
             state.unreleased.append((self._number, unit.attempts))
@@ -244,7 +240,7 @@ class Engine:
 
     def _wake_at(self, unit: UnitOfWork) -> Now:
         state = self._state
-        if not unit.may_dispatch or schedules.has_backlog(state):
+        if not unit.may_dispatch or recurring.has_backlog(state):
             return unit.now
         mono = state.mono_timers.next()
         for leases in state.lease_lists.values():
@@ -256,7 +252,7 @@ class Engine:
             mono = min(mono, timeouts.next())
         if state.late_timeouts:
             mono = min(mono, state.late_timeouts.next())
-        mono = min(mono, capacity.next_sample(state))
+        mono = min(mono, changes.next_sample(state))
         if state.dispatching and not state.resting:
             # Else nothing could be started then, and asking for it again and again would never end.
             change = state.placement.next_change()
@@ -266,7 +262,7 @@ class Engine:
 
 
 def _clock_set(unit: UnitOfWork, _event: events.ClockSet) -> None:
-    schedules.clock_set(unit)
+    recurring.clock_set(unit)
 
 
 def _dispatch_stopped(unit: UnitOfWork, _event: events.DispatchStopped) -> None:

@@ -18,7 +18,6 @@ from typing import TypeAlias
 
 import msgspec
 
-from cronoq_server.engine.cron import Calendar
 from cronoq_server.engine.model import (
     BulkAction,
     Duration,
@@ -34,6 +33,7 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.mutations import JournalEntry, Output, StoredTask, Unhandled
+from cronoq_server.engine.schedules.cron import Calendar
 
 Scope: TypeAlias = frozenset[str] | None
 Found: TypeAlias = dict[TaskRef, StoredTask] | None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cronoq_server.engine.insight_signature import NO_MESSAGE, signature
+from cronoq_server.engine.insight.signature import NO_MESSAGE, signature
 from cronoq_server.engine.model import Instant, TaskFilter, TaskSpec
 
 SCHEDULE_TAG = "cronoq.schedule"

@@ -348,7 +348,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
         text: Part of a key, kind, tag name, tag value or message; ASCII letters match in any case.
         ended_since: Only tasks that ended at or after this wall instant.
         ended_before: Only tasks that ended before this wall instant.
-        signature: Of the message, see `insight_signature`.
+        signature: Of the message, see `insight.signature`.
         resource: Only tasks that need this resource, or any value of it.
         starter: Only subtasks and compensations of this task.
     """

@@ -18,8 +18,8 @@ from typing import NoReturn
 
 import msgspec
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
-from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime.clock import Clock, after, within
 from cronoq_server.stores.base import Leadership, Store, TimeBase, Unavailable
 

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
-from cronoq_server.engine.timers import NEVER
 
 log = logging.getLogger(__name__)
 

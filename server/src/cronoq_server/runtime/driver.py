@@ -24,6 +24,7 @@ from enum import StrEnum
 
 import msgspec
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.effects import Dispatch, Effect, Receipt, SnapshotView, TaskDetail
 from cronoq_server.engine.engine import Engine, Step
 from cronoq_server.engine.events import (
@@ -37,7 +38,6 @@ from cronoq_server.engine.events import (
 )
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
 from cronoq_server.engine.mutations import StoredTask
-from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime.clock import Alarm, Clock, after, within
 from cronoq_server.runtime.effect_delivery import EffectDelivery, awaited_calls, volume
 from cronoq_server.runtime.inbox import Inbox

@@ -7,8 +7,8 @@ from typing import cast
 from cronoq_server.engine.events import Histories
 from cronoq_server.engine.model import Refusal, Rewind, Status
 from cronoq_server.engine.mutations import JournalEntry, StoredTask
-from cronoq_server.engine.redrive import REDRIVABLE
 from cronoq_server.engine.steps.repair import plan_repair
+from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.stores.base import JournalStore, Store, Unreadable
 
 ROWS_AT_ONCE = 20_000

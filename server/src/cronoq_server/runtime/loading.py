@@ -27,17 +27,17 @@ from cronoq_server.engine.effects import (
 )
 from cronoq_server.engine.events import JournalUnreadable, Scope
 from cronoq_server.engine.filters import passes
-from cronoq_server.engine.model import EntryKind, ErrorReason, Refusal, Status, TaskRef
-from cronoq_server.engine.mutations import Damage, JournalEntry, StoredTask
-from cronoq_server.engine.steps.fold import Fold
-from cronoq_server.engine.steps.signals import answer_after_end
-from cronoq_server.engine.views import (
+from cronoq_server.engine.insight.views import (
     merge_page,
     stored_detail,
     stored_event,
     stored_result,
     stored_view,
 )
+from cronoq_server.engine.model import EntryKind, ErrorReason, Refusal, Status, TaskRef
+from cronoq_server.engine.mutations import Damage, JournalEntry, StoredTask
+from cronoq_server.engine.steps.fold import Fold
+from cronoq_server.engine.steps.signals import answer_after_end
 from cronoq_server.runtime.refusals import Refused, task_unknown, unreachable
 from cronoq_server.stores.base import (
     FinishedPage,

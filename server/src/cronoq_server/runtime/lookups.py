@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from cronoq_server.engine.effects import ReadJournal
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.events import Bulk, Delete, Event, Histories, JournalRead, Prune, Redrive
+from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.model import BulkAction, Instant, TaskRef
 from cronoq_server.engine.mutations import StoredTask
-from cronoq_server.engine.queries import within
-from cronoq_server.engine.redrive import REDRIVABLE
+from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.clock import Clock, after
 from cronoq_server.runtime.histories import ROWS_AT_ONCE, HistoryLoader, load_rows
 from cronoq_server.runtime.inbox import Inbox

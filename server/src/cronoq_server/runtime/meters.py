@@ -5,8 +5,8 @@ Counting costs a few hundred nanoseconds per batch and nothing per task.
 
 from __future__ import annotations
 
+from cronoq_server.engine.insight.quality import Histogram
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
-from cronoq_server.engine.quality import Histogram
 from cronoq_server.stores.base import Batch
 
 COMMIT_TIMES: tuple[Duration, ...] = tuple(

@@ -15,8 +15,8 @@ import msgspec
 
 from cronoq_server.engine.effects import StatusEvent, TaskView
 from cronoq_server.engine.events import Scope
+from cronoq_server.engine.insight.views import stored_event
 from cronoq_server.engine.model import FIRST_TERMINAL, SECOND, Duration, Refusal, TaskRef
-from cronoq_server.engine.views import stored_event
 from cronoq_server.runtime import cursors
 from cronoq_server.runtime.clock import Alarm, after
 from cronoq_server.runtime.cursors import Cursor

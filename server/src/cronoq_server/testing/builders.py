@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.events import Submit, SubmitMode, WorkerJoined
 from cronoq_server.engine.model import EngineSettings, PoolSettings, Status, TaskSpec
 from cronoq_server.engine.mutations import OutputStored, StatusChanged, TaskInserted
-from cronoq_server.engine.timers import NEVER
 from cronoq_server.runtime.manual_clock import MANUAL_START
 from cronoq_server.stores.base import Batch
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from cronoq_server.engine.core.policies import effective_retry
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import LastAttempt
-from cronoq_server.engine.policies import effective_retry
-from cronoq_server.engine.records import Task
-from cronoq_server.engine.state import State
 
 _ONLY_ATTEMPT = LastAttempt(renewable=False)
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from cronoq_server.engine.lifecycle import Cause, next_status
+from cronoq_server.engine.core.lifecycle import Cause, next_status
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import EntryState, Status
 from cronoq_server.engine.mutations import Ending
-from cronoq_server.engine.records import Task
 from cronoq_server.engine.steps.guardians import abandon
 from cronoq_server.engine.steps.waits import drop_waits
-from cronoq_server.engine.unit_of_work import UnitOfWork
 
 ENDS_AFTER_COMPENSATION = {
     Status.FAILED: Cause.FAILED_PERMANENTLY,

@@ -10,19 +10,19 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.ending import finish
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.filters import COMPENSATION_TAG
 from cronoq_server.engine.model import EntryKind, EntryState, Status
 from cronoq_server.engine.mutations import JournalEntry, OpenWait
-from cronoq_server.engine.records import Task
-from cronoq_server.engine.starts import miss_if_late
-from cronoq_server.engine.state import State
+from cronoq_server.engine.schedules.starts import miss_if_late
 from cronoq_server.engine.steps.closing import ENDS_AFTER_COMPENSATION
 from cronoq_server.engine.steps.fold import fold
 from cronoq_server.engine.steps.journal import UNREADABLE, Journal
 from cronoq_server.engine.steps.subtasks import submit_subtask, subtask_problem
 from cronoq_server.engine.steps.waits import compensation_ended, open_wait
-from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.tasks.ending import finish
 
 
 def advance(unit: UnitOfWork, task: Task, journal: Journal) -> None:

@@ -7,8 +7,8 @@ subtasks that compensate themselves. A task with compensations is its own guardi
 
 from __future__ import annotations
 
-from cronoq_server.engine.records import HeldPermits, Task
-from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.core.records import HeldPermits, Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 
 
 def guardian_of(unit: UnitOfWork, task: Task) -> Task | None:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from cronoq_server.engine.attempts import end_from_outside
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.records import Attempt, Session, Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import JournalView
 from cronoq_server.engine.events import GetJournal, JournalUnreadable, Recorded
-from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import EntryKind, EntryState, ErrorReason, Outcome
 from cronoq_server.engine.mutations import JournalEntry
-from cronoq_server.engine.records import Attempt, Session, Task
 from cronoq_server.engine.steps.journal import UNREADABLE, no_room, size_of
 from cronoq_server.engine.steps.subtasks import subtask_problem
-from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.workers.attempts import end_from_outside
 
 
 def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recorded) -> None:

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import EntryKind, EntryState, Instant, Rewind, Status
 from cronoq_server.engine.mutations import (
     JournalEntry,
@@ -14,14 +16,12 @@ from cronoq_server.engine.mutations import (
     Output,
     OutputStored,
 )
-from cronoq_server.engine.records import Task
 from cronoq_server.engine.steps.fold import keeps_older_key, marker
 from cronoq_server.engine.steps.guardians import abandon
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.steps.repair import Repair
 from cronoq_server.engine.steps.restart import rewrite
 from cronoq_server.engine.steps.waits import expire_waits, open_wait, subtask_ended
-from cronoq_server.engine.unit_of_work import UnitOfWork
 
 
 def reopen_journal(

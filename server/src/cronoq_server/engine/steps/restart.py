@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cronoq_server.engine.ending import finish
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.events import Restarted
-from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import EntryKind, EntryState
 from cronoq_server.engine.mutations import JournalEntry
-from cronoq_server.engine.records import Task
 from cronoq_server.engine.steps.journal import UNREADABLE, Journal
-from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.tasks.ending import finish
 
 
 def begin_restart(unit: UnitOfWork, task: Task, report: Restarted) -> Journal:

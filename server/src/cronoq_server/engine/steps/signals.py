@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done, FromStore, Wanted
-from cronoq_server.engine.ending import refuse_unknown
 from cronoq_server.engine.events import Signal
+from cronoq_server.engine.insight.queries import is_hidden
 from cronoq_server.engine.model import EntryKind, EntryState, ErrorReason, Refusal
 from cronoq_server.engine.mutations import JournalEntry, StatusChanged
-from cronoq_server.engine.queries import is_hidden
-from cronoq_server.engine.records import Task
 from cronoq_server.engine.steps.journal import Journal, signal_digest, size_of
 from cronoq_server.engine.steps.waits import expire_waits, take_signal
-from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.tasks.ending import refuse_unknown
 
 SIGNAL_IDS_MAX = 100
 """How many of a task's last signal ids are recognized as duplicates."""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.admission import new_task
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import TaskSpec
-from cronoq_server.engine.readiness import settle
-from cronoq_server.engine.records import Task
-from cronoq_server.engine.starts import book_again
-from cronoq_server.engine.state import State
-from cronoq_server.engine.unit_of_work import UnitOfWork
-from cronoq_server.engine.validation import resources_refusal
+from cronoq_server.engine.schedules.starts import book_again
+from cronoq_server.engine.tasks.admission import new_task
+from cronoq_server.engine.tasks.readiness import settle
+from cronoq_server.engine.tasks.validation import resources_refusal
 
 
 def subtask_problem(state: State, spec: TaskSpec, ids_needed: int) -> str:

@@ -10,24 +10,24 @@ Rules a change must keep:
 
 from __future__ import annotations
 
-from cronoq_server.engine.attempts import end_attempt, record_attempt
-from cronoq_server.engine.cancellation import cancel_task
-from cronoq_server.engine.ending import finish
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.records import Attempt, Session, Task, TimerKind
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.events import JournalRead, Restarted, Suspended, WaitSpec
-from cronoq_server.engine.lifecycle import Cause
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, Outcome, Status
 from cronoq_server.engine.mutations import OpenWait
-from cronoq_server.engine.readiness import became_ready
-from cronoq_server.engine.records import Attempt, Session, Task, TimerKind
-from cronoq_server.engine.starts import miss_if_late
-from cronoq_server.engine.state import State
+from cronoq_server.engine.schedules.starts import miss_if_late
 from cronoq_server.engine.steps import compensation, restart
 from cronoq_server.engine.steps.budget import renew_after_wait
 from cronoq_server.engine.steps.guardians import await_subtask
 from cronoq_server.engine.steps.journal import Journal, no_room
 from cronoq_server.engine.steps.subtasks import submit_subtask, subtask_problem
 from cronoq_server.engine.steps.waits import expire_waits, is_over_at_once, open_wait, subtask_ended
-from cronoq_server.engine.unit_of_work import UnitOfWork
+from cronoq_server.engine.tasks.cancellation import cancel_task
+from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.tasks.readiness import became_ready
+from cronoq_server.engine.workers.attempts import end_attempt, record_attempt
 
 
 def suspended(unit: UnitOfWork, session: Session, attempt: Attempt, report: Suspended) -> None:

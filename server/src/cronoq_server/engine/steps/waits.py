@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Duration, EntryState, Status
 from cronoq_server.engine.mutations import JournalEntry, OpenWait, OutputStored
-from cronoq_server.engine.records import Task
 from cronoq_server.engine.steps.guardians import abandon
 from cronoq_server.engine.steps.journal import Journal, kind_of
-from cronoq_server.engine.unit_of_work import UnitOfWork
 
 
 def _row(unit: UnitOfWork, task: Task, wait: OpenWait, state: EntryState) -> JournalEntry:

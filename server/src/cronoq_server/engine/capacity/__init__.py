@@ -1,0 +1,1 @@
+"""Pools and resources, and changes to them at run time."""

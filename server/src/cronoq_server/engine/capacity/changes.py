@@ -1,0 +1,287 @@
+"""Runtime capacity changes: pausing pools, resizing resources, reloading and pruning.
+
+Pauses and resizes are durable. A resize lasts until the configured size changes: recovery and
+reload compare the size configured at the time of the resize with the current one. The size of a
+single value lasts until it is restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import nlargest
+from typing import Final
+
+import msgspec
+
+from cronoq_server.engine.core.state import State, resource_rules
+from cronoq_server.engine.core.timers import NEVER
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Done, ResourceView, Scaled
+from cronoq_server.engine.events import (
+    ListResources,
+    Prune,
+    Reconfigured,
+    ResizeResource,
+    SetPoolPaused,
+)
+from cronoq_server.engine.model import ErrorReason, Status
+from cronoq_server.engine.mutations import (
+    PoolPaused,
+    RecoveredChunk,
+    ResourceResized,
+    TasksPruned,
+)
+from cronoq_server.engine.placement import Resource, ResourceRules
+
+ENDED: Final = (-1, -1, -1)
+"""Stored in place of the configured size where a resize has ended: no configuration has it."""
+
+
+def set_pool_paused(unit: UnitOfWork, event: SetPoolPaused) -> None:
+    """Pauses or resumes a pool; running attempts go on."""
+    pool = unit.state.pools.get(event.pool)
+    if pool is None or not pool.configured:
+        message = f"pool: there is no pool {event.pool!r}"
+        unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
+        return
+    if pool.paused != event.paused:
+        pool.paused = event.paused
+        unit.state.placement.set_paused(event.pool, event.paused)
+        unit.others.append(PoolPaused(event.pool, event.paused))
+    unit.reply(event.call, Done(True))
+
+
+def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
+    """Resizes a resource or one of its values; permits already held are not revoked."""
+    state = unit.state
+    rules = _rules_of(state, event.name)
+    if rules is None or rules.name in state.orphans:
+        message = f"name: there is no resource {event.name!r}"
+        unit.refuse(event.call, ErrorReason.RESOURCE_NOT_FOUND, message)
+        return
+    if event.restore:
+        _restore_size(unit, event.name, rules)
+        unit.reply(event.call, _view(state, event.name))
+        return
+    wrong = _wrong_figure(rules, event)
+    if wrong is not None:
+        unit.refuse(event.call, ErrorReason.INVALID_FIELD, wrong)
+        return
+    state.placement.resize(
+        event.name,
+        unit.now.mono,
+        permits=event.permits,
+        rate=event.rate,
+        burst=event.burst,
+    )
+    changed = _rules_of(state, event.name)
+    assert changed is not None
+    size = _size(changed)
+    resized = ResourceResized(event.name, *size, _configured(state, rules.name))
+    state.overrides[event.name] = resized
+    unit.others.append(resized)
+    unit.reply(event.call, _view(state, event.name))
+
+
+def _rules_of(state: State, name: str) -> ResourceRules | None:
+    """The rules of a resource or of a value; either way they bear the resource's name."""
+    return state.resources.configured(name) or state.resources.rules_of(name)
+
+
+def _restore_size(unit: UnitOfWork, name: str, rules: ResourceRules) -> None:
+    state = unit.state
+    resized = state.overrides.pop(name, None)
+    if resized is None:
+        return
+    _end_resize(unit, resized)
+    shared = state.resources.configured(rules.name)
+    assert shared is not None
+    size = _configured(state, name) if name == rules.name else _size(shared)
+    _resize(unit, name, size, is_bucket=rules.permits is None)
+    state.resources.forget_size(name)
+
+
+def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
+    """Applies reloaded limits and resources.
+
+    A removed resource keeps serving existing tasks, but no new ones. A resource whose kind changed
+    stays as it was until the next leadership.
+    """
+    state, settings = unit.state, unit.state.settings
+    state.settings = msgspec.structs.replace(
+        event.settings,
+        pools=settings.pools,
+        shard=settings.shard,
+        epoch=settings.epoch,
+        high_water=settings.high_water,
+        store_remembers=settings.store_remembers,
+        store_journals=settings.store_journals,
+    )
+    before = {rules.name: rules for rules in state.resource_rules}
+    wanted = {rules.name: rules for rules in map(resource_rules, event.settings.resources)}
+    for name in before.keys() - wanted.keys():
+        state.orphans[name] = None
+    for name, rules in wanted.items():
+        known = state.resources.configured(name)
+        if known is None:
+            state.resources.add(rules)
+        elif (known.permits is None, known.per_value) != (rules.permits is None, rules.per_value):
+            continue
+        elif before.get(name) != rules or name in state.orphans:
+            ended = state.overrides.pop(name, None)
+            if ended is not None:
+                _end_resize(unit, ended)
+            _resize(unit, name, _size(rules), is_bucket=rules.permits is None)
+        state.orphans.pop(name, None)
+    state.resource_rules = tuple(wanted.values())
+
+
+def _end_resize(unit: UnitOfWork, resized: ResourceResized) -> None:
+    """Ends a resize permanently, so that reverting the configuration does not revive it."""
+    unit.others.append(msgspec.structs.replace(resized, configured=ENDED))
+
+
+def _resize(unit: UnitOfWork, name: str, size: tuple[int, int, int], *, is_bucket: bool) -> None:
+    permits, rate, burst = size
+    unit.state.placement.resize(
+        name,
+        unit.now.mono,
+        permits=None if is_bucket else permits,
+        rate=rate if is_bucket else None,
+        burst=burst if is_bucket else None,
+    )
+
+
+def prune(unit: UnitOfWork, event: Prune) -> None:
+    """Asks the store to delete old finished tasks, which the engine evicted long before.
+
+    Parents of live tasks are kept, because a later leader needs them.
+    """
+    state = unit.state
+    # `spared` lacks an old parent whose retention restarted when an earlier child ended.
+    ended = state.pinned.keys() & state.finished.keys()
+    old = {parent for parent in ended if state.finished[parent].finished_at < event.before}
+    keep = tuple(sorted(old.union(state.spared)))
+    unit.others.append(TasksPruned(event.before, event.limit, keep, event.grace))
+    unit.reply(event.call, Done(True))
+
+
+def _wrong_figure(rules: ResourceRules, event: ResizeResource) -> str | None:
+    """Finds a field of a resize that does not apply to the resource's kind."""
+    if rules.permits is None and event.permits is not None:
+        return f"permits: {event.name!r} is a token bucket, it has rate and burst"
+    if rules.permits is not None and (event.rate is not None or event.burst is not None):
+        return f"rate, burst: {event.name!r} is a semaphore, it has permits"
+    return None
+
+
+def _size(rules: ResourceRules) -> tuple[int, int, int]:
+    return rules.permits or 0, rules.rate, rules.burst if rules.permits is None else 0
+
+
+def _configured(state: State, name: str) -> tuple[int, int, int]:
+    """What the configuration says of a resource."""
+    return next(_size(rules) for rules in state.resource_rules if rules.name == name)
+
+
+def sample_pools(unit: UnitOfWork) -> None:
+    """Samples each pool that is due, and emits its desired slots if they changed."""
+    now = unit.now
+    for name, pool in unit.state.pools.items():
+        autoscaler = pool.autoscaler
+        if now.mono < autoscaler.due_at():
+            continue
+        settings = pool.settings
+        horizon = now.wall + settings.autoscale.drain_time
+        changed = autoscaler.sample(
+            pool.arrived,
+            pool.counts[Status.READY],
+            settings.default_duration if pool.mean is None else pool.mean,
+            pool.bookings.most(now.wall, horizon),
+            now.mono,
+            unit.state.placement.demands(name),
+            running=pool.counts[Status.RUNNING],
+        )
+        if changed:
+            unit.effects.append(Scaled(name, autoscaler.desired))
+
+
+def next_sample(state: State) -> int:
+    """When a sample may change something (mono), or never."""
+    first = NEVER
+    for pool in state.pools.values():
+        has_work = pool.counts[Status.READY] or pool.counts[Status.RUNNING] or pool.bookings.total
+        if has_work or not pool.autoscaler.is_quiet:
+            first = min(first, pool.autoscaler.due_at())
+    return first
+
+
+def list_resources(unit: UnitOfWork, event: ListResources) -> None:
+    """The configured resources, then their busiest values."""
+    state = unit.state
+    state.resources.advance(unit.now.mono)
+    values = busiest_values(state, "", state.settings.max_list)
+    unit.reply(event.call, (*configured_views(state), *values))
+
+
+def configured_views(state: State) -> list[ResourceView]:
+    """The configured resources; one with counters per value shows their sums."""
+    return [_view(state, rules.name) for rules in state.resources.all_rules()]
+
+
+def busiest_values(state: State, text: str, limit: int) -> list[ResourceView]:
+    """The values with the most waiting tasks among those whose names contain lowercase `text`."""
+    values = (one for one in state.resources.all() if one.template and text in one.name.lower())
+    resized = state.overrides
+    busiest = nlargest(limit, values, key=lambda one: (one.waiting, one.name in resized, one.held))
+    return [_view(state, account.name) for account in busiest]
+
+
+def _view(state: State, name: str) -> ResourceView:
+    rules = _rules_of(state, name)
+    assert rules is not None
+    account = state.resources.find(name)
+    accounts = [account] if account else [a for a in state.resources.all() if a.template == name]
+    return ResourceView(
+        name,
+        "token_bucket" if rules.permits is None else "semaphore",
+        *_size(rules),
+        sum(each.held for each in accounts),
+        _tokens(state, account) if account is not None else 0,
+        sum(each.waiting for each in accounts),
+        name in state.overrides or rules.name in state.overrides,
+        rules.per_value,
+        0 if account else len(accounts),
+    )
+
+
+def _tokens(state: State, account: Resource) -> int:
+    if not account.is_bucket:
+        return 0
+    account.refill(state.resources.mono)
+    return account.available
+
+
+def restore_capacity(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:
+    """Restores the pauses and resizes that still match the configuration."""
+    state = unit.state
+    for chunk in chunks:
+        for name in chunk.paused_pools:
+            pool = state.pools.get(name)
+            if pool is not None and pool.configured:
+                pool.paused = True
+                state.placement.set_paused(name, paused=True)
+        for resized in chunk.resized:
+            rules = _rules_of(state, resized.name)
+            if rules is None or rules.name in state.orphans or resized.configured == ENDED:
+                continue
+            if rules.name == resized.name:
+                still_fits = _size(rules) == resized.configured
+            else:  # unless the resource became one of the other kind
+                still_fits = (rules.permits is None) == (resized.burst > 0)
+            if not still_fits:
+                _end_resize(unit, resized)
+                continue
+            state.overrides[resized.name] = resized
+            size = (resized.permits, resized.rate, resized.burst)
+            _resize(unit, resized.name, size, is_bucket=rules.permits is None)

@@ -1,0 +1,399 @@
+"""What the engine keeps of each task, attempt, session, pool and schedule.
+
+Long-lived records (`Task`, `Attempt`, `Finished`) are not tracked by the garbage collector. They
+must not stay in a cycle: a task names its lease by number, an attempt its session by number, and
+`State.close` cuts the rest.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from enum import IntEnum
+
+import msgspec
+
+from cronoq_server.engine.core.policies import effective_retry
+from cronoq_server.engine.core.timers import ExpiryList, Node
+from cronoq_server.engine.insight.autoscale import Autoscaler
+from cronoq_server.engine.insight.quality import Quality
+from cronoq_server.engine.insight.tenants import Tenants
+from cronoq_server.engine.model import (
+    DEFAULT_RETRY,
+    Instant,
+    Pairs,
+    PastAttempt,
+    PoolSettings,
+    Priority,
+    Progress,
+    Status,
+    TaskSpec,
+)
+from cronoq_server.engine.mutations import StoredSchedule
+from cronoq_server.engine.placement import (
+    WaitingTask,
+)
+from cronoq_server.engine.placement.resources import Needs
+from cronoq_server.engine.schedules.bookings import Bookings
+from cronoq_server.engine.schedules.cron import Calendar
+from cronoq_server.engine.tasks.index import IdIndex
+
+RESUMABLE_PROTOCOL = 4
+"""First protocol version whose sessions outlive their streams."""
+
+CHILDREN_SHOWN = 100
+"""A task's detail lists this many children at most."""
+
+HISTORY_MAX = 20
+"""Past attempts kept with a task."""
+
+
+class Task(WaitingTask, gc=False, eq=False, kw_only=True):
+    """A live task. Instants named `*_at` are wall time; `since` is mono.
+
+    While it is retrying, `since` is the end of its backoff. A further field costs 16 bytes a task.
+
+    Attributes:
+        spec: The submitted spec.
+        created_at: When it arrived.
+        status: What it is doing.
+        attempt: Number of the last attempt started; 0 = none.
+        attempts_max: Highest number its budget allows.
+        due_at: Not before this instant; None = at once.
+        miss_at: When its fixed start counts as missed; None = it has none (any more).
+        deadline_at: When it should be done.
+        expires_at: When it is missed if it has not started.
+        started_at: When its last attempt started.
+        retry_at: When its next attempt may start, while it is retrying.
+        message: The reason for its status.
+        lease: The lease it runs under; 0 = none.
+        session: The session that holds the lease.
+        same_attempt: Its next start goes on with the attempt number it has.
+        nacks: How often this attempt was refused.
+        refusals: Sessions excluded after a nack, most recent last, each with the monotonic instant
+            at which the exclusion ends.
+        unmet: Edges that do not hold yet.
+        awaiting: How many of them name a key that nobody has submitted yet.
+        progress: The last progress a heartbeat brought.
+        history: The last attempts that did not succeed.
+        expected: Expected duration in nanoseconds, fixed when it becomes ready.
+        schedule: The schedule whose occurrence it is; empty = none.
+        put_back: The id allocated when it was last redriven; 0 = never.
+    """
+
+    spec: TaskSpec
+    created_at: Instant
+    status: int = 0
+    attempt: int = 0
+    attempts_max: int = 0
+    due_at: Instant | None = None
+    miss_at: Instant | None = None
+    deadline_at: Instant | None = None
+    expires_at: Instant | None = None
+    started_at: Instant | None = None
+    retry_at: Instant | None = None
+    message: str = ""
+    lease: int = 0
+    session: int = 0
+    same_attempt: bool = False
+    nacks: int = 0
+    refusals: tuple[tuple[int, Instant], ...] = ()
+    unmet: int = 0
+    awaiting: int = 0
+    progress: Progress | None = None
+    history: tuple[PastAttempt, ...] = ()
+    expected: int = 0
+    schedule: str = ""
+    put_back: int = 0
+
+    def refused(self, session: int, until: Instant) -> None:
+        """Excludes a session that refused it, until a monotonic instant."""
+        others = [each for each in self.refusals if each[0] != session]
+        self.refusals = (*others, (session, until))
+
+    def excluded(self, mono: Instant) -> tuple[int, ...]:
+        """The sessions excluded at this monotonic instant, most recent last."""
+        if self.refusals:
+            self.refusals = tuple(each for each in self.refusals if each[1] > mono)
+        return tuple(session for session, _ in self.refusals)
+
+
+class Attempt(Node, gc=False, eq=False, kw_only=True):
+    """One attempt that holds a lease; it is a node of its pool's list of lease deadlines.
+
+    Attributes:
+        lease: The lease.
+        task: Its task.
+        began: Mono instant of dispatch.
+        released: Whether it has gone out, so that its clocks run.
+        timeout: Its place in the list of timeouts, if it has one.
+    """
+
+    lease: int
+    task: Task
+    began: Instant
+    released: bool = False
+    timeout: Timeout | None = None
+
+
+class Timeout(Node, gc=False, eq=False, kw_only=True):
+    """The timeout of one attempt."""
+
+    attempt: Attempt
+
+
+class HeldPermits(Node, gc=False, eq=False, kw_only=True):
+    """Permits of a handler that may outlive its attempt; a node of its pool's lease deadlines.
+
+    `session` and `lease` are 0 where the handler's worker is unknown. `guardian` is the task whose
+    compensation waits for the handler, or 0.
+    """
+
+    pool: str
+    session: int
+    lease: int
+    needs: Needs
+    guardian: int = 0
+
+
+class Finished(msgspec.Struct, gc=False, eq=False):
+    """What the engine keeps of a task that has ended; payload and spec are the store's."""
+
+    task_id: int
+    key: str
+    pool: str
+    status: int
+    attempt: int
+    finished_at: Instant
+    message: str
+    has_output: bool
+    kept_from: Instant
+    """Mono instant from which its retention counts."""
+    tenant: str = ""
+
+
+class Session:
+    """One worker's session.
+
+    Attributes:
+        leases: Attempts it holds, by lease, in order of dispatch.
+        stuck: Leases that were aborted and whose handlers may still run: each takes a slot, and
+            the permits noted with it.
+        unrecorded: Those of them for which a step was reported and not written.
+        holder: Digest of its token, pool and credential; empty if it can't be resumed.
+        last_lease: Highest lease that its worker is known to have read.
+        unresponsive: Whether it let a lease expire and has sent nothing since; it gets no work.
+        heard_at: While it has aborted handlers, when it was last heard of, on the lease clock.
+        asked: Slots its worker asked for.
+        granted: Slots it may use.
+        connected: Whether its stream stands; without one it has no capacity.
+        reports_seen: Number of the last Reports read.
+        beat_seen: Number of the last heartbeat read.
+    """
+
+    __slots__ = (
+        "asked",
+        "beat_seen",
+        "connected",
+        "connected_at",
+        "granted",
+        "heard_at",
+        "holder",
+        "kinds",
+        "labels",
+        "last_lease",
+        "leases",
+        "name",
+        "number",
+        "pool",
+        "protocol",
+        "reports_seen",
+        "sdk",
+        "stuck",
+        "token",
+        "unrecorded",
+        "unresponsive",
+    )
+
+    def __init__(
+        self,
+        number: int,
+        pool: str,
+        name: str,
+        labels: Pairs,
+        kinds: tuple[str, ...],
+        protocol: int,
+        token: bytes,
+        sdk: str,
+        connected_at: Instant,
+    ) -> None:
+        self.number = number
+        self.pool = pool
+        self.name = name
+        self.labels = labels
+        self.kinds = kinds
+        self.protocol = protocol
+        self.token = token
+        self.sdk = sdk
+        self.connected_at = connected_at
+        self.asked = 0
+        self.granted = 0
+        self.connected = True
+        self.reports_seen = 0
+        self.beat_seen = 0
+        self.leases: dict[int, Attempt] = {}
+        self.stuck: dict[int, HeldPermits | None] = {}
+        self.unrecorded: dict[int, None] = {}
+        self.holder = b""
+        self.last_lease = 0
+        self.unresponsive = False
+        self.heard_at: Instant | None = None
+
+    @property
+    def is_recovered(self) -> bool:
+        """Whether it stands for a session of an earlier leader; those have negative numbers."""
+        return self.number < 0
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether its worker asked for no more leases."""
+        return not self.asked
+
+    @property
+    def busy(self) -> int:
+        """Slots taken, by attempts and by handlers that have not stopped yet."""
+        return len(self.leases) + len(self.stuck)
+
+    @property
+    def free(self) -> int:
+        """Slots that can take an attempt now."""
+        return max(0, self.granted - self.busy) if self.connected and not self.unresponsive else 0
+
+
+class Pool:
+    """One pool's counts and rules.
+
+    Attributes:
+        retry: Its retry policy, without zeros.
+        arrived: Tasks that have become ready under this leadership.
+        autoscaler: The signal of how many slots it wants.
+        bookings: Stretches of time booked for fixed starts.
+        by_class: Live tasks that may be shed, by priority; kept only where the pool sheds.
+        pending: Tasks that count against the queue's bound.
+        pending_by_class: The same by priority.
+        protected_by_class: Those of them with a used journal, kept together with `by_class`.
+        suspended: Tasks that are suspended.
+        dispatched: Attempts started under this leadership.
+        configured: Whether the configuration has it; of a pool that it no longer has, recovered
+            tasks are kept and wait.
+        counts: Tasks by status; of terminal ones, those that ended under this leadership.
+        granted: Slots granted to connected sessions.
+        mean: Learned mean run time over all kinds, nanoseconds; None = nothing learned.
+        quality: Its scheduling metrics.
+        parked: Calls that wait for room, in order of arrival.
+        means: Learned mean run time by kind, nanoseconds.
+    """
+
+    __slots__ = (
+        "arrived",
+        "autoscaler",
+        "bookings",
+        "by_class",
+        "configured",
+        "counts",
+        "dispatched",
+        "granted",
+        "leases",
+        "mean",
+        "means",
+        "parked",
+        "paused",
+        "pending",
+        "pending_by_class",
+        "protected_by_class",
+        "quality",
+        "retry",
+        "settings",
+        "suspended",
+        "tenants",
+    )
+
+    def __init__(self, settings: PoolSettings, leases: ExpiryList) -> None:
+        self.settings = settings
+        self.leases = leases
+        self.retry = effective_retry(settings.retry, DEFAULT_RETRY)
+        self.by_class: tuple[IdIndex, ...] = ()
+        self.bookings = Bookings()
+        self.quality = Quality()
+        self.tenants = Tenants()
+        self.autoscaler = Autoscaler(settings.autoscale, settings.max, 0)
+        self.arrived = 0
+        self.mean: int | None = None
+        self.pending = 0
+        self.pending_by_class = [0] * (len(Priority) + 1)
+        self.protected_by_class = [0] * (len(Priority) + 1)
+        self.suspended = 0
+        self.dispatched = 0
+        self.counts = [0] * (len(Status) + 1)
+        self.granted = 0
+        self.paused = False
+        self.configured = True
+        self.parked: deque[int] = deque()
+        self.means: dict[str, int] = {}
+
+
+class Schedule:
+    """A schedule at work: its stored state, and the calendar made from its expression.
+
+    `calendar` is None when the stored expression or zone can't be read (any more): it is kept,
+    shown, and never due.
+    """
+
+    __slots__ = ("calendar", "stored")
+
+    def __init__(self, stored: StoredSchedule, calendar: Calendar | None) -> None:
+        self.stored = stored
+        self.calendar = calendar
+
+    @property
+    def due_at(self) -> Instant | None:
+        """When it creates its next occurrence; None = none is planned."""
+        stored = self.stored
+        return None if stored.paused or self.calendar is None else stored.next_at
+
+
+class WaitState:
+    """A call that waits for the ends of tasks."""
+
+    __slots__ = ("left", "tasks")
+
+    def __init__(self, tasks: list[int]) -> None:
+        self.tasks = tasks
+        self.left = len(tasks)
+
+
+class Total(IntEnum):
+    """Counters that are not per status."""
+
+    SUBMITTED = 0
+    DISPATCHED = 1
+    RETRIES = 2
+    TIMEOUTS = 3
+    LEASE_EXPIRIES = 4
+    STALE_REPORTS = 5
+
+
+class TimerKind(IntEnum):
+    """What an entry of a timer heap is for."""
+
+    DUE = 1
+    MISS = 2
+    EXPIRES = 3
+    BACKOFF = 4
+    AWAIT = 5
+    PARK = 6
+    WAIT = 7
+    FORGIVE = 8
+    HOLD = 9
+    SCHEDULE = 10
+    TIMEOUT = 11
+    WAIT_LIMIT = 12

@@ -1,0 +1,310 @@
+"""Collects the changes, mutations and effects of the current step.
+
+Handlers change the state only together with the unit of work: a task whose change must be durable
+is put into `changed`, and written once at the end, however often it changed within the step.
+Effects are gathered per receiver, so that one session or call gets one effect per step.
+"""
+
+from __future__ import annotations
+
+from cronoq_server.engine.core.lifecycle import Cause, next_status
+from cronoq_server.engine.core.records import Attempt, Pool, Schedule, Session, Task
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.effects import (
+    Answer,
+    CancelAttempt,
+    Dispatch,
+    Effect,
+    JournalNearlyFull,
+    Lease,
+    Publish,
+    ReadJournal,
+    Receipt,
+    Reply,
+    Result,
+    Results,
+    StatusEvent,
+)
+from cronoq_server.engine.model import (
+    FIRST_TERMINAL,
+    PENDING,
+    ErrorReason,
+    Now,
+    Pairs,
+    Refusal,
+    Status,
+)
+from cronoq_server.engine.mutations import (
+    JournalAppended,
+    JournalEntry,
+    Mutation,
+    OutputStored,
+    ScheduleSaved,
+    StatusChanged,
+)
+from cronoq_server.engine.steps.journal import Journal, size_of
+
+_RUNNING = Status.RUNNING
+_LIVES_AGAIN = Status.READY
+_PENDING = tuple(int(status in PENDING) for status in range(len(Status) + 1))
+
+
+class UnitOfWork:
+    """What a step will return, while its events are being handled.
+
+    Attributes:
+        state: The tables.
+        now: The step's two readings.
+        lease_now: The instant on the leases' own clock, which pauses while the leader is stalled.
+        inserted: Tasks admitted, in order.
+        changed: Tasks whose change must be written, by id.
+        saved: Schedules whose state must be written, by name.
+        others: Mutations that are not about a task's status.
+        newly_ready: Tasks that became ready in this step, to be enqueued at its end.
+        unblocked: Tasks whose last edge was satisfied in this step.
+        regrant: Pools in which slots were given back.
+        touched: Sessions whose free slots may have changed.
+        waits_changed: Suspended tasks of which a wait has ended, by id.
+        abandoned: Subtasks to cancel at the end of the step, each with the reason.
+        guardians: For those, the task whose compensation waits for them, if any.
+        forced: Tasks whose compensations are skipped.
+        closed_journals: The journals of tasks that ended in this step.
+    """
+
+    __slots__ = (
+        "abandoned",
+        "aborts",
+        "attempts",
+        "changed",
+        "closed_journals",
+        "dispatches",
+        "due_schedules",
+        "effects",
+        "events",
+        "forced",
+        "guardians",
+        "inserted",
+        "lease_now",
+        "may_dispatch",
+        "newly_ready",
+        "now",
+        "others",
+        "outputs",
+        "overdue",
+        "receipts",
+        "regrant",
+        "replies",
+        "results",
+        "room_made",
+        "saved",
+        "state",
+        "touched",
+        "unblocked",
+        "waits_changed",
+    )
+
+    def __init__(self, state: State, now: Now) -> None:
+        self.state = state
+        self.now = now
+        self.lease_now = now.mono - state.ttl_shift
+        self.inserted: list[Mutation] = []
+        self.changed: dict[int, Task] = {}
+        self.outputs: list[OutputStored] = []
+        self.effects: list[Effect] = []
+        self.replies: list[Effect] = []
+        self.results: dict[int, list[Result]] = {}
+        self.dispatches: dict[int, list[Lease]] = {}
+        self.attempts: list[Attempt] = []
+        self.aborts: dict[int, list[tuple[int, str]]] = {}
+        self.receipts: dict[int, Session] = {}
+        self.events: list[StatusEvent] = []
+        self.newly_ready: list[Task] = []
+        self.touched: dict[int, Session] = {}
+        self.unblocked: list[Task] = []
+        self.saved: dict[str, Schedule] = {}
+        self.others: list[Mutation] = []
+        self.due_schedules: list[str] = []
+        self.overdue: list[int] = []
+        self.regrant: dict[str, Pool] = {}
+        self.waits_changed: dict[int, Task] = {}
+        self.abandoned: list[tuple[int, str]] = []
+        self.guardians: dict[int, Task] = {}
+        self.forced: set[int] = set()
+        self.closed_journals: dict[int, Journal] = {}
+        self.room_made = False
+        self.may_dispatch = True
+
+    def transition(self, task: Task, cause: Cause) -> None:
+        """Moves a task along the lifecycle table and keeps the counts."""
+        before, state, spec = task.status, self.state, task.spec
+        task.status = after = next_status(before, cause)
+        pool = state.pools[spec.pool]
+        counts = pool.counts
+        counts[before] -= 1
+        counts[after] += 1
+        if spec.tenant:
+            pool.tenants.moved(spec.tenant, before, after)
+        change = _PENDING[after] - _PENDING[before]
+        if change:
+            if change < 0:
+                self.room_made = True
+            pool.pending += change
+            pool.pending_by_class[task.priority] += change
+            state.pending += change
+            if pool.by_class and task.id not in state.sheddable:
+                pool.protected_by_class[task.priority] += change
+        if state.watches:
+            self.publish(task)
+
+    def transition_all(self, tasks: list[Task], cause: Cause) -> None:
+        """`transition` for tasks of one pool and status."""
+        before, state = tasks[0].status, self.state
+        pool = state.pools[tasks[0].spec.pool]
+        if len(tasks) == 1 or state.watches or pool.by_class:
+            for task in tasks:
+                self.transition(task, cause)
+            return
+        after = next_status(before, cause)
+        change = _PENDING[after] - _PENDING[before]
+        for task in tasks:
+            assert task.status == before, task.id
+            task.status = after
+            if change:
+                pool.pending_by_class[task.priority] += change
+            if task.spec.tenant:
+                pool.tenants.moved(task.spec.tenant, before, after)
+        pool.counts[before] -= len(tasks)
+        pool.counts[after] += len(tasks)
+        pool.pending += change * len(tasks)
+        state.pending += change * len(tasks)
+        if change < 0:
+            self.room_made = True
+
+    def publish(self, task: Task) -> None:
+        """Emits the task's current status to watchers."""
+        spec = task.spec
+        self.events.append(
+            StatusEvent(
+                task.id,
+                spec.pool,
+                spec.key,
+                task.status,
+                task.attempt,
+                self.now.wall,
+                task.message,
+                task.progress,
+            )
+        )
+
+    def append(self, task: Task, journal: Journal, entry: JournalEntry) -> None:
+        """Writes a journal row, and the journal's state with its task."""
+        journal.rows += 1
+        journal.size += size_of(entry)
+        self.others.append(JournalAppended(task.id, journal.rows, entry))
+        self.state.journal_cache.append(task.id, journal.rows, entry)
+        self.changed[task.id] = task
+        if not journal.warned and journal.is_nearly_full(self.state.settings):
+            journal.warned = True
+            self.effects.append(JournalNearlyFull(task.id, journal.rows, journal.size))
+
+    def read_journal(self, task: Task, journal: Journal) -> None:
+        """Asks for a journal's rows, which come back once this step is durable."""
+        self.state.journal_reads += 1
+        journal.reading = self.state.journal_reads
+        self.effects.append(ReadJournal(task.id, journal.reading, journal.rows))
+
+    def reply(self, call: int, answer: Answer) -> None:
+        """Answers a call."""
+        self.replies.append(Reply(call, answer))
+
+    def refuse(self, call: int, reason: ErrorReason, message: str, details: Pairs = ()) -> None:
+        """Refuses a call."""
+        self.replies.append(Reply(call, Refusal(reason, message, details)))
+
+    def tell(self, call: int, result: Result) -> None:
+        """Adds a result for a waiting call."""
+        told = self.results.get(call)
+        if told is None:
+            self.results[call] = [result]
+        else:
+            told.append(result)
+
+    def abort(self, session: Session, lease: int, reason: str) -> None:
+        """Tells a worker to stop a handler."""
+        self.aborts.setdefault(session.number, []).append((lease, reason))
+
+    def mutations(self) -> tuple[Mutation, ...]:
+        """Everything this step must write: new tasks, then last changes, then outputs."""
+        wall = self.now.wall
+        rows = self.inserted
+        if self.saved:
+            rows += [ScheduleSaved(schedule.stored) for schedule in self.saved.values()]
+        rows += self.others
+        if not self.changed:
+            return tuple(rows)
+        outputs = {row.task_id for row in self.outputs}
+        sessions, child_ids = self.state.sessions, self.state.child_ids
+        journals, closed = self.state.journals, self.closed_journals
+        for task in self.changed.values():
+            status = task.status
+            at, stored = wall, None
+            if (journals or closed) and (journal := journals.get(task.id) or closed.get(task.id)):
+                started = task.attempt > 0 and not task.unmet
+                stored = journal.stored(started, task.id in self.state.lingering)
+                if status == Status.READY:
+                    at -= self.now.mono - task.since  # so that it keeps its place after a failover
+            holder = b""
+            children: tuple[int, ...] = ()
+            if status == _RUNNING:
+                holder = sessions[task.session].holder
+            elif status < _RUNNING:
+                # What is derived from spec and parents is not written: a redrive says only that
+                # the task lives again, and an attempt given back is a retry without `retry_at`.
+                status = Status.RETRYING if task.same_attempt else _LIVES_AGAIN
+            elif child_ids and status >= FIRST_TERMINAL:
+                children = tuple(child_ids.get(task.id, ()))
+            rows.append(
+                StatusChanged(
+                    task.id,
+                    status,
+                    task.attempt,
+                    task.attempts_max,
+                    at,
+                    task.started_at,
+                    task.retry_at,
+                    task.message,
+                    task.progress,
+                    task.history,
+                    task.id in outputs,
+                    task.put_back,
+                    task.lease,
+                    holder,
+                    children,
+                    stored,
+                )
+            )
+        rows += self.outputs
+        return tuple(rows)
+
+    def all_effects(self) -> tuple[Effect, ...]:
+        """Effects in the order in which they are performed."""
+        effects = self.effects
+        for session, aborts in self.aborts.items():
+            effects.append(CancelAttempt(session, tuple(aborts)))
+        for seen in self.receipts.values():
+            effects.append(Receipt(seen.number, seen.reports_seen, seen.beat_seen))
+        for session, leases in self.dispatches.items():
+            effects.append(Dispatch(session, leases))
+        effects += self.replies
+        waits = self.state.waits
+        for call, results in self.results.items():
+            wait = waits[call]
+            wait.left -= len(results)
+            last = wait.left == 0
+            if last:
+                del waits[call]
+                self.state.mono_timers.disarmed()
+            effects.append(Results(call, results, last=last))
+        if self.events:
+            effects.append(Publish(self.events))
+        return tuple(effects)

@@ -1,0 +1,1 @@
+"""Read-only answers and figures: views, listings, load, quality and autoscaling."""

@@ -1,0 +1,73 @@
+"""Answers who causes the load: the busiest tenants and resource values."""
+
+from __future__ import annotations
+
+from collections import Counter
+from heapq import nlargest
+from itertools import chain, islice
+
+from cronoq_server.engine.capacity.changes import busiest_values, configured_views
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import LoadView, TenantView, UnservedView
+from cronoq_server.engine.events import GetLoad
+from cronoq_server.engine.insight.tenants import TenantUsage
+from cronoq_server.engine.model import Instant, Status
+
+KINDS_MAX = 200
+UNSERVED_MAX = 20
+DEMANDS_MAX = 5000
+
+
+def get_load(unit: UnitOfWork, event: GetLoad) -> None:
+    """Looks at every tenant and resource value in use, and at no task."""
+    state, mono, text = unit.state, unit.now.mono, event.text.lower()
+    pools = [name for name in state.pools if event.scope is None or name in event.scope]
+    matching = (
+        (tenant, pool, usage)
+        for pool in pools
+        for tenant, usage in state.pools[pool].tenants.usage.items()
+        if text in tenant.lower()
+    )
+    busiest = nlargest(event.limit, matching, key=lambda one: (one[2].live, one[2].recent(mono)))
+    tenants = tuple(_tenant_view(*one, mono) for one in busiest)
+    kinds = sorted({kind for pool in pools for kind in _kinds(state, pool)})
+    state.resources.advance(mono)
+    resources = (*configured_views(state), *busiest_values(state, text, event.limit))
+    unserved = tuple(one for pool in pools for one in _unserved(state, pool))
+    unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved))
+
+
+def _tenant_view(tenant: str, pool: str, usage: TenantUsage, mono: Instant) -> TenantView:
+    counts = usage.counts
+    return TenantView(
+        tenant,
+        pool,
+        usage.live - counts[Status.RUNNING],
+        counts[Status.READY],
+        counts[Status.RUNNING],
+        counts[Status.SUCCEEDED],
+        counts[Status.FAILED] + counts[Status.DEAD_LETTERED],
+        usage.used,
+        usage.recent(mono),
+    )
+
+
+def _kinds(state: State, pool: str) -> list[str]:
+    asked = (demand.kind for demand in islice(state.placement.demands(pool), DEMANDS_MAX))
+    succeeded = islice(state.pools[pool].means, KINDS_MAX)
+    return list(dict.fromkeys(chain(asked, succeeded)))[:KINDS_MAX]
+
+
+def _unserved(state: State, pool: str) -> list[UnservedView]:
+    reasons: dict[object, tuple[str, ...]] = {}
+    counts: Counter[tuple[str, tuple[str, ...]]] = Counter()
+    for demand in islice(state.placement.demands(pool), DEMANDS_MAX):
+        if not demand.refs or demand.excluding:  # such a variant repeats its tasks' own demand
+            continue
+        key = (demand.kind, demand.labels, demand.is_possible)
+        if key not in reasons:
+            reasons[key] = state.placement.unserved(demand)
+        if reasons[key]:
+            counts[demand.kind, reasons[key]] += demand.refs
+    return [UnservedView(pool, *group, count) for group, count in counts.most_common(UNSERVED_MAX)]

@@ -1,0 +1,135 @@
+"""Estimates where a ready task stands in its queue and when it starts, from a bounded sample."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice
+
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.effects import QueuePosition
+from cronoq_server.engine.model import SECOND, Duration, Instant, Status
+from cronoq_server.engine.placement import Resource, WaitingTask
+from cronoq_server.engine.placement.placement import SLOTS_HELD
+from cronoq_server.engine.placement.task_queue import TaskQueue
+
+SAMPLE = 2000
+ATTEMPTS_MAX = 10_000
+
+
+def position(state: State, task: Task, mono: Instant) -> QueuePosition | None:
+    """Of a ready task. Later arrivals, ageing and deadlines are not foreseen."""
+    if task.status != Status.READY or not state.placement.is_queued(task):
+        return None
+    queues = state.placement.queues_of(task.spec.pool)
+    own = queues[task.priority].queue_of(task)
+    ahead = before = _count_before(own, task, partial(_competes, task))
+    # With fair shares, each other tenant gets about one start for each of this tenant's.
+    others = queues[task.priority].task_queues()
+    ahead += sum(min(len(queue), before) for queue in others if queue is not own)
+    ahead += sum(len(queue) for queue in queues[1 : task.priority])
+    return QueuePosition(mono - task.since, ahead, _start_in(state, task, own, ahead, mono))
+
+
+def _competes(task: WaitingTask, other: WaitingTask) -> bool:
+    """Whether another task wants the same workers, and is not held by a limit of its own."""
+    mine, theirs = task.demand, other.demand
+    if mine is theirs:
+        return True
+    closed = (account for account, _ in theirs.needs if account.closed)
+    return bool(mine.fits & theirs.fits) and all(_needs(account, task) for account in closed)
+
+
+def _needs(account: Resource, task: WaitingTask) -> bool:
+    return any(needed is account for needed, _ in task.demand.needs)
+
+
+def _count_before(queue: TaskQueue, task: Task, counts: Callable[[WaitingTask], bool]) -> int:
+    end = task.p_at - queue.base
+    if end <= queue.head:
+        return 0
+    sample = queue.tasks[queue.head : end : (end - queue.head) // SAMPLE + 1]
+    hits = sum(1 for other in sample if other is not None and counts(other))
+    return hits * (end - queue.head) // len(sample)
+
+
+def _start_in(
+    state: State, task: Task, queue: TaskQueue, ahead: int, mono: Instant
+) -> Duration | None:
+    """The longest of the waits for a slot and for each resource."""
+    spec = task.spec
+    pool = state.pools[spec.pool]
+    sessions = [
+        session
+        for session in state.sessions.values()
+        if session.connected
+        and not session.unresponsive
+        and session.pool == spec.pool
+        and (not session.kinds or spec.kind in session.kinds)
+        and all(label in session.labels for label in spec.labels)
+    ]
+    # An aborted handler that still runs may never end, so its slot and permits promise nothing.
+    slots = sum(max(0, session.granted - len(session.stuck)) for session in sessions)
+    if pool.paused or not slots or pool.mean is None or not task.demand.is_possible:
+        return None
+    if SLOTS_HELD in state.placement.waiting_for(task):
+        return None  # the next fixed start may take each slot that comes free
+    # Handlers that hang are in no mean yet: a full pool is at best as fast as its newest attempt.
+    newest = (next(reversed(one.leases.values())).began for one in sessions if one.leases)
+    stalled = 0 if any(one.free for one in sessions) else mono - max(newest, default=mono)
+    per_start = max(pool.mean, stalled) / slots
+    longest = round((ahead + 1) * per_start)
+    for account, amount in task.demand.needs:
+        rivals = _count_before(queue, task, partial(_needs, account))
+        lacking = (rivals + 1) * amount - account.available
+        # A limit that is not reached yet begins to bind once its first task gets a slot.
+        is_bound = account.available < amount or pool.settings.fair_share
+        begins = 0 if is_bound else round(max(0, ahead - rivals) * per_start)
+        if not account.is_bucket:
+            mean = pool.means.get(spec.kind, pool.mean)
+            permits = account.capacity
+            if account.available < amount:
+                mean = max(mean, _held_for(state, account, mono))
+                permits -= _stuck_permits(state, account)
+            if permits < amount:
+                return None
+            longest = max(longest, begins + lacking * mean // permits)
+        elif account.rate:
+            longest = max(longest, begins + lacking * SECOND // account.rate)
+    return longest
+
+
+def _held_for(state: State, account: Resource, mono: Instant) -> Duration:
+    """The age of the newest attempt with a permit; 0 if too many run to tell."""
+    attempts = (one for session in state.sessions.values() for one in session.leases.values())
+    began = [one.began for one in islice(attempts, ATTEMPTS_MAX) if _needs(account, one.task)]
+    return mono - max(began) if began and next(attempts, None) is None else 0
+
+
+def _stuck_permits(state: State, account: Resource) -> int:
+    """The permits of aborted handlers that still run."""
+    stuck = (held for one in state.sessions.values() for held in one.stuck.values() if held)
+    return sum(amount for held in stuck for needed, amount in held.needs if needed is account)
+
+
+def crowded_out(state: State, task: Task) -> tuple[str, ...]:
+    """Says so if other tenants hold most slots of a full pool. It never names them."""
+    name = task.spec.pool
+    pool = state.pools[name]
+    running = pool.counts[Status.RUNNING]
+    own = pool.tenants.usage[task.spec.tenant].counts[Status.RUNNING]
+    if running < pool.granted or 2 * own >= running:
+        return ()
+    if pool.settings.fair_share:
+        return ("its tenant's turn: other tenants hold the slots",)
+    return (f"other tenants hold the slots, and pool {name} has no fair_share",)
+
+
+def ready_ids(state: State, pool: str) -> Iterator[int]:
+    """The tasks in a pool's queues, in no order."""
+    for by_class in state.placement.queues_of(pool):
+        for queue in by_class.task_queues():
+            yield from (task.id for task in queue.tasks[queue.head :] if task is not None)
+            yield from (task_id for _, task_id, _ in queue.back)
+            yield from (task.id for task in queue.urgent_tasks())

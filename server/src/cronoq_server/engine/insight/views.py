@@ -1,0 +1,501 @@
+"""Read-only views of tasks, sessions and pools, built on demand.
+
+Half of these functions look at live state, the other half at what a store gave back; both give
+the same values, so that no caller can tell where a task was found. Pages put both together.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from cronoq_server.engine.core.records import CHILDREN_SHOWN, Pool, Session, Task, Total
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.effects import (
+    Page,
+    ParentView,
+    PartPage,
+    PoolView,
+    Result,
+    SnapshotView,
+    StatusEvent,
+    TaskDetail,
+    TaskView,
+    TotalsView,
+    WorkerGroupView,
+    WorkerView,
+)
+from cronoq_server.engine.events import Scope
+from cronoq_server.engine.filters import passes
+from cronoq_server.engine.insight.quality import efficiency
+from cronoq_server.engine.insight.queue import crowded_out, ready_ids
+from cronoq_server.engine.model import (
+    FIRST_TERMINAL,
+    SECOND,
+    Now,
+    Pairs,
+    Status,
+    TaskFilter,
+    TaskRef,
+    TaskSpec,
+)
+from cronoq_server.engine.mutations import OpenWait, StoredTask
+from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_LABEL
+from cronoq_server.engine.steps.journal import Journal
+
+LOOKED_AT_MAX = 10_000
+"""A page looks at no more than this many tasks; it may then be short."""
+
+HEARTBEAT_GRACE = 2 * SECOND
+
+WAITS_LISTED_MAX = 10
+"""More waits of one kind than this are summarized."""
+
+_PLAIN_WORDS = {
+    f"label {JOURNAL_LABEL}": f"a worker that reads journals ({JOURNAL_LABEL})",
+    f"label {EXTENDED_LABEL}": f"a worker with an SDK of version 0.4 or newer ({EXTENDED_LABEL})",
+}
+
+
+def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) -> TaskView:
+    """A live task; `lacks` is its `waiting_for`, if the caller knows that."""
+    journal = state.journals.get(task.id)
+    return TaskView(
+        task.id,
+        task.spec,
+        task.status,
+        task.attempt,
+        task.attempts_max,
+        task.created_at,
+        task.started_at,
+        None,
+        task.message,
+        False,
+        task.due_at if task.status == Status.SCHEDULED else task.retry_at,
+        task.progress,
+        waiting_for(state, task) if lacks is None else lacks,
+        0 if journal is None else journal.rows,
+        worker=state.sessions[task.session].name if task.status == Status.RUNNING else "",
+        compensating=journal is not None and journal.ending is not None,
+    )
+
+
+def waiting_for(state: State, task: Task) -> tuple[str, ...]:
+    """What a task lacks before it can run, in words."""
+    if task.status == Status.RUNNING:
+        return _worker_trouble(state, state.sessions[task.session])
+    if missing := _unconfigured(state, task.spec):
+        return tuple(f"{name} is not in the configuration" for name in missing)
+    if task.status == Status.READY:
+        lacks = tuple(_PLAIN_WORDS.get(lack, lack) for lack in state.placement.waiting_for(task))
+        return lacks + crowded_out(state, task) if task.spec.tenant else lacks
+    journal = state.journals.get(task.id)
+    if journal is not None and journal.suspended:
+        unread = dict.fromkeys(f"(unread signal {name})" for _, name, _ in journal.unread)
+        return (*_suspended_for(state, task, journal), *unread)
+    if task.status == Status.BLOCKED:
+        return tuple(
+            f"dependency {parent.target}"
+            for parent in parent_views(state, task.spec)
+            if 0 < parent.status < FIRST_TERMINAL or parent.target in state.awaited
+        )
+    return ()
+
+
+def _worker_trouble(state: State, session: Session) -> tuple[str, ...]:
+    if not session.connected:
+        return ("its worker is disconnected: the attempt goes on if it returns within the lease",)
+    if _is_unresponsive(state, session, state.last_mono - state.ttl_shift):
+        return ("its worker does not respond: the attempt fails when its lease expires",)
+    return ()
+
+
+def _suspended_for(state: State, task: Task, journal: Journal) -> list[str]:
+    if journal.restarting:
+        return ["its restart"]
+    waits = list(journal.waits.values())
+    subtasks = [wait.subtask for wait in waits if wait.subtask]
+    found = []
+    if len(subtasks) > WAITS_LISTED_MAX:
+        running = sum(state.tasks[each].status == Status.RUNNING for each in subtasks)
+        found.append(f"{len(subtasks)} subtasks, {running} running")
+        waits = [wait for wait in waits if not wait.subtask]
+    found += map(_describe, waits[:WAITS_LISTED_MAX])
+    if len(waits) > WAITS_LISTED_MAX:
+        found.append(f"{len(waits) - WAITS_LISTED_MAX} more waits")
+    if journal.first:
+        return [f"the first of: {'; '.join(found)}"]
+    if journal.ending is not None:
+        if journal.awaited:
+            found.append(f"the compensations of {len(journal.awaited)} cancelled subtasks")
+        if task.id in state.lingering:
+            found.append("an aborted handler to return, before it compensates")
+        return found or ["its compensations"]
+    return found
+
+
+def _describe(wait: OpenWait) -> str:
+    if wait.compensates:
+        return f"compensation {wait.name} (task {wait.subtask})"
+    if wait.subtask:
+        return f"subtask {wait.subtask}"
+    return f"signal {wait.signal}" if wait.signal else f"sleep {wait.name}"
+
+
+def _unconfigured(state: State, spec: TaskSpec) -> list[str]:
+    """The pool and the resources of a spec that the configuration lacks, in words."""
+    missing = [] if state.has_pool(spec.pool) else [f"pool {spec.pool}"]
+    for name, _ in spec.resources if state.orphans else ():
+        rules = state.resources.rules_of(name)
+        if rules is None or rules.name in state.orphans:
+            missing.append(f"resource {name}")
+    return missing
+
+
+class Orphan(msgspec.Struct, frozen=True):
+    """A pool or resource that is not configured, and how many tasks and schedules use it."""
+
+    name: str
+    tasks: int
+    schedules: int
+
+
+def orphans(state: State) -> list[Orphan]:
+    """Everything that is used and not configured, the most used first."""
+    if not state.orphans and all(pool.configured for pool in state.pools.values()):
+        return []
+    tasks = Counter(name for t in state.tasks.values() for name in _unconfigured(state, t.spec))
+    stored = (schedule.stored for schedule in state.schedules.values())
+    templates = (each.spec.template for each in stored if not each.is_quarantined)
+    schedules = Counter(name for spec in templates for name in _unconfigured(state, spec))
+    names = (tasks + schedules).most_common()
+    return [Orphan(name, tasks[name], schedules[name]) for name, _ in names]
+
+
+def parent_views(state: State, spec: TaskSpec) -> tuple[ParentView, ...]:
+    """The statuses of a spec's parents; 0 = unknown."""
+    found = []
+    for edge in spec.dependencies:
+        found.append(ParentView(edge.target, edge.condition, _status_of(state, edge.target)))
+    return tuple(found)
+
+
+def _status_of(state: State, target: TaskRef) -> int:
+    task_id = state.keys.get(target, 0) if isinstance(target, str) else target
+    live = state.tasks.get(task_id)
+    if live is not None:
+        return live.status
+    ended = state.finished.get(task_id)
+    return ended.status if ended is not None else 0
+
+
+def task_detail(state: State, task: Task) -> TaskDetail:
+    """A live task with everything around it."""
+    return TaskDetail(
+        task_view(state, task),
+        task.history,
+        parent_views(state, task.spec),
+        tuple(sorted(state.child_ids.get(task.id, ()))),
+    )
+
+
+def finished_detail(state: State, stored: StoredTask) -> TaskDetail:
+    """A finished task, with its parents and with children that came after its end."""
+    detail = stored_detail(stored)
+    children = sorted({*detail.children, *state.child_ids.get(stored.task_id, ())})
+    return msgspec.structs.replace(
+        detail, parents=parent_views(state, stored.spec), children=tuple(children[:CHILDREN_SHOWN])
+    )
+
+
+def worker_view(state: State, session: Session, lease_now: int) -> WorkerView:
+    """A connected session."""
+    return WorkerView(
+        session.number,
+        session.name,
+        session.pool,
+        session.labels,
+        session.kinds,
+        session.granted,
+        session.busy,
+        session.connected_at,
+        session.sdk,
+        _is_unresponsive(state, session, lease_now),
+    )
+
+
+def _is_unresponsive(state: State, session: Session, lease_now: int) -> bool:
+    """Whether it has missed a heartbeat; a busy worker sends one every third of the TTL."""
+    if session.unresponsive:
+        return True
+    ttl = state.pools[session.pool].leases.length
+    heard_at = session.heard_at if session.stuck else None
+    oldest = next(iter(session.leases.values()), None)
+    if heard_at is None and oldest is not None and oldest.released:
+        heard_at = oldest.at - ttl
+    return heard_at is not None and lease_now - heard_at > ttl // 3 + HEARTBEAT_GRACE
+
+
+def snapshot(state: State, scope: Scope, now: Now) -> SnapshotView:
+    """Counts of all pools that the caller may see."""
+    pools = [pool for name, pool in state.pools.items() if scope is None or name in scope]
+    names = {pool.settings.name: None for pool in pools}
+    sessions = [s for s in state.sessions.values() if s.connected and s.pool in names]
+    views = tuple(
+        _pool_view(state, pool, [s for s in sessions if s.pool == pool.settings.name], now)
+        for pool in pools
+    )
+    running = sum(pool.counts[Status.RUNNING] for pool in pools)
+    pending = sum(pool.pending for pool in pools)
+    return SnapshotView(
+        views, running + pending, running, pending, _totals(state, pools, scope), len(sessions)
+    )
+
+
+def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> PoolView:
+    groups: dict[Pairs, list[int]] = {}
+    stuck = 0
+    for session in sessions:
+        group = groups.setdefault(session.labels, [0, 0])
+        group[0] += session.granted
+        group[1] += session.busy
+        stuck += len(session.stuck)
+    counts = pool.counts
+    name = pool.settings.name
+    since = [
+        (task.since, task.id)
+        for priority in (1, 2, 3, 4)
+        if (task := state.placement.longest_waiting(name, priority)) is not None
+    ]
+    capacity = sum(group[0] for group in groups.values())
+    busy = sum(group[1] for group in groups.values())
+    quality, lease_now = pool.quality, now.mono - state.ttl_shift
+    gone = sum(
+        1 for s in state.sessions.values() if s.leases and s.pool == name and not s.connected
+    )
+    return PoolView(
+        name,
+        capacity,
+        busy,
+        stuck,
+        tuple(pool.pending_by_class[1:]),
+        len(sessions),
+        pool.dispatched,
+        counts[Status.SUCCEEDED],
+        counts[Status.FAILED] + counts[Status.DEAD_LETTERED],
+        tuple(WorkerGroupView(labels, group[0], group[1]) for labels, group in groups.items()),
+        pool.paused,
+        min(since)[0] - now.mono + now.wall if since else None,
+        state.placement.held(name),
+        pool.autoscaler.desired_with(counts[Status.RUNNING]),
+        pool.bookings.total,
+        quality.adherence.value,
+        quality.starts.value,
+        min(1.0, busy / capacity) if capacity else 0.0,
+        efficiency(capacity, busy, counts[Status.READY]),
+        quality.wait_quantiles(),
+        quality.ran.spread().total / SECOND,
+        quality.waited.spread(),
+        quality.ran.spread(),
+        quality.lagged.spread(),
+        pool.suspended,
+        quality.woke.spread(),
+        by_status=tuple(counts),
+        waiting_for=waiting_for(state, state.tasks[min(since)[1]]) if since else (),
+        unresponsive=gone + sum(_is_unresponsive(state, s, lease_now) for s in sessions),
+        workers_disconnected=gone,
+    )
+
+
+def _totals(state: State, pools: Sequence[Pool], scope: Scope) -> TotalsView:
+    """Totals of the pools that the caller may see; server-wide counters are 0 for a subset."""
+
+    def ended(status: Status) -> int:
+        return sum(pool.counts[status] for pool in pools)
+
+    totals = state.totals if scope is None else [0] * len(Total)
+    return TotalsView(
+        totals[Total.SUBMITTED],
+        sum(pool.dispatched for pool in pools),
+        ended(Status.SUCCEEDED),
+        ended(Status.FAILED),
+        ended(Status.DEAD_LETTERED),
+        ended(Status.CANCELLED),
+        ended(Status.SKIPPED),
+        ended(Status.MISSED),
+        ended(Status.SHED),
+        totals[Total.RETRIES],
+        totals[Total.TIMEOUTS],
+        totals[Total.LEASE_EXPIRIES],
+        totals[Total.STALE_REPORTS],
+        tuple((kind.name.lower(), count) for kind, count in state.entries.items() if scope is None),
+        tuple(state.signals.items()) if scope is None else (),
+        tuple(state.compensations.items()) if scope is None else (),
+    )
+
+
+# --- what a store gave back ----------------------------------------------------------------------
+
+
+def stored_view(stored: StoredTask) -> TaskView:
+    """A task that only the store holds."""
+    change = stored.change
+    assert change is not None, "only ended tasks are asked of the store"
+    return TaskView(
+        stored.task_id,
+        stored.spec,
+        change.status,
+        change.attempt,
+        change.attempts_max,
+        stored.created_at,
+        change.started_at,
+        change.at if change.status >= FIRST_TERMINAL else None,
+        change.message,
+        change.has_output,
+        None,
+        change.progress,
+        journal_rows=0 if change.journal is None else change.journal.rows,
+    )
+
+
+def stored_detail(stored: StoredTask) -> TaskDetail:
+    """The same with its past attempts and its children; its parents are not looked up."""
+    assert stored.change is not None
+    parents = tuple(ParentView(e.target, e.condition, 0) for e in stored.spec.dependencies)
+    return TaskDetail(stored_view(stored), stored.change.history, parents, stored.change.children)
+
+
+def stored_result(stored: StoredTask) -> Result:
+    """How it ended; its output still has to be fetched, if it has one."""
+    change = stored.change
+    assert change is not None
+    return Result(stored.task_id, change.status, change.message, fetch=change.has_output)
+
+
+def stored_event(stored: StoredTask) -> StatusEvent:
+    """The transition that ended it."""
+    change = stored.change
+    assert change is not None
+    return StatusEvent(
+        stored.task_id,
+        stored.spec.pool,
+        stored.spec.key,
+        change.status,
+        change.attempt,
+        change.at,
+        change.message,
+        change.progress,
+    )
+
+
+# --- pages ---------------------------------------------------------------------------------------
+
+
+def live_page(
+    state: State, wanted: TaskFilter, after: int, limit: int, newest_first: bool
+) -> PartPage:
+    """The live tasks of a page, in id order from the cursor on."""
+    finished = not wanted.statuses or any(s >= FIRST_TERMINAL for s in wanted.statuses)
+    found, following = scan(state, wanted, after, limit, newest_first)
+    views = []
+    known: dict[object, tuple[str, ...]] = {}  # ready tasks that ask alike lack the same
+    for task in found:
+        if (
+            task.status != Status.READY
+            or task.spec.tenant
+            or task.refusals
+            or task.id in state.held
+        ):
+            views.append(task_view(state, task))
+            continue
+        if task.demand not in known:
+            known[task.demand] = waiting_for(state, task)
+        views.append(task_view(state, task, known[task.demand]))
+    return PartPage(tuple(views), following, wanted, after, limit, newest_first, finished)
+
+
+def scan(
+    state: State, wanted: TaskFilter, after: int, limit: int, newest_first: bool
+) -> tuple[list[Task], int]:
+    """Live tasks that match a filter, from a cursor on.
+
+    Returns:
+        At most `limit` of them, and the cursor after what was looked at; 0 = all was.
+    """
+    found: list[Task] = []
+    looked_at = last = 0
+    tasks = state.tasks
+    for task_id in _candidates(state, wanted, after, newest_first):
+        task = tasks.get(task_id)
+        if task is None:
+            continue
+        if looked_at == LOOKED_AT_MAX or len(found) == limit:
+            return found, last
+        looked_at += 1
+        last = task_id
+        if passes(task.spec, task.status, wanted, task.message):
+            found.append(task)
+    return found, 0
+
+
+def _candidates(state: State, wanted: TaskFilter, after: int, newest_first: bool) -> Iterable[int]:
+    """Candidate ids for a filter, from a cursor on, in the page's order."""
+    pools = [name for name in state.pools if not wanted.pools or name in wanted.pools]
+    live = [s for s in range(1, FIRST_TERMINAL) if not wanted.statuses or s in wanted.statuses]
+    count = sum(state.pools[name].counts[status] for name in pools for status in live)
+    if not count or wanted.ended_since is not None or wanted.ended_before is not None:
+        return ()
+    if wanted.keys:
+        named = [task_id for key in wanted.keys if (task_id := state.keys.get(key)) is not None]
+    elif wanted.statuses == (Status.RUNNING,):
+        sessions = state.sessions.values()
+        named = [attempt.task.id for s in sessions for attempt in s.leases.values()]
+    elif wanted.schedule:
+        named = list(state.occurrences.get(wanted.schedule, ()))
+    elif count <= LOOKED_AT_MAX < len(state.tasks) and (few := _few(state, pools, live, count)):
+        named = few
+    else:
+        narrowest = state.postings.narrowest(wanted)
+        order = state.index if narrowest is None else narrowest
+        return order.walk(after, newest_first)
+    behind = [i for i in named if not after or (i < after if newest_first else i > after)]
+    return sorted(behind, reverse=newest_first)
+
+
+def _few(state: State, pools: list[str], statuses: list[int], count: int) -> list[int]:
+    """The `count` tasks with these pools and statuses, if queues and sessions hold them all."""
+    found: list[int] = []
+    if Status.READY in statuses:
+        found += (task_id for name in pools for task_id in ready_ids(state, name))
+    if Status.RUNNING in statuses:
+        sessions = (s for s in state.sessions.values() if s.pool in pools)
+        found += (attempt.task.id for s in sessions for attempt in s.leases.values())
+    return found if len(found) == count else []
+
+
+def merge_page(part: PartPage, stored: Sequence[StoredTask], stored_next: int) -> Page:
+    """Puts live and finished tasks of a page into one order.
+
+    A task seen in both counts once, as the engine has it. Nothing beyond the nearer of both
+    cursors is given out, or the next page would miss tasks.
+
+    Args:
+        part: The engine's half.
+        stored: The store's half, in the page's order.
+        stored_next: The store's cursor; 0 = there is nothing behind.
+    """
+    views = {view.task_id: view for view in map(stored_view, stored)}
+    views.update((view.task_id, view) for view in part.live)
+    order = sorted(views, reverse=part.newest_first)
+    bounds = [cursor for cursor in (part.live_next, stored_next) if cursor]
+    if bounds:
+        bound = max(bounds) if part.newest_first else min(bounds)
+        order = [i for i in order if (i >= bound if part.newest_first else i <= bound)]
+    more = bool(bounds) or len(order) > part.limit
+    order = order[: part.limit]
+    cursor = 0
+    if more:
+        cursor = order[-1] if len(order) == part.limit else bound
+    return Page(tuple(views[i] for i in order), cursor)

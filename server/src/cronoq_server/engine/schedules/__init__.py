@@ -1,0 +1,1 @@
+"""Recurring schedules, their calendars, and fixed starts."""

@@ -1,0 +1,509 @@
+"""Fires recurring schedules and applies their overlap policies.
+
+An occurrence is created when it is due, never ahead, in the same step as the schedule's advance.
+It is a fixed-start task that books nothing, tagged with its schedule, under a key made of the
+schedule's name (or its template's key) and its instant: an instant whose key is live or retained
+is not created again.
+
+Overlap is checked against every live task of the schedule, also across a failover:
+
+- `skip`: nothing is created while one is live.
+- `allow`: they run concurrently.
+- `queue`: waits for the previous one, whatever its outcome.
+- `queue_on_success`: waits for the previous one to succeed; any other outcome breaks the chain, and
+  later occurrences are skipped until the schedule is put again.
+
+A manual trigger is not skipped for overlap; under a chain it queues like any other. A backfill and
+`catch_up = all` create their occurrences as a chain, unless overlap is allowed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.records import Schedule, Task, TimerKind
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Backfilled, Done, ScheduleView, Triggered
+from cronoq_server.engine.events import (
+    BackfillSchedule,
+    GetSchedule,
+    ListSchedules,
+    PauseSchedule,
+    PutSchedule,
+    RemoveSchedule,
+    Scope,
+    TriggerSchedule,
+)
+from cronoq_server.engine.filters import SCHEDULE_TAG
+from cronoq_server.engine.model import (
+    SECOND,
+    Dependency,
+    EdgeCondition,
+    ErrorReason,
+    Instant,
+    MissPolicy,
+    Overlap,
+    ScheduleSpec,
+    TaskSpec,
+)
+from cronoq_server.engine.mutations import RecoveredChunk, ScheduleRemoved, StoredSchedule
+from cronoq_server.engine.schedules.cron import (
+    Calendar,
+    CatchUp,
+    Fold,
+    Gap,
+    decide_due,
+    occurrence_key,
+    parse,
+    trigger_key,
+)
+from cronoq_server.engine.schedules.starts import miss_if_late, tolerance_of
+from cronoq_server.engine.tasks.admission import arrived, new_task
+from cronoq_server.engine.tasks.ending import edge_holds, finish, impossible
+from cronoq_server.engine.tasks.readiness import settle
+from cronoq_server.engine.tasks.validation import resources_refusal
+
+LEGACY_TAG = "cronoq.recurring"
+"""The tag under which servers of version 0.2 named the schedule."""
+
+STEP_OCCURRENCES_MAX = 500
+"""A step takes up no further schedule after this many occurrences, so calls are served between."""
+
+CLOCK_SKEW_MAX = 5 * SECOND
+"""A predecessor's clock that was ahead by no more than this is simply waited for."""
+
+_CHAINS = {
+    Overlap.QUEUE: EdgeCondition.ON_COMPLETE,
+    Overlap.QUEUE_ON_SUCCESS: EdgeCondition.ON_SUCCESS,
+}
+
+
+def put(unit: UnitOfWork, event: PutSchedule) -> None:
+    """Creates or replaces a schedule."""
+    state, spec, wall = unit.state, event.spec, unit.now.wall
+    template = spec.template
+    if not state.has_pool(template.pool):
+        message = f"template.pool: there is no pool {template.pool!r}"
+        unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
+        return
+    old = state.schedules.get(spec.name)
+    if old is not None and old.stored.is_quarantined:
+        old = None  # its pool and its state are unknown
+    if old is not None and not _may_see(old, event.scope):
+        message = f"name: {spec.name!r} is in use in a pool that you may not use"
+        unit.refuse(event.call, ErrorReason.KEY_IN_USE, message)
+        return
+    refusal = resources_refusal(state, template)
+    if refusal is not None:
+        unit.reply(event.call, refusal)
+        return
+    following = event.calendar.next_after(wall)
+    if following is None:
+        message = f"cron: {spec.cron!r} is never due again"
+        unit.refuse(event.call, ErrorReason.CRON_NEVER_FIRES, message)
+        return
+    stored = StoredSchedule(
+        spec,
+        put_at=wall,
+        paused=event.paused,
+        paused_by_put=event.paused,
+        processed_at=wall,
+        next_at=following,
+    )
+    if old is not None:
+        stored = _carry_over(old.stored, stored)
+    elif (removal := ScheduleRemoved(spec.name)) in unit.others:  # removed earlier in this step
+        unit.others.remove(removal)
+    _save(unit, Schedule(stored, event.calendar))
+    unit.reply(event.call, Done(True))
+
+
+def _carry_over(old: StoredSchedule, new: StoredSchedule) -> StoredSchedule:
+    """Keeps what a put must not undo: applications put their schedules at every start."""
+    new = replace(new, last_task=old.last_task, skipped=old.skipped, latest_at=old.latest_at)
+    new = replace(new, skipped_at=old.skipped_at, skip_reason=old.skip_reason)
+    if old.paused and not old.paused_by_put:
+        new = replace(new, paused=True, paused_by_put=False)
+    is_behind = old.next_at is not None and old.next_at <= new.put_at
+    if is_behind and _timing(old) == _timing(new):
+        new = replace(new, processed_at=old.processed_at, next_at=old.next_at)
+    return new
+
+
+def _timing(stored: StoredSchedule) -> tuple[str, str, int, int]:
+    return stored.spec.cron, stored.spec.zone, stored.spec.gap, stored.spec.fold
+
+
+def _save(unit: UnitOfWork, schedule: Schedule) -> None:
+    """Applies a schedule's new state: writes it and arms its next instant."""
+    name = schedule.stored.spec.name
+    unit.state.schedules[name] = schedule
+    unit.saved[name] = schedule
+    arm(unit.state, schedule)
+
+
+def arm(state: State, schedule: Schedule) -> None:
+    """Wakes the engine when the schedule is due."""
+    at = schedule.due_at
+    if at is not None:
+        state.wall_timers.arm(at, TimerKind.SCHEDULE, schedule.stored.spec.name)
+
+
+def _may_see(schedule: Schedule, scope: Scope) -> bool:
+    return scope is None or schedule.stored.spec.template.pool in scope
+
+
+def _find(unit: UnitOfWork, call: int, name: str, scope: Scope) -> Schedule | None:
+    """The schedule of that name; refuses the call if it is missing or not visible."""
+    schedule = unit.state.schedules.get(name)
+    if schedule is None or not _may_see(schedule, scope):
+        unit.refuse(call, ErrorReason.SCHEDULE_UNKNOWN, f"name: there is no schedule {name!r}")
+        return None
+    return schedule
+
+
+def _find_intact(unit: UnitOfWork, call: int, name: str, scope: Scope) -> Schedule | None:
+    """Like `_find`, and refuses a quarantined schedule, whose row must not be overwritten."""
+    schedule = _find(unit, call, name, scope)
+    if schedule is not None and schedule.stored.is_quarantined:
+        message = f"name: schedule {name!r} is quarantined: {schedule.stored.skip_reason}"
+        unit.refuse(call, ErrorReason.DATA_DAMAGED, message)
+        return None
+    return schedule
+
+
+def remove(unit: UnitOfWork, event: RemoveSchedule) -> None:
+    """Removes a schedule; what it has created stays."""
+    schedule = unit.state.schedules.get(event.name)
+    if schedule is None or not _may_see(schedule, event.scope):
+        unit.reply(event.call, Done(False))
+        return
+    del unit.state.schedules[event.name]
+    unit.saved.pop(event.name, None)
+    unit.others.append(ScheduleRemoved(event.name))
+    unit.reply(event.call, Done(True))
+
+
+def get(unit: UnitOfWork, event: GetSchedule) -> None:
+    """Reads the state of one schedule."""
+    schedule = _find(unit, event.call, event.name, event.scope)
+    if schedule is not None:
+        unit.reply(event.call, ScheduleView(schedule.stored))
+
+
+def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
+    """One page of the schedules that the caller may see, by name."""
+    schedules, after, text = unit.state.schedules, event.after, event.text.lower()
+    names = sorted(
+        name
+        for name, schedule in schedules.items()
+        if (after is None or (name, schedule.stored.spec.template.pool) > after)
+        and text in name.lower()
+        and _may_see(schedule, event.scope)
+    )
+    views = tuple(ScheduleView(schedules[name].stored) for name in names[: event.limit])
+    unit.reply(event.call, views)
+
+
+def pause(unit: UnitOfWork, event: PauseSchedule) -> None:
+    """Pauses or resumes; what was due during a pause is missed, and `catch_up` decides."""
+    schedule = _find_intact(unit, event.call, event.name, event.scope)
+    if schedule is None:
+        return
+    stored = schedule.stored
+    if stored.paused != event.paused or stored.paused_by_put:
+        changed = replace(stored, paused=event.paused, paused_by_put=False)
+        _save(unit, Schedule(changed, schedule.calendar))
+    unit.reply(event.call, Done(True))
+
+
+def trigger(unit: UnitOfWork, event: TriggerSchedule) -> None:
+    """Creates one occurrence now."""
+    schedule = _find_intact(unit, event.call, event.name, event.scope)
+    if schedule is None:
+        return
+    if not unit.state.ids.left():
+        unit.refuse(event.call, ErrorReason.IDS_EXHAUSTED, "no task id is left in this range")
+        return
+    key = trigger_key(_key_base(schedule), unit.now.wall)
+    known = unit.state.keys.get(key)
+    task_id = known if known is not None else _create(unit, schedule, key, None)
+    unit.reply(event.call, Triggered(task_id))
+
+
+def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
+    """Creates the occurrences of a range, except for those whose keys are live or retained."""
+    schedule = _find_intact(unit, event.call, event.name, event.scope)
+    if schedule is None:
+        return
+    if schedule.calendar is None:
+        message = f"cron: {schedule.stored.spec.cron!r} can't be read"
+        unit.refuse(event.call, ErrorReason.CRON_INVALID, message)
+        return
+    most = unit.state.settings.backfill_max
+    instants = schedule.calendar.between(event.start, event.end, most + 1)
+    following = instants[most] if len(instants) > most else None
+    created = 0
+    for instant in instants[:most]:
+        key = occurrence_key(_key_base(schedule), instant)
+        if key in unit.state.keys or (event.found and key in event.found):
+            continue
+        if not unit.state.ids.left():
+            break
+        created += 1
+        if not event.dry_run:
+            behind = None
+            if schedule.stored.spec.overlap == Overlap.SKIP:
+                behind = EdgeCondition.ON_COMPLETE
+            _create(unit, schedule, key, None, behind)
+    unit.reply(event.call, Backfilled(created, following))
+
+
+def backfill_keys(state: State, event: BackfillSchedule) -> list[str]:
+    """Keys of a backfill that the engine does not hold: the store may know them."""
+    schedule = state.schedules.get(event.name)
+    if schedule is None or schedule.calendar is None:
+        return []
+    instants = schedule.calendar.between(event.start, event.end, state.settings.backfill_max)
+    keys = [occurrence_key(_key_base(schedule), instant) for instant in instants]
+    return [key for key in keys if key not in state.keys]
+
+
+def fire_due(unit: UnitOfWork) -> None:
+    """Creates what is due, as much as fits into one step; punctual schedules go first.
+
+    Not once the server shuts down: what comes due then is the next leader's to catch up.
+    """
+    state, wall = unit.state, unit.now.wall
+    for name in dict.fromkeys(unit.due_schedules):
+        stored = state.schedules[name].stored
+        is_late = wall > (stored.next_at or 0) + tolerance_of(stored.spec.template)
+        if is_late:
+            state.late_schedules.append(name)
+        else:
+            state.due_schedules.append((name, wall))
+    unit.due_schedules.clear()
+    budget = STEP_OCCURRENCES_MAX
+    while budget > 0 and has_backlog(state):
+        if state.due_schedules:
+            # Decided as of when it came due: waiting for its turn does not make it missed.
+            name, seen_at = state.due_schedules.popleft()
+        else:
+            name, seen_at = state.late_schedules.popleft(), wall
+        schedule = state.schedules.get(name)
+        if schedule is None or schedule.calendar is None or schedule.due_at is None:
+            continue
+        as_of = min(seen_at, wall)
+        if schedule.due_at <= as_of:
+            budget -= 1 + _fire(unit, schedule, schedule.calendar, as_of)
+        else:
+            arm(state, schedule)  # the clock was set back, or it was put anew
+
+
+def has_backlog(state: State) -> bool:
+    """Whether schedules that are due wait for another step."""
+    return state.dispatching and bool(state.due_schedules or state.late_schedules)
+
+
+def _fire(unit: UnitOfWork, schedule: Schedule, calendar: Calendar, as_of: Instant) -> int:
+    """Creates the occurrences due at `as_of`; returns how many instants it looked at."""
+    settings, stored = unit.state.settings, schedule.stored
+    spec = stored.spec
+    due = decide_due(
+        calendar,
+        stored.processed_at,
+        as_of,
+        tolerance_of(spec.template),
+        CatchUp(spec.catch_up),
+        settings.catch_up_max,
+        settings.catch_up_window,
+    )
+    skipped, latest_at = due.skipped, stored.latest_at
+    skips, behind = spec.overlap == Overlap.SKIP, None
+    if skips and spec.catch_up == CatchUp.ALL and (due.late or _is_catching_up(unit.state, spec)):
+        skips, behind = False, EdgeCondition.ON_COMPLETE
+    for instant in (*due.late, *due.on_time):
+        key = occurrence_key(_key_base(schedule), instant)
+        if key in unit.state.keys or instant == latest_at or not unit.state.ids.left():
+            continue
+        if skips and unit.state.occurrences.get(spec.name):
+            skipped += 1
+            continue
+        _create(unit, schedule, key, instant, behind)
+        latest_at = max(latest_at, instant)
+        lag = max(0, unit.now.wall - instant)
+        unit.state.pools[spec.template.pool].quality.lagged.count(lag)
+    stored = schedule.stored
+    if skipped:
+        reason = "it was paused or no server was leading, and catch_up left it out"
+        if skipped > due.skipped:
+            reason = "the previous occurrence had not ended, and overlap is skip"
+        stored = replace(stored, skipped_at=as_of, skip_reason=reason)
+    schedule.stored = replace(
+        stored,
+        processed_at=due.processed,
+        next_at=due.next_at,
+        skipped=stored.skipped + skipped,
+        latest_at=latest_at,
+    )
+    _save(unit, schedule)
+    return len(due.late) + len(due.on_time)
+
+
+def _is_catching_up(state: State, spec: ScheduleSpec) -> bool:
+    """Whether the oldest live occurrence is one that had been missed."""
+    alive = state.occurrences.get(spec.name)
+    if not alive:
+        return False
+    oldest = state.tasks[next(iter(alive))]
+    start = oldest.spec.start_at
+    return start is not None and oldest.created_at > start + tolerance_of(oldest.spec)
+
+
+def _key_base(schedule: Schedule) -> str:
+    spec = schedule.stored.spec
+    return spec.template.key or spec.name
+
+
+def _create(
+    unit: UnitOfWork,
+    schedule: Schedule,
+    key: str,
+    start: Instant | None,
+    behind: EdgeCondition | None = None,
+) -> int:
+    """Creates one occurrence and notes it as the schedule's last.
+
+    Args:
+        unit: The step.
+        schedule: Whose.
+        key: Its key.
+        start: Its fixed start; None = at once.
+        behind: Condition on the one before; None = as the schedule's overlap says.
+
+    Returns:
+        The task's id.
+    """
+    state, stored = unit.state, schedule.stored
+    if behind is None:
+        behind = _CHAINS.get(Overlap(stored.spec.overlap))
+    parent = _chained_to(state, schedule, behind) if behind is not None else 0
+    spec = _occurrence_spec(schedule, key, start, parent, behind)
+    task = new_task(unit, state.ids.take(), spec)
+    _place(unit, task, parent, behind)
+    arrived(unit, task)
+    schedule.stored = replace(
+        schedule.stored,
+        last_task=task.id,
+        first_task=schedule.stored.first_task or task.id,
+    )
+    unit.saved[stored.spec.name] = schedule
+    miss_if_late(unit, task)
+    return task.id
+
+
+def _chained_to(state: State, schedule: Schedule, behind: EdgeCondition) -> int:
+    """The occurrence that the next one waits for; 0 = none.
+
+    If the last one ended while queued, an earlier one may still live. Since a put, one that has
+    ended counts only if it was created under it: putting the schedule again is what repairs a
+    broken chain.
+    """
+    stored = schedule.stored
+    last = stored.last_task
+    if last in state.tasks:
+        return last
+    alive = state.occurrences.get(stored.spec.name)
+    if alive and (behind == EdgeCondition.ON_COMPLETE or not stored.chain_broken):
+        return next(reversed(alive))
+    if stored.first_task and last in state.finished:
+        return last
+    return 0
+
+
+def _occurrence_spec(
+    schedule: Schedule,
+    key: str,
+    start: Instant | None,
+    parent: int,
+    behind: EdgeCondition | None,
+) -> TaskSpec:
+    spec = schedule.stored.spec
+    template = spec.template
+    tags = [pair for pair in template.tags if pair[0] not in (SCHEDULE_TAG, LEGACY_TAG)]
+    tags += [(SCHEDULE_TAG, spec.name), (LEGACY_TAG, spec.name)]
+    edges: tuple[Dependency, ...] = ()
+    if parent and behind is not None:
+        edges = (Dependency(parent, behind),)
+    return replace(
+        template,
+        key=key,
+        tags=tuple(sorted(tags)),
+        start_at=start,
+        start_in=None,
+        on_miss=template.on_miss or MissPolicy.RUN_LATE,
+        dependencies=edges,
+    )
+
+
+def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | None) -> None:
+    """Sets a new occurrence's status, chaining it to its predecessor if needed."""
+    state = unit.state
+    chain_broken = state.schedules[task.schedule].stored.chain_broken
+    if chain_broken and behind == EdgeCondition.ON_SUCCESS:
+        # Even if the previous one was redriven and succeeded: only a put repairs a chain.
+        _skip(unit, task, "the chain of its schedule is broken")
+        return
+    if not parent or behind is None:
+        settle(unit, task)
+        return
+    state.set_parents(task, (parent,))
+    if parent in state.tasks:
+        state.children.setdefault(parent, []).append((task, behind))
+        task.unmet = 1
+        unit.transition(task, Cause.WAITS_FOR_PARENTS)
+        return
+    status = state.finished[parent].status
+    if edge_holds(behind, status):
+        settle(unit, task)
+    else:
+        _skip(unit, task, impossible(parent, behind, status))
+
+
+def _skip(unit: UnitOfWork, task: Task, why: str) -> None:
+    unit.transition(task, Cause.WAITS_FOR_PARENTS)
+    finish(unit, task, Cause.PARENT_IMPOSSIBLE, why)
+
+
+def clock_set(unit: UnitOfWork, skew: int = 0) -> None:
+    """The wall clock was set back: schedules go on with their first occurrence after now."""
+    wall = unit.now.wall
+    for schedule in list(unit.state.schedules.values()):
+        calendar = schedule.calendar
+        if calendar is not None and schedule.stored.processed_at > wall + skew:
+            following = calendar.next_after(wall)
+            changed = replace(schedule.stored, processed_at=wall, next_at=following)
+            _save(unit, Schedule(changed, calendar))
+
+
+def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:
+    """Loads stored schedules; one that can't be read is kept, shown, and never due."""
+    for chunk in chunks:
+        for stored in chunk.schedules:
+            spec = stored.spec
+            if stored.is_quarantined:
+                reason = "its stored row cannot be read; put it again, or remove it"
+                shown = replace(stored, skipped_at=unit.now.wall, skip_reason=reason)
+                unit.state.schedules[spec.name] = Schedule(shown, None)
+                continue
+            parsed = parse(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold))
+            calendar = parsed if isinstance(parsed, Calendar) else None
+            schedule = Schedule(stored, calendar)
+            unit.state.schedules[spec.name] = schedule
+            unit.state.keep_orphan(spec.template)
+            arm(unit.state, schedule)
+    clock_set(unit, CLOCK_SKEW_MAX)

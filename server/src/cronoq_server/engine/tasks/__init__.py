@@ -1,0 +1,1 @@
+"""The life of a task: admission, readiness, its end, redrives and recovery."""

@@ -1,0 +1,83 @@
+"""Cancels, deletes or redrives one page of the tasks that match a filter."""
+
+from __future__ import annotations
+
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Bulked
+from cronoq_server.engine.events import Bulk
+from cronoq_server.engine.filters import passes
+from cronoq_server.engine.insight.queries import within
+from cronoq_server.engine.insight.views import scan
+from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Refusal
+from cronoq_server.engine.mutations import TaskDeleted
+from cronoq_server.engine.steps.compensation import serves_compensation
+from cronoq_server.engine.tasks.cancellation import cancel_task
+from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, put_back
+
+
+def bulk(unit: UnitOfWork, event: Bulk) -> None:
+    """Applies an action to one page."""
+    if event.action == BulkAction.CANCEL:
+        unit.reply(event.call, _cancel_page(unit, event))
+    elif event.action == BulkAction.DELETE:
+        unit.reply(event.call, _delete_page(unit, event))
+    else:
+        unit.reply(event.call, _redrive_page(unit, event))
+
+
+def _cancel_page(unit: UnitOfWork, event: Bulk) -> Bulked:
+    wanted = within(event.filter, event.scope)
+    found, following = scan(unit.state, wanted, event.after, event.limit, newest_first=False)
+    if not event.force:
+        # Later pages would cancel the compensations that earlier ones have started.
+        found = [task for task in found if not serves_compensation(unit.state, task)]
+    if not event.dry_run:
+        for task in found:
+            # An earlier one's end may have skipped this one.
+            if task.status < FIRST_TERMINAL:
+                cancel_task(unit, task, force=event.force)
+    return Bulked(len(found), 0 if event.dry_run else len(found), following)
+
+
+def _delete_page(unit: UnitOfWork, event: Bulk) -> Bulked:
+    state, wanted = unit.state, within(event.filter, event.scope)
+    matched = changed = 0
+    for stored in event.found or ():
+        task_id, change = stored.task_id, stored.change
+        if change is None or task_id in state.tasks or task_id in state.deleted:
+            continue
+        ended = state.finished.get(task_id)
+        if ended is not None and is_outdated(change, ended):
+            continue  # redriven and ended again since the look-up
+        if not passes(stored.spec, change.status, wanted, change.message, change.at):
+            continue
+        matched += 1
+        if event.dry_run or task_id in state.pinned:
+            continue
+        if ended is not None:
+            state.drop_finished(ended)
+        state.forget_deleted(task_id)
+        unit.others.append(TaskDeleted(task_id))
+        changed += 1
+    return Bulked(matched, changed, event.found_next)
+
+
+def _redrive_page(unit: UnitOfWork, event: Bulk) -> Bulked:
+    """Subtasks are skipped, since their starters may have handled the failure."""
+    state, wanted = unit.state, within(event.filter, event.scope)
+    matching = [
+        stored
+        for stored in event.found or ()
+        if (end := stored.change) is not None
+        and end.status in REDRIVABLE
+        and stored.task_id not in state.tasks
+        and stored.task_id not in state.deleted
+        and passes(stored.spec, end.status, wanted, end.message, end.at)
+    ]
+    roots = [stored for stored in matching if not stored.spec.starter]
+    refused = 0
+    for stored in roots:
+        answer = put_back(unit, stored, event.parents, event.histories, event.rewind, event.dry_run)
+        refused += isinstance(answer, Refusal)
+    changed = 0 if event.dry_run else len(roots) - refused
+    return Bulked(len(roots), changed, event.found_next, len(matching) - len(roots), refused)

@@ -1,0 +1,183 @@
+"""When a task may run: parents, delays, fixed starts, backoffs, and what is due at a step.
+
+Wall instants (delay, start, expiry) sit in one timer heap, mono instants (backoff, awaiting,
+parking, waiting) in another, so that a clock that jumps makes instants due and nothing else.
+
+Tasks that become ready in a step are enqueued at its end, in order of the instant at which they
+became ready: queues require non-decreasing instants.
+"""
+
+from __future__ import annotations
+
+from itertools import islice, pairwise
+
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.records import Task, TimerKind
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Results
+from cronoq_server.engine.model import Now, Status
+from cronoq_server.engine.schedules.starts import hold, start_missed, watch_start
+from cronoq_server.engine.steps.waits import expire_waits
+from cronoq_server.engine.tasks.ending import finish
+
+STEP_TIMERS_MAX = 2000
+"""Timers of each clock that one step handles; the rest wait for the next."""
+
+_READY = Status.READY
+_BECAME_READY = Cause.BECAME_READY
+
+
+def settle(unit: UnitOfWork, task: Task) -> None:
+    """Makes a task without open edges scheduled or ready."""
+    due = task.due_at
+    if due is not None and due > unit.now.wall:
+        unit.transition(task, Cause.WAITS_FOR_TIME)
+        unit.state.wall_timers.arm(due, TimerKind.DUE, task)
+        if task.miss_at is not None:
+            watch_start(unit, task)
+    else:
+        became_ready(unit, task, unit.now.mono)
+
+
+def became_ready(unit: UnitOfWork, task: Task, since: int) -> None:
+    """Marks a task as ready; its wait counts from the monotonic instant `since`."""
+    task.since = since
+    unit.state.pools[task.spec.pool].arrived += 1
+    unit.transition(task, _BECAME_READY)
+    unit.newly_ready.append(task)
+
+
+def all_became_ready(unit: UnitOfWork, tasks: list[Task]) -> None:
+    """`became_ready` for new tasks of one pool, each with its `since` set."""
+    unit.state.pools[tasks[0].spec.pool].arrived += len(tasks)
+    unit.transition_all(tasks, _BECAME_READY)
+    unit.newly_ready += tasks
+
+
+def settle_unblocked(unit: UnitOfWork) -> None:
+    """Moves on the tasks whose last edge was satisfied in this step."""
+    for task in unit.unblocked:
+        if task.status == Status.BLOCKED and not task.unmet:
+            settle(unit, task)
+    unit.unblocked.clear()
+
+
+def line_up(unit: UnitOfWork) -> None:
+    """Enqueues the step's newly ready tasks, oldest first."""
+    ready = unit.newly_ready
+    if not ready:
+        return
+    for before, after in pairwise(ready):
+        if before.since > after.since or (before.since == after.since and before.id > after.id):
+            ready.sort(key=_line_order)
+            break
+    mono = unit.now.mono
+    to_mono = mono - unit.now.wall
+    pools, placement = unit.state.pools, unit.state.placement
+    last: Task | None = None  # was pushed; `run` has the like tasks that follow it
+    run: list[Task] = []
+    for task in ready:
+        if task.status != _READY:
+            continue
+        spec = task.spec
+        expected = spec.duration_hint
+        is_plain = expected is None and task.deadline_at is None and not task.refusals
+        if is_plain and last is not None and task.demand is last.demand:
+            task.expected = last.expected
+            run.append(task)
+            continue
+        if run:
+            placement.push_run(run, mono, run[0].expected)
+            run = []
+        last = task if is_plain else None
+        if expected is None:
+            pool = pools[spec.pool]
+            expected = pool.means.get(spec.kind, pool.settings.default_duration)
+        task.expected = expected
+        deadline = task.deadline_at
+        latest = None if deadline is None else deadline - expected + to_mono
+        if task.refusals:
+            placement.push_back(task, mono, latest, expected, task.excluded(mono))
+        else:
+            placement.push(task, mono, latest, expected)
+    if run:
+        placement.push_run(run, mono, run[0].expected)
+    ready.clear()
+
+
+def clock_moved(state: State, now: Now) -> None:
+    """Recomputes the urgency of tasks with deadlines after a wall clock jump."""
+    to_mono = now.mono - now.wall
+    for task in list(state.tasks.values()):
+        deadline = task.deadline_at
+        if deadline is not None and task.status == Status.READY:
+            latest = deadline - task.expected + to_mono
+            state.placement.set_latest(task, now.mono, latest, task.expected)
+
+
+def _line_order(task: Task) -> tuple[int, int]:
+    return task.since, task.id
+
+
+def wake(unit: UnitOfWork) -> bool:
+    """Handles what is due by now, except for leases and timeouts.
+
+    Returns:
+        False if wall timers are left over. Nothing may start then: it might have expired.
+    """
+    now, state = unit.now, unit.state
+    if not (state.wall_timers.has_due(now.wall) or state.mono_timers.has_due(now.mono)):
+        return True
+    for at, kind, task in islice(state.wall_timers.due(now.wall), STEP_TIMERS_MAX):
+        if isinstance(task, str):
+            unit.due_schedules.append(task)
+        elif kind == TimerKind.DUE:
+            # The due instant counts, not the step's; but queue order must not go back in time.
+            since = now.mono - min(now.wall - at, now.mono - state.last_mono)
+            became_ready(unit, task, since)
+        elif kind == TimerKind.WAIT_LIMIT:
+            expire_waits(unit, task)
+        elif kind == TimerKind.MISS:
+            start_missed(unit, task)
+        elif kind == TimerKind.HOLD:
+            hold(unit, task)
+        else:
+            finish(unit, task, Cause.MISSED, "expired: it had not started in time")
+    for at, kind, owner in islice(state.mono_timers.due(now.mono), STEP_TIMERS_MAX):
+        if isinstance(owner, int):
+            if kind == TimerKind.PARK:
+                unit.overdue.append(owner)
+            else:
+                _wait_over(unit, owner)
+        elif kind == TimerKind.BACKOFF:
+            owner.retry_at = None
+            became_ready(unit, owner, max(at, state.last_mono))
+        elif kind == TimerKind.AWAIT:
+            missing = next(
+                (e.target for e in owner.spec.dependencies if e.target in state.awaited), "?"
+            )
+            message = f"no task with key {missing!r} was submitted in time"
+            finish(unit, owner, Cause.PARENT_IMPOSSIBLE, message)
+        elif owner.status == Status.READY:
+            state.placement.forgive(owner, owner.excluded(now.mono))
+    return state.wall_timers.next() > now.wall
+
+
+def _wait_over(unit: UnitOfWork, call: int) -> None:
+    """Times out a waiting call."""
+    forget_wait(unit, call)
+    told = unit.results.pop(call, [])
+    unit.effects.append(Results(call, told, last=True, timed_out=True))
+
+
+def forget_wait(unit: UnitOfWork, call: int) -> None:
+    """Takes a waiting call off its tasks."""
+    state = unit.state
+    wait = state.waits.pop(call)
+    for task_id in wait.tasks:
+        calls = state.waiters.get(task_id)
+        if calls is not None and call in calls:
+            calls.remove(call)
+            if not calls:
+                del state.waiters[task_id]

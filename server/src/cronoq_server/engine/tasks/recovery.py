@@ -1,0 +1,414 @@
+"""Rebuilds the engine's state from stored rows.
+
+Tasks keep their ids, their order and their attempt counts. One that was running when the previous
+leader was lost stays running until its worker returns or its lease expires (`takeover`). An unknown
+parent ended before the retention window: its edges count as satisfied. What recovery changes is
+part of its step's mutations, and committed before anything is served.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from cronoq_server.engine.capacity.changes import restore_capacity
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.policies import effective_retry, remaining
+from cronoq_server.engine.core.records import Finished, Task, TimerKind
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.model import Instant, Status
+from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredTask
+from cronoq_server.engine.schedules.recurring import restore_schedules
+from cronoq_server.engine.schedules.starts import book_again
+from cronoq_server.engine.steps.guardians import await_unknown_handlers, awaited_ended
+from cronoq_server.engine.steps.suspension import restore_waits
+from cronoq_server.engine.tasks.admission import arm_instants, derive_instants, drop_past
+from cronoq_server.engine.tasks.ending import (
+    ahead_of,
+    edge_holds,
+    finish,
+    impossible,
+    queue_behind,
+)
+from cronoq_server.engine.tasks.readiness import all_became_ready, became_ready, settle
+from cronoq_server.engine.tasks.runs import is_plain, outside_runs, recover_like
+from cronoq_server.engine.workers.takeover import take_over
+
+
+class Restoration:
+    """Loads recovered chunks one by one, then derives every task's status.
+
+    Rows are not kept, so recovery does not hold each task in memory twice.
+    """
+
+    __slots__ = ("_changes", "_ended", "_live", "_put_back", "_settings", "_state", "_subtasks")
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._live: list[Task] = []
+        self._changes: dict[int, StatusChanged] = {}
+        self._subtasks: list[int] = []
+        self._ended: list[StoredTask] = []
+        self._put_back: dict[int, int] = {}
+        self._settings: list[RecoveredChunk] = []
+
+    def take(self, chunk: RecoveredChunk) -> None:
+        """Builds the tables from one piece."""
+        state, changes = self._state, self._changes
+
+        def take_run(start: int) -> int:
+            run = recover_like(state, self._live[-1], chunk.live, start)
+            self._live += run
+            return len(run)
+
+        for index in outside_runs(len(chunk.live), take_run, first=1):
+            stored = chunk.live[index]
+            self._live.append(_live_task(state, stored))
+            if stored.spec.starter and not self._live[-1].put_back:
+                self._subtasks.append(stored.task_id)
+            if stored.change is not None and not _was_only_signalled(stored.change):
+                changes[stored.task_id] = stored.change
+                if stored.change.put_back:
+                    self._was_put_back(stored.task_id, stored.change.put_back)
+        for ended in (chunk.parents, chunk.finished):
+            for stored in ended:
+                if stored.change is not None and stored.change.put_back:
+                    self._was_put_back(stored.task_id, stored.change.put_back)
+        self._ended += chunk.parents
+        self._ended += chunk.finished
+        if chunk.schedules or chunk.paused_pools or chunk.resized:
+            self._settings.append(chunk)
+
+    def _was_put_back(self, task_id: int, number: int) -> None:
+        self._put_back[task_id] = number
+        self._state.ids.pass_over(number)
+
+    def _restore_guardians(self, unit: UnitOfWork) -> None:
+        state = unit.state
+        for task_id in state.journals:
+            change = self._changes.get(task_id)
+            if change is not None and change.journal is not None and change.journal.lingering:
+                await_unknown_handlers(unit, state.tasks[task_id])
+        # These are left only by tasks that the store could not read.
+        for subtask in [each for each in state.awaited_subtasks if each not in state.tasks]:
+            awaited_ended(unit, subtask)
+        for subtask in self._subtasks:
+            if subtask not in state.subtasks:
+                starter = state.tasks[subtask].spec.starter
+                unit.abandoned.append((subtask, f"its starter, task {starter}, has ended"))
+
+    def settle(self, unit: UnitOfWork) -> None:
+        """Derives the status of everything that was loaded."""
+        self._restore_guardians(unit)
+        restore_capacity(unit, self._settings)
+        restore_schedules(unit, self._settings)
+        for stored in sorted(self._ended, key=_ended_at):
+            _remember(unit, stored)
+        for stored in self._ended:
+            _note_as_child(unit.state, stored)
+        live, last = self._live, self._changes.get
+        unsatisfiable: dict[int, str] = {}
+        for task in live:
+            if task.spec.dependencies:
+                unsatisfiable_reason = _tie(unit, task, last(task.id), self._put_back)
+                if unsatisfiable_reason is not None:
+                    unsatisfiable[task.id] = unsatisfiable_reason
+        # All children are linked before the first parent can end.
+        started: list[tuple[Task, StatusChanged]] = []
+        ready: defaultdict[str, list[Task]] = defaultdict(list)
+        wall, mono = unit.now.wall, unit.now.mono
+        created_at, since = wall, mono
+        for task in live:
+            change = last(task.id)
+            if change is None and is_plain(task) and task.created_at <= wall:
+                if task.created_at != created_at:  # those submitted together share one int
+                    created_at, since = task.created_at, mono - (wall - task.created_at)
+                task.since = since
+                ready[task.spec.pool].append(task)
+            elif change is not None and _has_started(change):
+                started.append((task, change))
+            else:
+                _place(unit, task, change, task.id in unsatisfiable, self._put_back)
+        for tasks in ready.values():
+            all_became_ready(unit, tasks)
+        for task, change in started:
+            _go_on(unit, task, change)
+        for task_id, unsatisfiable_reason in unsatisfiable.items():
+            skipped = unit.state.tasks.get(task_id)
+            if skipped is not None and skipped.status == Status.BLOCKED:
+                finish(unit, skipped, Cause.PARENT_IMPOSSIBLE, unsatisfiable_reason)
+
+
+def remember_more(unit: UnitOfWork, tasks: Iterable[StoredTask]) -> None:
+    """Adds older finished tasks that are loaded after recovery, newest first.
+
+    The engine's current state takes precedence over these rows.
+    """
+    state = unit.state
+    for stored in tasks:
+        task_id = stored.task_id
+        if task_id in state.tasks or task_id in state.deleted or task_id in state.finished:
+            continue
+        ended = _slim(unit, stored)
+        if ended is None:
+            continue
+        state.finished[task_id] = ended
+        state.retention.appendleft((ended.kept_from, task_id))
+        if ended.key:
+            state.keys.setdefault(ended.key, task_id)
+        _note_as_child(state, stored)
+
+
+def _note_as_child(state: State, stored: StoredTask) -> None:
+    """Lists a finished task among the children of those parents that are remembered."""
+    for edge in stored.spec.dependencies:
+        parent = state.keys.get(edge.target, 0) if isinstance(edge.target, str) else edge.target
+        # A newer task may have taken over the parent's key.
+        if parent < stored.task_id and (parent in state.tasks or parent in state.finished):
+            state.note_child(parent, stored.task_id)
+
+
+def _has_started(change: StatusChanged | None) -> bool:
+    """Whether a live task has had an attempt since its submit or last redrive."""
+    if change is None:
+        return False
+    return change.status != Status.READY or (change.journal is not None and change.journal.started)
+
+
+def _was_only_signalled(change: StatusChanged) -> bool:
+    """Whether a task is unchanged since its submit, except for its journal."""
+    return change.journal is not None and not change.attempt and not change.put_back
+
+
+def _ended_at(stored: StoredTask) -> tuple[int, int]:
+    assert stored.change is not None
+    return stored.change.at, stored.task_id
+
+
+def _live_task(state: State, stored: StoredTask) -> Task:
+    """A task with everything that its rows say; its status is decided later."""
+    spec, change = stored.spec, stored.change
+    pool = state.pools.get(spec.pool)
+    if pool is None or spec.resources:
+        state.keep_orphan(spec)
+        pool = state.pools[spec.pool]
+    retry = pool.retry if spec.retry is None else effective_retry(spec.retry, pool.retry)
+    task = Task(
+        stored.task_id,
+        spec.priority,
+        0,
+        state.demand(spec),
+        spec=spec,
+        created_at=stored.created_at,
+        attempts_max=retry.max_attempts,
+    )
+    derive_instants(task)
+    if change is not None:
+        task.attempt = change.attempt
+        task.attempts_max = change.attempts_max
+        task.started_at = change.started_at
+        task.message = change.message
+        task.progress = change.progress
+        task.history = change.history
+        task.put_back = change.put_back
+    state.adopt(task)
+    if change is not None and change.journal is not None:
+        state.restore_journal(task, change.journal)
+    return task
+
+
+def _remember(unit: UnitOfWork, stored: StoredTask) -> None:
+    """Keeps a compact record of a finished task for its retention period."""
+    state = unit.state
+    ended = None if stored.task_id in state.finished else _slim(unit, stored)
+    if ended is None:
+        return
+    state.finished[stored.task_id] = ended
+    if ended.key and state.keys.get(ended.key) not in state.tasks:
+        state.keys[ended.key] = stored.task_id
+    state.retention.append((ended.kept_from, stored.task_id))
+
+
+def _slim(unit: UnitOfWork, stored: StoredTask) -> Finished | None:
+    """What is kept of an ended task; None of one that has not ended."""
+    spec, change = stored.spec, stored.change
+    if change is None:
+        return None
+    return Finished(
+        stored.task_id,
+        spec.key,
+        spec.pool,
+        change.status,
+        change.attempt,
+        change.at,
+        change.message,
+        change.has_output,
+        unit.now.mono - max(0, unit.now.wall - change.at),
+        spec.tenant,
+    )
+
+
+def _tie(
+    unit: UnitOfWork, task: Task, change: StatusChanged | None, put_back: dict[int, int]
+) -> str | None:
+    """Reconnects a task to its parents; returns why it can never run, if so.
+
+    The edges of a task that has started stay satisfied. Those of a redriven task were checked at
+    the redrive, so it waits only for live parents. A task that was waiting when its parent was
+    redriven has already seen that parent end: its edge stays satisfied.
+
+    Args:
+        unit: The step.
+        task: The child.
+        change: Its last change.
+        put_back: The id allocated at each task's last redrive.
+    """
+    state = unit.state
+    came = task.put_back or task.id
+    parents: dict[int, None] = {}
+    unsatisfiable_reason: str | None = None
+    for edge in task.spec.dependencies:
+        target, condition = edge.target, edge.condition
+        parent = state.keys.get(target) if isinstance(target, str) else target
+        if parent is None:
+            if change is None and _still_awaits(unit, task):
+                state.await_key(str(target), task, condition)
+                task.unmet += 1
+            continue
+        if parent > came and _came_too_late(unit, parent, task):
+            continue
+        parents[parent] = None
+        if came < put_back.get(parent, 0):
+            continue
+        ended = state.finished.get(parent)
+        if parent in state.tasks and not _has_started(change):
+            state.children.setdefault(parent, []).append((task, condition))
+            task.unmet += 1
+        elif change is None and ended is not None and not edge_holds(condition, ended.status):
+            unsatisfiable_reason = unsatisfiable_reason or impossible(
+                parent, condition, ended.status
+            )
+    state.set_parents(task, tuple(parents))
+    if change is None and not task.unmet and unsatisfiable_reason is None:
+        ahead = _ahead(state, task, put_back)
+        if ahead:
+            queue_behind(state, task, ahead)
+            task.unmet = 1
+    return unsatisfiable_reason
+
+
+def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
+    """Whether a task reused a parent's key after that parent was evicted.
+
+    A redriven child awaits no key. Otherwise, in a pool that awaits unknown keys, the task may be
+    the awaited parent.
+    """
+    if task.put_back:
+        return True
+    live = unit.state.tasks.get(other)
+    awaits = unit.state.pools[task.spec.pool].settings.await_unknown_dependencies
+    return live is not None and not awaits and live.created_at > task.created_at
+
+
+def _ahead(state: State, task: Task, put_back: dict[int, int]) -> int:
+    """The first occurrence that a chained one waits for; those redriven since it came don't count.
+
+    Returns:
+        Its id; 0 = none.
+    """
+    if ahead_of(state, task):
+        for other in state.occurrences[task.schedule]:
+            if other >= task.id:
+                break
+            if put_back.get(other, 0) <= task.id:
+                return other
+    return 0
+
+
+def _still_awaits(unit: UnitOfWork, task: Task) -> bool:
+    """Whether a key that nobody has submitted may still come for this task."""
+    longest = unit.state.pools[task.spec.pool].settings.await_unknown_dependencies
+    if not longest:
+        return False
+    left = remaining(task.created_at + longest, unit.now.wall, longest)
+    if not task.awaiting:
+        unit.state.mono_timers.arm(unit.now.mono + left, TimerKind.AWAIT, task)
+    return True
+
+
+def _place(
+    unit: UnitOfWork,
+    task: Task,
+    change: StatusChanged | None,
+    skipped: bool,
+    put_back: dict[int, int],
+) -> None:
+    """Sets the status of a recovered task that has not started, or was redriven."""
+    state = unit.state
+    if change is not None:
+        drop_past(task, change.at)
+    if task.expires_at is not None or task.miss_at is not None:
+        arm_instants(state, task)
+        book_again(state, task)
+    if task.unmet or skipped:
+        unit.transition(task, Cause.WAITS_FOR_PARENTS)
+    else:
+        seen: list[int] = []
+        if task.spec.dependencies:
+            came = task.put_back or task.id
+            seen = [p for p in state.parents.get(task.id, ()) if put_back.get(p, 0) <= came]
+        _settle_since(unit, task, task.created_at if change is None else change.at, seen)
+
+
+def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
+    """Recovers a task that was running or between attempts."""
+    now = unit.now
+    task.due_at = task.miss_at = None
+    unit.transition(task, Cause.BECAME_READY)
+    unit.transition(task, Cause.STARTED)
+    if change.status == Status.READY:
+        journal = change.journal
+        if journal is not None and (journal.waits or journal.ending or journal.restarting):
+            restore_waits(unit, task)
+        else:
+            became_ready(unit, task, now.mono - max(0, now.wall - change.at))
+        return
+    if change.status != Status.RETRYING:
+        take_over(unit, task, change)
+        return
+    retry_at = change.retry_at
+    if retry_at is None:
+        task.same_attempt = True
+        task.since = now.mono - max(0, now.wall - task.created_at)
+        unit.transition(task, Cause.GIVEN_BACK)
+        unit.newly_ready.append(task)
+        return
+    left = remaining(retry_at, now.wall, max(0, retry_at - change.at))
+    _retry(unit, task, left)
+    if not left:
+        task.retry_at = None
+        became_ready(unit, task, now.mono - max(0, now.wall - retry_at))
+
+
+def _settle_since(unit: UnitOfWork, task: Task, ready_at: Instant, parents: list[int]) -> None:
+    """Makes a task ready or scheduled, keeping the time it has already waited."""
+    now = unit.now
+    if task.due_at is not None:
+        ready_at = max(ready_at, task.due_at)
+    for parent in parents:
+        ended = unit.state.finished.get(parent)
+        if ended is not None:
+            ready_at = max(ready_at, ended.finished_at)
+    if ready_at > now.wall:
+        settle(unit, task)
+    else:
+        became_ready(unit, task, now.mono - (now.wall - ready_at))
+
+
+def _retry(unit: UnitOfWork, task: Task, wait: int) -> None:
+    """The next attempt may start after `wait`."""
+    task.retry_at = unit.now.wall + wait
+    task.since = unit.now.mono + wait
+    unit.transition(task, Cause.WILL_RETRY)
+    unit.state.mono_timers.arm(task.since, TimerKind.BACKOFF, task)

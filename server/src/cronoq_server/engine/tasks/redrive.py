@@ -1,0 +1,324 @@
+"""Redrives finished tasks, together with the subtasks that they wait for again.
+
+A redrive gives a fresh budget; attempt numbers keep increasing. Its edges are checked again,
+unknown parents count as satisfied, a past start is dropped, skipped children stay skipped. Specs
+and journals come from the store: the engine keeps none of ended tasks. A whole tree is checked
+before its first task changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.policies import effective_retry
+from cronoq_server.engine.core.records import Finished, Task
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Redriven
+from cronoq_server.engine.events import Found, Histories, Redrive
+from cronoq_server.engine.model import FIRST_TERMINAL, ErrorReason, Refusal, Rewind, Status, TaskRef
+from cronoq_server.engine.mutations import JournalEntry, JournalState, StatusChanged, StoredTask
+from cronoq_server.engine.schedules.starts import book_again
+from cronoq_server.engine.steps.compensation import is_compensating
+from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reopen_waits
+from cronoq_server.engine.steps.repair import Repair, not_redrivable, plan_repair
+from cronoq_server.engine.steps.suspension import suspend
+from cronoq_server.engine.tasks.admission import arm_instants, arrived, derive_instants, drop_past
+from cronoq_server.engine.tasks.ending import edge_holds, refuse_unknown
+from cronoq_server.engine.tasks.readiness import settle
+from cronoq_server.engine.tasks.validation import resources_refusal
+
+REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)
+"""Statuses from which a task can be redriven."""
+
+
+class _Plan(msgspec.Struct, frozen=True):
+    """One task of a redrive that has passed every check."""
+
+    stored: StoredTask
+    end: StatusChanged
+    rewind: Rewind | None
+    repair: Repair
+    waits: tuple[JournalEntry, ...]
+    live_parents: list[tuple[int, int]]
+    parents: dict[int, None]
+
+
+def redrive(unit: UnitOfWork, event: Redrive) -> None:
+    """Redrives one finished task."""
+    state = unit.state
+    known = state.resolve(event.target, event.scope)
+    if isinstance(known, Task):
+        doing = "is compensating" if is_compensating(state, known.id) else "has not ended"
+        unit.refuse(event.call, ErrorReason.NOT_TERMINAL, f"task {known.id} {doing}")
+        return
+    stored = event.found.get(event.target) if event.found else None
+    hidden = event.scope is not None and stored and stored.spec.pool not in event.scope
+    if known is not None and stored is None:
+        # It ended after the store was asked, or its end is not written yet.
+        message = f"task {known.task_id} had not ended when this call came"
+        unit.refuse(event.call, ErrorReason.NOT_TERMINAL, message)
+        return
+    if stored is None or stored.change is None or hidden or stored.task_id in state.deleted:
+        refuse_unknown(unit, event.call, event.target)
+        return
+    if Status.SUCCEEDED in (stored.change.status, known.status if known is not None else 0):
+        unit.reply(event.call, Redriven(False))
+        return
+    answer = put_back(unit, stored, event.found, event.histories, event.rewind, event.dry_run)
+    unit.reply(event.call, answer)
+
+
+def put_back(
+    unit: UnitOfWork,
+    stored: StoredTask,
+    found: Found,
+    histories: Histories | None,
+    rewind: Rewind | None,
+    dry_run: bool,
+) -> Redriven | Refusal:
+    """Makes an ended task live again with its subtasks, or changes nothing.
+
+    Args:
+        unit: The step.
+        stored: The task.
+        found: What the store holds of its parents.
+        histories: What the store holds of its journal and its subtasks.
+        rewind: Where its handler continues; None = where it stopped.
+        dry_run: Whether only to answer.
+    """
+    histories = histories or Histories()
+    plans = _plan_tree(unit, stored, found, histories, rewind)
+    if isinstance(plans, Refusal):
+        return plans
+    repair, journal = plans[0].repair, plans[0].end.journal
+    answer = Redriven(
+        True,
+        repair.forgotten,
+        tuple(signal.name for signal in repair.dropped),
+        tuple(name for _, name, _ in journal.unread) if journal else (),
+        tuple(plan.stored.task_id for plan in plans[1:]),
+        tuple(each for each in repair.abandoned if each in unit.state.tasks),
+        any(plan.repair.repeats_failure for plan in plans),
+    )
+    if not dry_run:
+        for plan in plans:
+            _revive(unit, plan, histories)
+    return answer
+
+
+def _plan_tree(
+    unit: UnitOfWork, root: StoredTask, found: Found, histories: Histories, rewind: Rewind | None
+) -> list[_Plan] | Refusal:
+    """Checks a task and the subtasks that are redriven with it; starters come first."""
+    plans: list[_Plan] = []
+    queue = [root]
+    for stored in queue:
+        plan = _plan(unit, stored, found, histories, rewind if stored is root else None)
+        if isinstance(plan, Refusal):
+            if stored is root:
+                return plan
+            return Refusal(plan.reason, f"subtask {stored.task_id}: {plan.message}", plan.details)
+        plans.append(plan)
+        for wait in plan.waits:
+            subtask = _ended_subtask(unit.state, wait, histories) if wait.subtask else None
+            if isinstance(subtask, Refusal):
+                return subtask
+            if subtask is not None:
+                queue.append(subtask)
+    return plans
+
+
+def _ended_subtask(
+    state: State, wait: JournalEntry, histories: Histories
+) -> StoredTask | Refusal | None:
+    """The subtask of a reopened wait if it has to be redriven; None if it lives or succeeded."""
+    task_id, name = wait.subtask, f"subtask {wait.name!r} (task {wait.subtask})"
+    if is_compensating(state, task_id):
+        return not_redrivable(task_id, "compensated", f"{name} is compensating")
+    if task_id in state.tasks:
+        return None
+    stored = histories.subtasks.get(task_id)
+    if stored is not None and (stored.change is None or stored.change.status < FIRST_TERMINAL):
+        return Refusal(ErrorReason.NOT_TERMINAL, f"{name} had not ended when this call came")
+    if task_id in histories.outputs:
+        return None
+    if stored is None or task_id in state.deleted or _has_succeeded(stored):
+        message = f"{name} was pruned or deleted; a redrive from that entry starts a new one"
+        return not_redrivable(task_id, "subtask_gone", message)
+    return stored
+
+
+def _has_succeeded(stored: StoredTask) -> bool:
+    return stored.change is not None and stored.change.status == Status.SUCCEEDED
+
+
+def _plan(
+    unit: UnitOfWork, stored: StoredTask, found: Found, histories: Histories, rewind: Rewind | None
+) -> _Plan | Refusal:
+    state, end = unit.state, stored.change
+    assert end is not None
+    rows = _rows_of(end, histories)
+    if stored.damage or rows is None:
+        part = "rows" if stored.damage else "journal rows"
+        message = f"stored {part} of task {stored.task_id} are damaged, and kept for salvage"
+        return not_redrivable(stored.task_id, "damaged", message)
+    refusal = _refusal(state, stored, end)
+    if refusal is not None:
+        return refusal
+    repair = plan_repair(end, rows, rewind)
+    if isinstance(repair, Refusal):
+        return repair
+    edges = _check_edges(state, stored, found)
+    if isinstance(edges, Refusal):
+        return edges
+    waits = contenders(repair, end.journal, histories.outputs, unit.now.wall)
+    # A task with subtasks or compensations to look after goes on where it was.
+    live_parents = [] if waits or repair.compensations else edges[0]
+    return _Plan(stored, end, rewind, repair, waits, live_parents, edges[1])
+
+
+def _rows_of(end: StatusChanged, histories: Histories) -> Sequence[JournalEntry] | None:
+    """The rows of a task's journal; None if some are missing."""
+    count = 0 if end.journal is None else end.journal.rows
+    rows = histories.journals.get(end.task_id, ())
+    return rows[:count] if len(rows) >= count else None
+
+
+def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | None:
+    spec = stored.spec
+    if not state.has_pool(spec.pool):
+        return Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {spec.pool!r} any more")
+    ended = state.finished.get(stored.task_id)
+    if ended is not None and is_outdated(end, ended):
+        return Refusal(
+            ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was put back and ended meanwhile"
+        )
+    lacking = resources_refusal(state, spec)
+    if lacking is not None and lacking.reason == ErrorReason.RESOURCE_UNKNOWN:
+        return lacking
+    if spec.key and state.keys.get(spec.key, stored.task_id) in state.tasks:
+        return Refusal(
+            ErrorReason.KEY_IN_USE, f"key: {spec.key!r} is the key of another task that lives"
+        )
+    return None
+
+
+def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
+    state, spec, end = unit.state, plan.stored.spec, plan.end
+    task = _adopt(unit, plan.stored, end)
+    journal = None
+    if (end.journal and end.journal.rows) or (plan.rewind and state.settings.store_journals):
+        stored, rows = end.journal or JournalState(0, 0), histories.journals.get(task.id, ())
+        journal = reopen_journal(unit, task, stored, rows, plan.repair, plan.rewind)
+    for child in end.children:
+        state.note_child(task.id, child)
+    for parent, condition in plan.live_parents:
+        state.children.setdefault(parent, []).append((task, condition))
+    task.unmet = len(plan.live_parents)
+    if spec.dependencies:
+        state.set_parents(task, tuple(plan.parents))
+    if journal is not None and plan.waits:
+        task.due_at = task.miss_at = None
+        state.unbook(task)
+        reopen_waits(unit, task, journal, plan.repair.reopened, plan.waits, histories.outputs)
+        suspend(unit, task, journal)
+    elif task.unmet:
+        unit.transition(task, Cause.WAITS_FOR_PARENTS)
+    else:
+        settle(unit, task)
+    unit.changed[task.id] = task
+    if spec.key:
+        arrived(unit, task)
+
+
+def _adopt(unit: UnitOfWork, stored: StoredTask, end: StatusChanged) -> Task:
+    """Puts an ended task into the tables of live ones, with a fresh budget and no status."""
+    state, spec = unit.state, stored.spec
+    retry = effective_retry(spec.retry, state.pools[spec.pool].retry)
+    task = Task(
+        id=stored.task_id,
+        priority=spec.priority,
+        since=unit.now.mono,
+        demand=state.demand(spec),
+        spec=spec,
+        created_at=stored.created_at,
+        attempt=end.attempt,
+        attempts_max=end.attempt + retry.max_attempts,
+        started_at=end.started_at,
+        progress=end.progress,
+        history=end.history,
+        put_back=state.ids.take() if state.ids.left() else state.ids.last,
+    )
+    derive_instants(task)
+    drop_past(task, unit.now.wall)
+    arm_instants(state, task)
+    book_again(state, task)
+    state.finished.pop(task.id, None)
+    state.adopt(task)
+    unit.closed_journals.pop(task.id, None)
+    return task
+
+
+def is_outdated(change: StatusChanged, ended: Finished) -> bool:
+    """Whether a task was redriven and has ended again since this change was looked up."""
+    if change.journal is not None and change.at != ended.finished_at:
+        return True  # its journal has grown, even without an attempt
+    return (ended.status, ended.attempt) != (change.status, change.attempt)
+
+
+def _check_edges(
+    state: State, stored: StoredTask, found: Found
+) -> tuple[list[tuple[int, int]], dict[int, None]] | Refusal:
+    """Looks at a task's edges again: which parents still live, which are known."""
+    live: list[tuple[int, int]] = []
+    parents: dict[int, None] = {}
+    for edge in stored.spec.dependencies:
+        target = edge.target
+        known = found.get(target) if found else None
+        parent = state.keys.get(target) if isinstance(target, str) else target
+        if parent is None and known is not None:
+            parent = known.task_id
+        if parent is None or parent == stored.task_id:
+            continue
+        if parent in state.tasks:
+            live.append((parent, edge.condition))
+            parents[parent] = None
+            continue
+        status = _ended_status(state, parent, known)
+        if not status:
+            continue
+        parents[parent] = None
+        if not edge_holds(edge.condition, status):
+            return Refusal(
+                ErrorReason.DEPENDENCY_IMPOSSIBLE,
+                f"dependencies: task {parent} ended {Status(status).name.lower()}, so that "
+                "this task could not run",
+            )
+    return live, parents
+
+
+def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:
+    """The terminal status of a finished parent; 0 = no longer known.
+
+    Args:
+        state: What the engine remembers, which takes precedence.
+        parent: Its id.
+        known: What the store holds under the parent's name.
+    """
+    ended = state.finished.get(parent)
+    if ended is not None:
+        return ended.status
+    if known is None or known.change is None or known.task_id != parent or parent in state.deleted:
+        return 0
+    return known.change.status
+
+
+def lookups(state: State, target: TaskRef) -> tuple[list[int], list[str]]:
+    """What of the store a redrive or a deletion needs: nothing for a live task."""
+    if isinstance(state.resolve(target, None), Task):
+        return [], []
+    return ([], [target]) if isinstance(target, str) else ([target], [])

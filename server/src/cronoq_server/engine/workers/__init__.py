@@ -1,0 +1,1 @@
+"""Worker sessions and the attempts that they hold."""

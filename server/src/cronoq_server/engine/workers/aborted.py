@@ -1,0 +1,68 @@
+"""Aborted handlers that may still be running: each keeps its slot and its permits.
+
+Both are released when the worker reports on the lease, stops naming it in heartbeats, or closes its
+session. Permits are also released after a lease TTL without a heartbeat, so that a dead worker
+cannot hold them forever. A compensation waits for the handler as long as its permits do.
+"""
+
+from __future__ import annotations
+
+from cronoq_server.engine.core.records import HeldPermits, Session, Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.placement.resources import Needs
+from cronoq_server.engine.steps.guardians import await_handler, awaited_handler_ended, guardian_of
+
+
+def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits | None:
+    """Takes a task's permits on behalf of its handler; None if nothing waits for that to end."""
+    state = unit.state
+    guardian = guardian_of(unit, task) if state.journals else None
+    needs: Needs = ()
+    if not all(account.is_bucket for account, _ in task.demand.needs):
+        needs = state.resources.needs(task.spec.resources)
+        state.resources.occupy(needs)
+    elif guardian is None:
+        return None
+    held = HeldPermits(pool=task.spec.pool, session=task.session, lease=task.lease, needs=needs)
+    if guardian is not None:
+        held.guardian = guardian.id
+        await_handler(unit, guardian)
+    state.pools[held.pool].leases.renew(held, unit.lease_now)
+    return held
+
+
+def renew_permits(unit: UnitOfWork, session: Session, lease: int) -> None:
+    """The aborted handler of this lease may still run: its permits get a full TTL."""
+    held = session.stuck.get(lease)
+    if held is not None:
+        unit.state.pools[held.pool].leases.renew(held, unit.lease_now)
+
+
+def handler_ended(unit: UnitOfWork, session: Session, lease: int) -> None:
+    """Releases the slot and the permits of an aborted handler."""
+    held = session.stuck.pop(lease)
+    session.unrecorded.pop(lease, None)
+    if held is not None:
+        _release(unit, held)
+    if not session.stuck:
+        session.unresponsive = False  # it owes no message any more that could clear this
+    unit.touched[session.number] = session
+
+
+def permits_expired(unit: UnitOfWork, held: HeldPermits) -> None:
+    """No heartbeat named the handler in time: it keeps only its slot."""
+    _release(unit, held)
+    session = unit.state.sessions.get(held.session)
+    if session is not None:
+        session.stuck[held.lease] = None
+        session.unresponsive = True
+        unit.touched[session.number] = session
+
+
+def _release(unit: UnitOfWork, held: HeldPermits) -> None:
+    state = unit.state
+    state.pools[held.pool].leases.remove(held)
+    state.resources.give(held.needs)
+    state.resources.unneed(held.needs)
+    if held.guardian:
+        awaited_handler_ended(unit, held.guardian)

@@ -1,0 +1,410 @@
+"""The life of an attempt: dispatch, heartbeats, expiry, timeout, and being given back.
+
+Rules a change must keep:
+
+1. An attempt ends once, through `end_attempt` or in a run, which gives slot and resources back;
+   whatever comes for its lease later is stale: ignored, counted, never an error.
+2. A lease's clocks start when its dispatch has been released, not when it was decided.
+3. A handler that was told to stop keeps its slot and permits until it has ended (`aborted`);
+   protocol 3 can't report that, so there they are free at once.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import pairwise
+from typing import cast
+
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.policies import (
+    RETRY_AFTER_MAX,
+    backoff,
+    effective_retry,
+)
+from cronoq_server.engine.core.records import (
+    HISTORY_MAX,
+    RESUMABLE_PROTOCOL,
+    Attempt,
+    HeldPermits,
+    Session,
+    Task,
+    Timeout,
+    TimerKind,
+    Total,
+)
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Lease
+from cronoq_server.engine.events import (
+    HeartbeatsRead,
+    Released,
+    Unsent,
+)
+from cronoq_server.engine.model import SECOND, Duration, Outcome, PastAttempt, Status
+from cronoq_server.engine.placement import score
+from cronoq_server.engine.steps.budget import last_attempt, renew_after_steps
+from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.workers.aborted import (
+    handler_ended,
+    hold_permits,
+    permits_expired,
+    renew_permits,
+)
+
+EXCLUDE_AFTER_ABORT = SECOND
+"""How long a retry is kept for other workers than the one that may be frozen."""
+
+STALLED_AFTER = SECOND // 20
+STALL_GRACE = SECOND // 2
+"""A timeout that is noticed this much too late is put off by this much, once."""
+
+LEADER_LOST = "the server that led this attempt was lost"
+
+_STARTED = Cause.STARTED
+_GIVEN_BACK = Cause.GIVEN_BACK
+
+
+def dispatch(unit: UnitOfWork) -> None:
+    """Starts what may start now."""
+    state = unit.state
+    for session in unit.touched.values():
+        if session.connected:
+            state.placement.slots(session.number, session.free)
+        elif not session.leases and not any(session.stuck.values()):
+            state.drop_session(session)
+    unit.touched.clear()
+    if not state.dispatching or state.resting or not unit.may_dispatch:
+        return
+    started = cast("list[tuple[Task, int]]", state.placement.run(unit.now.mono))
+    if not started:
+        return
+    by_pool: defaultdict[str, list[Task]] = defaultdict(list)
+    sessions, lease, wall, mono = state.sessions, state.lease, unit.now.wall, unit.now.mono
+    pools, changed = state.pools, unit.changed
+    dispatches, attempts, journals = unit.dispatches, unit.attempts, state.journals
+    for task, number in started:
+        if task.same_attempt:
+            task.same_attempt = False
+        else:
+            if not task.attempt and (task.expires_at is not None or task.miss_at is not None):
+                state.disarm(task)
+            task.attempt += 1
+            task.nacks = 0
+            if task.miss_at is not None:
+                state.pools[task.spec.pool].quality.starts.count(int(wall <= task.miss_at), 1)
+        lease += 1
+        attempt = Attempt(lease=lease, task=task, began=mono)
+        session = sessions[number]
+        session.leases[lease] = attempt
+        attempts.append(attempt)
+        task.lease = lease
+        task.session = number
+        task.started_at = wall
+        task.retry_at = None
+        task.message = ""
+        changed[task.id] = task
+        spec = task.spec
+        pool = pools[spec.pool]
+        by_pool[spec.pool].append(task)
+        waited = mono - task.since
+        journal_rows = journal_bytes = generation = 0
+        if journals and (journal := journals.get(task.id)):
+            journal_rows = journal.rows if journal.used else 0
+            journal_bytes, generation = journal.size, journal.generation
+            if journal.woke:
+                journal.woke = False
+                pool.quality.woke.count(waited)
+        offer = Lease(
+            lease,
+            task.id,
+            task.attempt,
+            spec,
+            pool.settings.lease_ttl,
+            task.deadline_at,
+            task.progress,
+            state.parents[task.id] if spec.dependencies else (),
+            waited,
+            journal_rows,
+            state.journal_cache.entries(task.id) if journal_rows else (),
+            journal_bytes,
+            generation,
+            last_attempt(state, task) if task.attempt >= task.attempts_max else None,
+        )
+        offers = dispatches.get(number)
+        if offers is None:
+            dispatches[number] = [offer]
+        else:
+            offers.append(offer)
+    state.lease = lease
+    if state.held:
+        state.held.difference_update([task.id for task, _ in started])
+    state.totals[Total.DISPATCHED] += len(started)
+    _count_starts(unit, by_pool)
+    if len(by_pool) == 1:
+        unit.transition_all(by_pool.popitem()[1], _STARTED)
+    else:
+        for task, _ in started:
+            unit.transition(task, _STARTED)
+
+
+def _count_starts(unit: UnitOfWork, by_pool: dict[str, list[Task]]) -> None:
+    """Counts per pool the dispatches, their waits, and how many came in the order of scores."""
+    mono = unit.now.mono
+    for name, tasks in by_pool.items():
+        in_order = len(tasks)
+        for before, task in pairwise(tasks):
+            if before.priority != task.priority or before.since > task.since:
+                in_order -= score(before, mono) < score(task, mono)
+        pool = unit.state.pools[name]
+        pool.dispatched += len(tasks)
+        pool.quality.adherence.count(in_order, len(tasks))
+        pool.quality.count_waits([mono - task.since for task in tasks])
+
+
+def released(unit: UnitOfWork, event: Released) -> None:
+    """The leases of these steps have gone out: their TTLs and timeouts start now."""
+    state, unreleased = unit.state, unit.state.unreleased
+    now = unit.lease_now
+    pools = state.pools
+    while unreleased and unreleased[0][0] <= event.step:
+        for attempt in unreleased.popleft()[1]:
+            task = attempt.task
+            if task.lease != attempt.lease:
+                continue
+            attempt.released = True
+            pools[task.spec.pool].leases.renew(attempt, now)
+            length = task.spec.timeout
+            if length is not None:
+                attempt.timeout = timeout = Timeout(attempt=attempt)
+                state.timeouts(length).renew(timeout, unit.now.mono)
+
+
+def unsent(unit: UnitOfWork, event: Unsent) -> None:
+    """These leases never left: each is offered again within its attempt, or frees its slot."""
+    session = unit.state.sessions.get(event.session)
+    if session is None:
+        return
+    for lease in event.leases:
+        attempt = session.leases.get(lease)
+        if attempt is not None:
+            give_back(unit, session, attempt)
+        elif lease in session.stuck:
+            handler_ended(unit, session, lease)
+
+
+def fail_retryable(
+    unit: UnitOfWork,
+    session: Session,
+    attempt: Attempt,
+    outcome: Outcome,
+    message: str,
+    retry_after: Duration | None = None,
+    place: str = "",
+) -> None:
+    """Ends an attempt that may be tried again, if its budget allows.
+
+    Args:
+        unit: The step.
+        session: Who held it.
+        attempt: What ended.
+        outcome: How, for the history.
+        message: Human-readable reason.
+        retry_after: Wait asked for by the worker; replaces the backoff, up to 24 h.
+        place: Where the handler failed, if its worker said so.
+    """
+    end_attempt(unit, session, attempt)
+    record_attempt(unit, attempt.task, session.name, outcome, message)
+    retry_or_dead_letter(unit, attempt.task, message, retry_after, place)
+
+
+def retry_or_dead_letter(
+    unit: UnitOfWork, task: Task, message: str, retry_after: Duration | None = None, place: str = ""
+) -> None:
+    """Schedules the next attempt of a task whose attempt failed, if its budget has one."""
+    renew_after_steps(unit.state, task, place)
+    if task.attempt >= task.attempts_max:
+        finish(unit, task, Cause.ATTEMPTS_USED_UP, message)
+        return
+    state, now = unit.state, unit.now
+    if retry_after is None:
+        policy = effective_retry(task.spec.retry, state.pools[task.spec.pool].retry)
+        number = task.attempt - task.attempts_max + policy.max_attempts
+        wait = backoff(policy, number, state.chance)
+    else:
+        wait = min(retry_after, RETRY_AFTER_MAX)
+    state.unbook(task)
+    task.message = message
+    task.retry_at = now.wall + wait
+    task.since = now.mono + wait
+    state.totals[Total.RETRIES] += 1
+    unit.transition(task, Cause.WILL_RETRY)
+    unit.changed[task.id] = task
+    state.mono_timers.arm(task.since, TimerKind.BACKOFF, task)
+
+
+def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
+    """An attempt that never ran: its task takes its old place, with the same attempt number."""
+    task = attempt.task
+    end_attempt(unit, session, attempt)
+    task.same_attempt = True
+    unit.transition(task, _GIVEN_BACK)
+    unit.changed[task.id] = task  # or the next leader would take the attempt for running
+    deadline = task.deadline_at
+    latest = None
+    if deadline is not None:
+        latest = deadline - task.expected + unit.now.mono - unit.now.wall
+    mono = unit.now.mono
+    unit.state.placement.push_back(task, mono, latest, task.expected, task.excluded(mono))
+
+
+def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
+    """Ends a lease, and releases its slot, resources and timers."""
+    state = unit.state
+    task = attempt.task
+    del session.leases[attempt.lease]
+    pool, used = state.pools[task.spec.pool], unit.now.mono - attempt.began
+    pool.quality.ran.count(used)
+    if task.spec.tenant:
+        pool.tenants.usage[task.spec.tenant].charge(used, unit.now.mono)
+    if pool.settings.fair_share:
+        state.placement.settle(task, used)
+    task.lease = 0
+    task.session = 0
+    if attempt.released:
+        pool.leases.remove(attempt)
+        timeout = attempt.timeout
+        if timeout is not None:
+            attempt.timeout = None
+            state.end_timeout(timeout, task.spec.timeout or 0)
+    state.placement.finished(task)
+    unit.touched[session.number] = session
+
+
+def record_attempt(
+    unit: UnitOfWork, task: Task, worker: str, outcome: Outcome, message: str
+) -> None:
+    """Adds the last attempt, which did not succeed, to its task's history."""
+    now = unit.now.wall
+    past = PastAttempt(task.attempt, worker, task.started_at or 0, now, outcome, message)
+    task.history = (*task.history[-(HISTORY_MAX - 1) :], past)
+
+
+def end_from_outside(
+    unit: UnitOfWork, attempt: Attempt, outcome: Outcome, message: str, cause: Cause | None = None
+) -> None:
+    """Ends an attempt that its worker may still run, and tells the worker to stop.
+
+    With a `cause` the task ends by it; without, the attempt counts as failed and retryable.
+    """
+    session = unit.state.sessions[attempt.task.session]
+    lease, task = attempt.lease, attempt.task
+    if session.protocol >= RESUMABLE_PROTOCOL:
+        if not session.stuck:
+            ttl = unit.state.pools[session.pool].leases.length
+            session.heard_at = attempt.at - ttl if attempt.released else unit.lease_now
+        if outcome in (Outcome.LEASE_EXPIRED, Outcome.LEADER_LOST):
+            session.stuck[lease] = None
+            session.unresponsive = True
+        else:
+            session.stuck[lease] = hold_permits(unit, task)
+    if cause is None:
+        fail_retryable(unit, session, attempt, outcome, message)
+    else:
+        end_attempt(unit, session, attempt)
+        record_attempt(unit, attempt.task, session.name, outcome, message)
+        finish(unit, task, cause, message)
+    if session.connected:
+        unit.abort(session, lease, message)
+        if task.status == Status.RETRYING and not session.unresponsive:
+            _prefer_other_workers(unit, session, task)
+
+
+def _prefer_other_workers(unit: UnitOfWork, session: Session, task: Task) -> None:
+    """Offers a retry to other workers first, if there are any: this one may be frozen."""
+    if unit.state.pools[session.pool].granted > session.granted:
+        until = task.since + EXCLUDE_AFTER_ABORT
+        task.refused(session.number, until)
+        unit.state.mono_timers.arm(until, TimerKind.FORGIVE, task)
+
+
+def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
+    """Renews the leases that a heartbeat names, and detects those that never arrived."""
+    session = unit.state.sessions.get(event.session)
+    if session is None:
+        return
+    if session.unresponsive:
+        session.unresponsive = False
+        unit.touched[session.number] = session
+    leases, pools, now = session.leases, unit.state.pools, unit.lease_now
+    session.heard_at = now
+    for lease in event.leases:
+        attempt = leases.get(lease)
+        if attempt is None:
+            renew_permits(unit, session, lease)
+        elif attempt.released:
+            pools[attempt.task.spec.pool].leases.renew(attempt, now)
+    for lease, progress in event.progress:
+        attempt = leases.get(lease)
+        if attempt is not None:
+            attempt.task.progress = progress
+            if unit.state.watches:
+                unit.publish(attempt.task)
+    if session.protocol >= RESUMABLE_PROTOCOL:
+        session.last_lease = event.last_lease
+        session.beat_seen = event.number
+        unit.receipts[session.number] = session
+        _find_lost(unit, session, event)
+
+
+def _find_lost(unit: UnitOfWork, session: Session, event: HeartbeatsRead) -> None:
+    """Leases that were read but are neither named nor reported were lost on their way."""
+    named = set(event.leases)
+    last = event.last_lease
+    for lease in [x for x in session.leases if x <= last and x not in named]:
+        give_back(unit, session, session.leases[lease])
+    for lease in [x for x in session.stuck if x <= last and x not in named]:
+        handler_ended(unit, session, lease)
+
+
+def expire(unit: UnitOfWork) -> None:
+    """Ends expired leases and timed-out attempts; runs after the step's events."""
+    state = unit.state
+    for leases in state.lease_lists.values():
+        while (node := leases.first_due(unit.lease_now)) is not None:
+            if isinstance(node, HeldPermits):
+                permits_expired(unit, node)
+            else:
+                assert isinstance(node, Attempt)
+                _lease_expired(unit, node)
+    for timeouts in list(state.timeout_lists.values()):
+        while (node := timeouts.first_due(unit.now.mono)) is not None:
+            assert isinstance(node, Timeout)
+            if unit.now.mono - node.at > STALLED_AFTER:
+                _await_report(unit, node)
+            else:
+                _timed_out(unit, node.attempt)
+    if state.late_timeouts:
+        for _, _, attempt in state.late_timeouts.due(unit.now.mono):
+            _timed_out(unit, attempt)
+
+
+def _await_report(unit: UnitOfWork, timeout: Timeout) -> None:
+    """The leader stalled past a timeout, so a report that came in time may still be unread."""
+    attempt = timeout.attempt
+    attempt.timeout = None
+    unit.state.end_timeout(timeout, attempt.task.spec.timeout or 0)
+    unit.state.late_timeouts.arm(unit.now.mono + STALL_GRACE, TimerKind.TIMEOUT, attempt)
+
+
+def _lease_expired(unit: UnitOfWork, attempt: Attempt) -> None:
+    unit.state.totals[Total.LEASE_EXPIRIES] += 1
+    if unit.state.sessions[attempt.task.session].is_recovered:
+        outcome, message = Outcome.LEADER_LOST, f"{LEADER_LOST}, and its worker did not return"
+    else:
+        outcome, message = Outcome.LEASE_EXPIRED, "lease expired: no heartbeat in time"
+    end_from_outside(unit, attempt, outcome, message)
+
+
+def _timed_out(unit: UnitOfWork, attempt: Attempt) -> None:
+    unit.state.totals[Total.TIMEOUTS] += 1
+    message = f"timeout: ran longer than {(attempt.task.spec.timeout or 0) / SECOND:g} s"
+    end_from_outside(unit, attempt, Outcome.TIMED_OUT, message)

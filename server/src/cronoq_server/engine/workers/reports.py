@@ -1,0 +1,166 @@
+"""Handles workers' reports. Only the session that holds a lease may report on it."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from cronoq_server.engine.core.lifecycle import Cause
+from cronoq_server.engine.core.policies import (
+    backoff,
+    effective_retry,
+    learned_mean,
+)
+from cronoq_server.engine.core.records import (
+    Attempt,
+    Session,
+    Task,
+    TimerKind,
+    Total,
+)
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.events import (
+    AttemptsReported,
+    CancelledByWorker,
+    Completed,
+    Failed,
+    Nacked,
+    Recorded,
+    RecordRefused,
+    Report,
+    Restarted,
+    StepRetry,
+    Suspended,
+)
+from cronoq_server.engine.model import Duration, Outcome
+from cronoq_server.engine.mutations import OutputStored
+from cronoq_server.engine.steps.budget import renew_after_steps
+from cronoq_server.engine.steps.recording import recorded, refuse_record
+from cronoq_server.engine.steps.suspension import restarted, suspended
+from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.tasks.runs import complete, outside_runs
+from cronoq_server.engine.workers.aborted import handler_ended
+from cronoq_server.engine.workers.attempts import (
+    end_attempt,
+    fail_retryable,
+    give_back,
+    record_attempt,
+)
+
+NACKS_MAX = 5
+"""An attempt may be refused this often; the next refusal fails it."""
+
+WORKER_STOPPED = "worker stopped"
+"""How SDKs that predate `Failed.interrupted` report an attempt that their stop cut off."""
+
+_COMPLETED = Cause.COMPLETED
+
+
+def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
+    """Takes a message of reports; its receipt goes out when all of it is durable."""
+    session = unit.state.sessions.get(event.session)
+    if session is None:
+        unit.state.totals[Total.STALE_REPORTS] += len(event.reports)
+        return
+    if event.number:
+        if event.number <= session.reports_seen:
+            unit.receipts[session.number] = session
+            return
+        session.reports_seen = event.number
+        unit.receipts[session.number] = session
+    session.unresponsive = False
+    leases = session.leases
+    for index in outside_runs(len(event.reports), partial(complete, unit, session, event.reports)):
+        report = event.reports[index]
+        attempt = leases.get(report.lease)
+        if attempt is None:
+            _stale(unit, session, report)
+        elif type(report) is Completed:
+            _completed(unit, session, attempt, report)
+        elif type(report) is Failed:
+            _failed(unit, session, attempt, report)
+        elif type(report) is Recorded:
+            recorded(unit, session, attempt, report)
+        elif type(report) is Suspended:
+            suspended(unit, session, attempt, report)
+        elif type(report) is Restarted:
+            restarted(unit, session, attempt, report)
+        elif type(report) is RecordRefused:
+            refuse_record(unit, session, attempt, report.message)
+        elif type(report) is Nacked:
+            _nacked(unit, session, attempt, report)
+        else:
+            message = "cancelled by its worker"
+            end_attempt(unit, session, attempt)
+            record_attempt(unit, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
+            finish(unit, attempt.task, Cause.CANCELLED, message)
+    unit.touched[session.number] = session
+
+
+def _stale(unit: UnitOfWork, session: Session, report: Report) -> None:
+    """A report for a lease that is not held: at most a slot becomes free."""
+    lease = report.lease
+    if lease in session.stuck and isinstance(report, Recorded | RecordRefused):
+        session.unrecorded[lease] = None  # its handler still runs
+    elif lease in session.stuck:
+        handler_ended(unit, session, lease)
+        if type(report) is CancelledByWorker:
+            return
+    unit.state.totals[Total.STALE_REPORTS] += 1
+
+
+def _completed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Completed) -> None:
+    task = attempt.task
+    end_attempt(unit, session, attempt)
+    spec = task.spec
+    pool = unit.state.pools[spec.pool]
+    kind = spec.kind
+    elapsed = unit.now.mono - attempt.began
+    pool.means[kind] = learned_mean(pool.means.get(kind), elapsed)
+    pool.mean = learned_mean(pool.mean, elapsed)
+    stored = OutputStored(task.id, report.output, report.content_type)
+    finish(unit, task, _COMPLETED, "", stored)
+
+
+def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
+    task, message, wait = attempt.task, report.message, report.retry_after
+    if report.permanent:
+        if task.id in unit.state.journals:
+            unit.state.journals[task.id].unhandled = report.unhandled
+        end_attempt(unit, session, attempt)
+        record_attempt(unit, task, session.name, Outcome.FAILED_PERMANENTLY, message)
+        finish(unit, task, Cause.FAILED_PERMANENTLY, message)
+    elif report.interrupted or (session.is_draining and message == WORKER_STOPPED):
+        _refund(unit, task)
+        fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, message, 0)
+    elif report.step_retry is not None:
+        _refund(unit, task)
+        wait = _step_backoff(unit, task, report.step_retry) if wait is None else wait
+        fail_retryable(unit, session, attempt, Outcome.FAILED, message, wait)
+    else:
+        fail_retryable(unit, session, attempt, Outcome.FAILED, message, wait, report.place)
+
+
+def _refund(unit: UnitOfWork, task: Task) -> None:
+    """Keeps an attempt from counting. Its number is a fencing token, so the budget grows."""
+    renew_after_steps(unit.state, task, "")
+    task.attempts_max += 1
+
+
+def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
+    of_task = effective_retry(task.spec.retry, unit.state.pools[task.spec.pool].retry)
+    return backoff(effective_retry(retry.policy, of_task), retry.tries, unit.state.chance)
+
+
+def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked) -> None:
+    task = attempt.task
+    if not session.is_draining:  # a stopping worker's nack says nothing about the task
+        task.nacks += 1
+    if task.nacks > NACKS_MAX:
+        message = f"refused {task.nacks} times: {report.reason}"
+        fail_retryable(unit, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
+        return
+    policy = effective_retry(task.spec.retry, unit.state.pools[task.spec.pool].retry)
+    forgive_at = unit.now.mono + policy.initial_backoff
+    task.refused(session.number, forgive_at)
+    give_back(unit, session, attempt)
+    unit.state.mono_timers.arm(forgive_at, TimerKind.FORGIVE, task)

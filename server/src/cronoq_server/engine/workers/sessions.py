@@ -1,0 +1,245 @@
+"""Worker sessions: registration, disconnects and resumption.
+
+A worker's name identifies nothing; sessions do. A session whose stream broke has no capacity, but
+its leases stay valid for a full TTL, and a worker that comes back with the session's token keeps
+those that it names, also under a new leader (`takeover`). A session that closed gracefully, or that
+can't be resumed, fails its leases at once, except those that never reached its worker.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from cronoq_server.engine.core.records import RESUMABLE_PROTOCOL, Attempt, Pool, Session, TimerKind
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Dropped, Joined, NotJoined
+from cronoq_server.engine.events import SlotsSet, WorkerJoined, WorkerLost
+from cronoq_server.engine.ids import last_lease_after
+from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
+from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_LABEL
+from cronoq_server.engine.steps.journal import EXTENDED_PROTOCOL, JOURNAL_PROTOCOL
+from cronoq_server.engine.workers.aborted import handler_ended, renew_permits
+from cronoq_server.engine.workers.attempts import fail_retryable, give_back
+
+REPORT_GRACE = 2 * SECOND
+"""Time to deliver a result for an attempt whose timeout passed while no leader could take it."""
+
+
+def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
+    """Registers a worker; a matching token resumes its previous session."""
+    state = unit.state
+    pool = state.pools.get(event.pool)
+    if pool is None or not pool.configured:
+        refusal = Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {event.pool!r}")
+        unit.effects.append(NotJoined(event.session, refusal))
+        return
+    session = Session(
+        event.session,
+        event.pool,
+        event.name,
+        event.labels,
+        event.kinds,
+        event.protocol,
+        event.token,
+        event.sdk,
+        unit.now.wall,
+    )
+    adopted = _resume(unit, session, event)
+    session.asked = event.slots
+    session.granted = grantable(state, pool, event.slots)
+    pool.granted += session.granted
+    state.sessions[session.number] = session
+    if event.protocol >= RESUMABLE_PROTOCOL and not event.in_process:
+        session.holder = _holder(session.token, event)
+        state.holders[session.holder] = session.number
+    labels = [f"{name}={value}" for name, value in session.labels]
+    if event.protocol >= JOURNAL_PROTOCOL:
+        labels.append(JOURNAL_LABEL)
+    if event.protocol >= EXTENDED_PROTOCOL:
+        labels.append(EXTENDED_LABEL)
+    state.placement.session_joined(
+        session.number, session.pool, labels, session.kinds, session.free
+    )
+    unit.effects.append(
+        Joined(
+            session.number,
+            session.granted,
+            pool.settings.lease_ttl,
+            session.token if event.protocol >= RESUMABLE_PROTOCOL else b"",
+            adopted,
+            session.reports_seen,
+            (state.settings.max_journal_rows, state.settings.max_journal_bytes),
+        )
+    )
+
+
+def grantable(state: State, pool: Pool, asked: int, has: int = 0) -> int:
+    """How many slots a session that has `has` can be granted: the least of all bounds."""
+    settings = pool.settings
+    granted = min(asked, state.settings.max_slots_per_worker)
+    if settings.max_slots_per_worker is not None:
+        granted = min(granted, settings.max_slots_per_worker)
+    if settings.max is not None:
+        granted = min(granted, settings.max - pool.granted + has)
+    return max(0, granted)
+
+
+def _holder(token: bytes, event: WorkerJoined) -> bytes:
+    """Identifies a session, also in the store, without revealing its token.
+
+    The same token under another credential or for another pool is another holder.
+    """
+    return blake2b(ascii((token, event.credential, event.pool)).encode(), digest_size=12).digest()
+
+
+def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[int, ...]:
+    """Takes over the session that the token names: the leases that both sides know of."""
+    resume = event.resume
+    if resume is None or event.protocol < RESUMABLE_PROTOCOL:
+        return ()
+    state = unit.state
+    state.lease = last_lease_after(state.lease, resume.leases)
+    number = state.holders.get(_holder(resume.token, event))
+    if number is None:
+        return ()
+    old = state.sessions[number]
+    if old.connected:
+        _disconnect(unit, old)
+        unit.effects.append(Dropped(old.number))
+    # The token stays: if this answer is lost as well, the worker comes back with the one it has.
+    session.token = resume.token
+    session.reports_seen = old.reports_seen
+    named = set(resume.leases)
+    adopted = []
+    for lease in list(old.leases):
+        attempt = old.leases[lease]
+        if lease not in named:
+            give_back(unit, old, attempt)
+            continue
+        del old.leases[lease]
+        session.leases[lease] = attempt
+        attempt.task.session = session.number
+        if attempt.released:
+            state.pools[session.pool].leases.renew(attempt, unit.lease_now)
+        if old.is_recovered:
+            _resume_timeout(unit, attempt)
+        if session.reports_seen and attempt.task.id in state.journals:
+            unit.receipts[session.number] = session  # a step may wait for one that was lost
+        adopted.append(lease)
+    adopted += _resume_aborted(unit, old, session, named)
+    session.last_lease = max(adopted, default=0)
+    unit.touched.pop(old.number, None)
+    state.drop_session(old)
+    return tuple(adopted)
+
+
+def _resume_timeout(unit: UnitOfWork, attempt: Attempt) -> None:
+    """Arms what is left of the timeout of an attempt that an earlier leader started."""
+    timeout = attempt.task.spec.timeout
+    if timeout is not None:
+        at = max(attempt.began + timeout, unit.now.mono + REPORT_GRACE)
+        unit.state.late_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
+
+
+def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set[int]) -> list[int]:
+    """Moves aborted handlers that still run to the new session; returns their leases.
+
+    A worker never reports the end of a lease that is not adopted, so these are adopted and
+    aborted again. Not so one with a dropped step: its worker would read `reports_seen` before the
+    abort, and take the step for durable.
+    """
+    adopted = []
+    for lease, held in list(old.stuck.items()):
+        if lease not in named or lease in old.unrecorded:
+            handler_ended(unit, old, lease)
+            continue
+        session.stuck[lease] = held
+        if held is not None:
+            held.session = session.number
+            renew_permits(unit, session, lease)
+        unit.abort(session, lease, "the attempt was cancelled, timed out or lost its lease")
+        adopted.append(lease)
+    return adopted
+
+
+def lost(unit: UnitOfWork, event: WorkerLost) -> None:
+    """A stream has ended."""
+    state = unit.state
+    session = state.sessions.get(event.session)
+    if session is None:
+        return
+    if session.connected:
+        _disconnect(unit, session)
+    if event.clean or session.protocol < RESUMABLE_PROTOCOL:
+        for attempt in list(session.leases.values()):
+            if _may_have_run(session, attempt):
+                message = "its worker's session ended"
+                fail_retryable(unit, session, attempt, Outcome.WORKER_LOST, message)
+            else:
+                give_back(unit, session, attempt)
+        for lease in list(session.stuck):
+            handler_ended(unit, session, lease)
+    else:
+        leases = state.pools[session.pool].leases
+        for attempt in session.leases.values():
+            if attempt.released:
+                leases.renew(attempt, unit.lease_now)
+        for lease in session.stuck:
+            renew_permits(unit, session, lease)
+    unit.touched[session.number] = session
+
+
+def _may_have_run(session: Session, attempt: Attempt) -> bool:
+    """Whether a handler may have started for a lease that a closed session left unreported.
+
+    A worker that drains reports all it started before it closes (WP-42); the rest was on its way.
+    """
+    if session.protocol >= RESUMABLE_PROTOCOL and session.is_draining:
+        return attempt.lease <= session.last_lease
+    return attempt.released
+
+
+def _disconnect(unit: UnitOfWork, session: Session) -> None:
+    """A session without a stream is zero capacity."""
+    session.connected = False
+    pool = unit.state.pools[session.pool]
+    pool.granted -= session.granted
+    session.granted = 0
+    unit.regrant[session.pool] = pool
+    unit.state.placement.session_left(session.number)
+
+
+def slots_set(unit: UnitOfWork, event: SlotsSet) -> None:
+    """A worker asks for more or fewer slots; 0 = it drains."""
+    state = unit.state
+    session = state.sessions.get(event.session)
+    if session is None or not session.connected:
+        return
+    pool = state.pools[session.pool]
+    session.unresponsive = False
+    pool.granted -= session.granted
+    session.asked = event.slots
+    session.granted = grantable(state, pool, event.slots)
+    pool.granted += session.granted
+    unit.regrant[session.pool] = pool
+    unit.touched[session.number] = session
+
+
+def top_up(unit: UnitOfWork) -> None:
+    """Hands slots that were given back to sessions of a bounded pool that asked for more.
+
+    Older sessions go first. The worker is not notified, since it already asked for that many.
+    """
+    for name, pool in unit.regrant.items():
+        if pool.settings.max is None or pool.granted >= pool.settings.max:
+            continue
+        for session in unit.state.sessions.values():
+            if session.pool != name or not session.connected:
+                continue
+            more = grantable(unit.state, pool, session.asked, session.granted)
+            if more > session.granted:
+                pool.granted += more - session.granted
+                session.granted = more
+                unit.touched[session.number] = session
+    unit.regrant.clear()

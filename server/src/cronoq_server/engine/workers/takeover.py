@@ -1,0 +1,58 @@
+"""What a new leader does with attempts that were running under the previous leader.
+
+A running task's row names its lease and its holder. The new leader rebuilds each holder as a
+session whose stream broke: the attempts stay running, with their permits, for one lease TTL, and
+the worker resumes them as it would after any other break.
+"""
+
+from __future__ import annotations
+
+from cronoq_server.engine.core.records import RESUMABLE_PROTOCOL, Attempt, Session, Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.model import Outcome
+from cronoq_server.engine.mutations import StatusChanged
+from cronoq_server.engine.workers.aborted import hold_permits
+from cronoq_server.engine.workers.attempts import LEADER_LOST, record_attempt, retry_or_dead_letter
+
+
+def take_over(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
+    """Keeps a recovered attempt for its worker, or counts it as used if it can't be resumed."""
+    if change.holder and change.lease:
+        session = _session_of(unit, task.spec.pool, change.holder)
+        if session.pool == task.spec.pool and change.lease not in session.leases:
+            _keep(unit, session, task, change)
+            return
+    if not change.lease:
+        # Written by an older version or a store that keeps no leases: the handler may still run.
+        hold_permits(unit, task)
+    record_attempt(unit, task, "", Outcome.LEADER_LOST, LEADER_LOST)
+    retry_or_dead_letter(unit, task, LEADER_LOST)
+
+
+def _keep(unit: UnitOfWork, session: Session, task: Task, change: StatusChanged) -> None:
+    state, now, spec = unit.state, unit.now, task.spec
+    pool = state.pools[spec.pool]
+    # The clock of the leader before may have been ahead of this one.
+    began = now.mono - max(0, now.wall - (change.started_at or change.at))
+    attempt = Attempt(lease=change.lease, task=task, began=began, released=True)
+    session.leases[attempt.lease] = attempt
+    task.lease = attempt.lease
+    task.session = session.number
+    task.since = now.mono - max(0, now.wall - task.created_at)
+    task.expected = spec.duration_hint or pool.settings.default_duration
+    state.placement.restore_running(task)
+    pool.leases.renew(attempt, unit.lease_now)
+
+
+def _session_of(unit: UnitOfWork, pool: str, holder: bytes) -> Session:
+    state = unit.state
+    number = state.holders.get(holder)
+    if number is not None:
+        return state.sessions[number]
+    number = state.holders[holder] = -1 - len(state.holders)
+    session = state.sessions[number] = Session(
+        number, pool, "", (), (), RESUMABLE_PROTOCOL, b"", "", unit.now.wall
+    )
+    session.holder = holder
+    session.connected = False
+    return session
