@@ -10,6 +10,9 @@
 // Work may run twice, never zero times. Toward outside systems use TaskID and Number of the [Attempt]
 // as a fencing token: of two attempts the one with the higher number is the newer.
 //
+// A handler can record results with [Step], wait for days with [Sleep], [Receive], [Subtask] and [First],
+// and undo its effects with [Compensate]. Package cronoqtest runs such handlers in tests.
+//
 // A client's calls end at their context's deadline or after ClientOptions.Deadline. A call whose
 // answer was lost is repeated if that is safe: give a task a key ([NewKey]) and its submission is.
 // Errors wrap one sentinel per reason, drawn as a tree at [ErrInvalidRequest].

@@ -27,7 +27,7 @@ type TaskInfo struct {
 	Attempt         int
 	MaxAttempts     int
 	CreatedAt       time.Time
-	StartedAt       time.Time
+	StartedAt       time.Time // Of its last attempt.
 	FinishedAt      time.Time
 	NextRunAt       time.Time
 	Message         string

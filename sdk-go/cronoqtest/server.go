@@ -1,4 +1,5 @@
-// Package cronoqtest starts cronoq servers for tests: in memory, on a clock that the test moves.
+// Package cronoqtest tests handlers: [RunTask] runs one in this process, and [Start] starts a server in
+// memory, on a clock that the test moves.
 package cronoqtest
 
 import (
@@ -132,7 +133,8 @@ func (s *Server) connected(ctx context.Context, found <-chan string) (*Server, e
 // Endpoint is where it listens, for clients and workers.
 func (s *Server) Endpoint() string { return s.endpoint }
 
-// Advance moves its clock forward.
+// Advance moves its clock forward. It pauses for the attempts that start on the way, for at most 20 s
+// of real time in all.
 func (s *Server) Advance(ctx context.Context, by time.Duration) error {
 	if by < 0 {
 		return errors.New("cronoqtest: time goes forward only")
@@ -141,9 +143,19 @@ func (s *Server) Advance(ctx context.Context, by time.Duration) error {
 	return err
 }
 
-// Settle returns when everything that is due has been done.
+// Settle returns when the server has done everything that is due. Handlers may still run.
 func (s *Server) Settle(ctx context.Context) error {
 	_, err := s.clock.Settle(ctx, &pb.Empty{})
+	return err
+}
+
+// SettleAttempts is [Server.Settle] that also waits until no attempt runs. It fails if some still do after
+// the timeout, in real time; zero is 10 s.
+func (s *Server) SettleAttempts(ctx context.Context, timeout time.Duration) error {
+	answer, err := s.clock.SettleAttempts(ctx, &pb.SettleAttemptsRequest{TimeoutS: timeout.Seconds()})
+	if running := answer.GetRunning(); running > 0 {
+		return fmt.Errorf("cronoqtest: %d attempts still run", running)
+	}
 	return err
 }
 

@@ -2,6 +2,7 @@ package cronoqtest
 
 import (
 	"context"
+	"errors"
 	"os"
 	"strings"
 	"testing"
@@ -87,4 +88,33 @@ func TestStart_SaysWhyThereIsNoServer(t *testing.T) {
 	if _, err := Start(t.Context(), Options{Command: "/no/such/program"}); err == nil {
 		t.Fatal("a program that is not there was started")
 	}
+}
+
+func TestServer_AdvancesThroughSleepsAndWaitsForAttempts(t *testing.T) {
+	server, ctx := start(t), t.Context()
+	client, _ := cronoq.NewClient(cronoq.ClientOptions{Endpoint: server.Endpoint()})
+	defer client.Close()
+	worker, _ := cronoq.NewWorker(cronoq.WorkerOptions{Endpoint: server.Endpoint()})
+	entered, gate := make(chan struct{}, 1), make(chan struct{})
+	cronoq.Handle(worker, "nap", func(ctx context.Context, _ struct{}) (struct{}, error) {
+		select {
+		case <-gate:
+		case entered <- struct{}{}:
+			<-gate
+		}
+		return cronoq.Sleep(ctx, "day", 24*time.Hour).Get()
+	})
+	_ = worker.Start()
+	defer worker.Stop(ctx)
+	task, err := client.Submit(ctx, cronoq.TaskSpec{Kind: "nap"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	<-entered
+	expectError(t, server.SettleAttempts(ctx, time.Millisecond), "1 attempts still run")
+	close(gate)
+	err = errors.Join(
+		server.SettleAttempts(ctx, patience), server.Advance(ctx, 24*time.Hour), server.SettleAttempts(ctx, patience))
+	info, _ := client.Get(ctx, task.Ref())
+	expect(t, err, "succeeded", info.Status)
 }

@@ -1,0 +1,248 @@
+package cronoq
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+// Steps under errgroup and contexts. The clock is synctest's, so waiting takes no time.
+
+func inBubble(t *testing.T, fake FakeAttempt, body func(context.Context) error) (result HandlerOutcome) {
+	synctest.Test(t, func(t *testing.T) { result = tryBody(t, fake, body) })
+	return result
+}
+
+// work takes a second, unless it is cancelled.
+func work(ctx context.Context) (int, error) {
+	select {
+	case <-time.After(time.Second):
+		return 1, nil
+	case <-ctx.Done():
+		return 0, ctx.Err()
+	}
+}
+
+func decline(context.Context) (int, error) { return 0, Permanent("declined") }
+
+func stepError(ctx context.Context, name string, function func(context.Context) (int, error)) error {
+	_, err := Step(ctx, name, function)
+	return err
+}
+
+func TestErrgroup_AFailureCancelsNoStepAndAllowsAFallback(t *testing.T) {
+	for name, fake := range map[string]FakeAttempt{"new": {}, "replayed": {Steps: map[string]any{"card": io.EOF}}} {
+		for _, format := range []string{"paying: %w", "paying: %v"} {
+			result := inBubble(t, fake, func(ctx context.Context) error {
+				group, inner := errgroup.WithContext(ctx)
+				group.Go(func() error { return fmt.Errorf(format, stepError(inner, "card", decline)) })
+				group.Go(func() error {
+					_ = stepError(inner, "pack", work)
+					<-inner.Done()
+					return stepError(inner, "label", work)
+				})
+				_ = group.Wait()
+				return All(Subtask[int](ctx, TaskSpec{Kind: "refund"}))
+			})
+			if fmt.Sprint(result.WaitingFor) != "[refund]" || len(result.Steps) != 3 {
+				t.Errorf("%s, %s: got %+v", name, format, result)
+			}
+		}
+	}
+}
+
+func TestErrgroup_ALoopOfStepsLearnsOfAFailure(t *testing.T) {
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		group, inner := errgroup.WithContext(ctx)
+		group.Go(func() error { return stepError(inner, "card", decline) })
+		group.Go(func() error {
+			for index := 0; inner.Err() == nil; index++ {
+				if err := stepError(inner, fmt.Sprint("poll-", index), work); err != nil {
+					t.Error(err)
+				}
+			}
+			return nil
+		})
+		return group.Wait()
+	})
+	if result.Failure != "declined" || !result.IsPermanent {
+		t.Error(result)
+	}
+}
+
+func TestErrgroup_AnErrorOutsideStepsCancelsThemAndIsTheOutcome(t *testing.T) {
+	for _, isCaught := range []bool{false, true} {
+		result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+			group, inner := errgroup.WithContext(ctx)
+			group.Go(func() error {
+				return stepError(inner, "pack", func(ctx context.Context) (int, error) {
+					<-ctx.Done()
+					return 0, context.Cause(ctx)
+				})
+			})
+			group.Go(func() error { synctest.Wait(); return Permanent("bad address") })
+			if err := group.Wait(); !isCaught {
+				return err
+			}
+			return nil
+		})
+		if result.IsPermanent == isCaught || !strings.Contains(result.Failure, "bad address") || result.Steps != nil {
+			t.Errorf("caught %v: got %+v", isCaught, result)
+		}
+	}
+}
+
+func TestWithTimeout_FailsTheAttemptEvenIfCaught(t *testing.T) {
+	var seen error
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		bounded, cancel := context.WithTimeout(ctx, time.Millisecond)
+		defer cancel()
+		seen = stepError(bounded, "slow", work)
+		return nil
+	})
+	if !errors.Is(seen, context.DeadlineExceeded) || result.IsPermanent || !strings.Contains(result.Failure, "step timeout") {
+		t.Error(seen, result)
+	}
+}
+
+func TestWithTimeout_ALateValueCountsUnlessTheHandlerCouldHaveMovedOn(t *testing.T) {
+	late := func(context.Context) (int, error) { return work(context.Background()) }
+	for _, isDetached := range []bool{false, true} {
+		result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+			bounded, cancel := context.WithTimeout(ctx, time.Millisecond)
+			defer cancel()
+			if !isDetached {
+				return stepError(bounded, "slow", late)
+			}
+			go stepError(bounded, "slow", late)
+			<-bounded.Done()
+			return nil
+		})
+		if result.Succeeded == isDetached || len(result.Steps) != 1 {
+			t.Errorf("detached %v: got %+v", isDetached, result)
+		}
+	}
+}
+
+func TestStep_AFailureInsideAnotherStepDoesNotWaitForIt(t *testing.T) {
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		return stepError(ctx, "outer", func(context.Context) (int, error) { return Step(ctx, "inner", decline) })
+	})
+	if result.Failure != "declined" {
+		t.Error(result)
+	}
+}
+
+func TestStep_TheGravestErrorOfConcurrentStepsCounts(t *testing.T) {
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		var both sync.WaitGroup
+		for index, err := range []error{io.EOF, errors.Join(io.ErrClosedPipe, Cancel("withdrawn"))} {
+			both.Go(func() {
+				_ = stepError(ctx, fmt.Sprint(index), func(context.Context) (int, error) {
+					time.Sleep(time.Duration(index+1) * time.Second)
+					return 0, err
+				})
+			})
+		}
+		both.Wait()
+		return nil
+	})
+	if !result.IsCancelled {
+		t.Error(result)
+	}
+}
+
+func TestStep_RefusesBadTypesAndOptionsBeforeItsFunctionRuns(t *testing.T) {
+	type withCallback struct{ Done func() }
+	type withOptionals struct {
+		Err  error
+		Done func() `json:"-"`
+		At   time.Time
+	}
+	runs := 0
+	with := func(options StepOptions) func(context.Context) error {
+		return func(ctx context.Context) error {
+			_, err := StepWith(ctx, "a", options, func(context.Context) (int, error) { runs++; return 0, nil })
+			return err
+		}
+	}
+	for index, body := range []func(context.Context) error{
+		typedStep[io.Reader](&runs), typedStep[[]fmt.Stringer](&runs), typedStep[*withCallback](&runs),
+		func(ctx context.Context) error { return All(Subtask[chan int](ctx, TaskSpec{})) },
+		with(StepOptions{Timeout: -1}), with(StepOptions{Retry: &RetryPolicy{}}),
+		with(StepOptions{Retry: &RetryPolicy{MaxAttempts: 2, Multiplier: 0.5}}),
+	} {
+		if result := tryBody(t, FakeAttempt{}, body); !result.IsPermanent || runs > 0 {
+			t.Errorf("%d: got %+v", index, result)
+		}
+	}
+	if result := tryBody(t, FakeAttempt{}, typedStep[withOptionals](&runs)); !result.Succeeded {
+		t.Error(result)
+	}
+}
+
+func typedStep[T any](runs *int) func(context.Context) error {
+	return func(ctx context.Context) error {
+		_, err := Step(ctx, "a", func(context.Context) (zero T, _ error) { *runs++; return zero, nil })
+		return err
+	}
+}
+
+func TestStepFailedError_NamesTheWrappedType(t *testing.T) {
+	result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		return stepError(ctx, "a", func(context.Context) (int, error) {
+			return 0, Permanent("reading: %w", &fs.PathError{Err: io.EOF})
+		})
+	})
+	if got := result.Steps["a"].(*StepFailedError).ErrorType; got != "*fs.PathError" {
+		t.Error(got)
+	}
+}
+
+func TestFirst_GivesEachWaitItsResultAndRefusesOneThatIsOver(t *testing.T) {
+	result := tryBody(t, FakeAttempt{Waits: map[string]any{"race": Won{"go", 7}}}, func(ctx context.Context) error {
+		nap, signal := Sleep(ctx, "nap", time.Hour), Receive[int](ctx, "go")
+		winner, err := First(ctx, "race", nap, signal)
+		if value, _ := signal.Get(); err != nil || winner != signal || value != 7 || All(nap) != ErrLost {
+			t.Error(winner, err)
+		}
+		_, err = First(ctx, "again", nap)
+		return err
+	})
+	if !result.IsPermanent || !strings.Contains(result.Failure, "make a new one") {
+		t.Error(result)
+	}
+}
+
+func TestWorker_LogsOnlyAFinalFailureAsAnError(t *testing.T) {
+	var log strings.Builder
+	options, connection, _ := WorkerOptions{Logger: slog.New(slog.NewTextHandler(&log, nil))}.filled()
+	worker := newWorkerRun(options, connection, &handlerSet{})
+	for _, each := range []struct {
+		last *pb.LastAttempt
+		how  outcome
+		want string
+	}{
+		{nil, failed{}, "WARN"}, {nil, failed{isPermanent: true}, "ERROR"}, {&pb.LastAttempt{}, failed{}, "ERROR"},
+		{&pb.LastAttempt{}, failed{detail: &failureDetail{stepRetry: &pb.StepRetry{}}}, "WARN"},
+		{nil, completed{output: make([]byte, defaultMaxMessageBytes)}, "ERROR"},
+	} {
+		log.Reset()
+		worker.ended(&Attempt{run: newRunningAttempt(&pb.Lease{LastAttempt: each.last}, 0, 0), host: worker}, each.how)
+		if !strings.Contains(log.String(), "level="+each.want) {
+			t.Errorf("want %s, got %s", each.want, log.String())
+		}
+	}
+}

@@ -1,0 +1,42 @@
+package cronoq
+
+import (
+	"context"
+	"fmt"
+	"testing"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+// pagedAdmin has two pages of workers and of schedules.
+type pagedAdmin struct{ pb.UnimplementedAdminServer }
+
+func (pagedAdmin) ListWorkers(context.Context, *pb.Empty) (*pb.ListWorkersResponse, error) {
+	return &pb.ListWorkersResponse{Workers: []*pb.WorkerInfo{{Name: "a"}}, NextAfter: "b", UnavailableShards: []string{"x"}}, nil
+}
+
+func (pagedAdmin) ListWorkersPage(_ context.Context, asked *pb.PageRequest) (*pb.ListWorkersResponse, error) {
+	return &pb.ListWorkersResponse{Workers: []*pb.WorkerInfo{{Name: asked.After}}, UnavailableShards: []string{"x", "y"}}, nil
+}
+
+func (pagedAdmin) ListRecurring(context.Context, *pb.Empty) (*pb.ListRecurringResponse, error) {
+	return &pb.ListRecurringResponse{NextAfter: "c"}, nil
+}
+
+func (pagedAdmin) ListRecurringPage(_ context.Context, asked *pb.PageRequest) (*pb.ListRecurringResponse, error) {
+	return &pb.ListRecurringResponse{Schedules: []*pb.RecurringInfo{{Name: asked.After, Quarantined: true}}}, nil
+}
+
+func TestClient_ListsAllPagesOfWorkersAndSchedules(t *testing.T) {
+	client, _ := NewClient(ClientOptions{Endpoint: startScripted(t, nil, pagedAdmin{}).endpoint})
+	defer client.Close()
+	workers, err := client.Workers(within(t))
+	names := each(workers.Items, func(worker WorkerInfo) string { return worker.Name })
+	if got := fmt.Sprint(names, workers.UnavailableShards); err != nil || got != "[a b] [x y]" {
+		t.Error(got, err)
+	}
+	schedules, err := client.Schedules(within(t))
+	if err != nil || len(schedules.Items) != 1 || schedules.Items[0].Name != "c" || !schedules.Items[0].Quarantined {
+		t.Error(schedules, err)
+	}
+}
