@@ -132,6 +132,8 @@ export class FeedWriter {
   /** Must be read before more is sent. Not those that precede reports, which may never pause. */
   #awaited = 0n;
   #isUnread = false;
+  /** Number of the last message that was sent again, until it is read. */
+  #resent: bigint | undefined;
   #addedBytes = 0;
   #pause: NodeJS.Timeout | undefined;
 
@@ -140,8 +142,13 @@ export class FeedWriter {
     return this.#write === undefined || this.#unconfirmed.bytes === 0;
   }
 
-  /** A new stream: sends again what its server may lack. */
-  connected(write: (message: WorkerMessage) => void, isEnabled: boolean): void {
+  /** Whether the last stream began with blocks that its server did not read (WP-36). */
+  get isResendUnread(): boolean {
+    return this.#resent !== undefined;
+  }
+
+  /** A new stream: sends again what its server may lack, or drops it. */
+  connected(write: (message: WorkerMessage) => void, isEnabled: boolean, resends = true): void {
     this.#isEnabled = isEnabled;
     this.#write = isEnabled ? write : undefined;
     const again = new Set([
@@ -149,7 +156,8 @@ export class FeedWriter {
       ...[...this.#live.values()].flatMap((buffer) => buffer.recent.items),
     ]);
     const ordered = [...again].sort((a, b) => a.attempt - b.attempt || Number(a.first - b.first));
-    this.#sendAwaited(ordered);
+    this.#sendAwaited(resends ? ordered : []);
+    this.#resent = isEnabled && this.#isUnread ? this.#awaited : undefined;
     this.#pump();
   }
 
@@ -162,6 +170,9 @@ export class FeedWriter {
   confirm({ feeds, feedsRead }: Receipt): void {
     this.#unconfirmed.takeWhile(([number]) => number <= feeds);
     this.#isUnread &&= feedsRead < this.#awaited && feeds < this.#awaited;
+    if (this.#resent !== undefined && (feedsRead >= this.#resent || feeds >= this.#resent)) {
+      this.#resent = undefined;
+    }
     this.#pump();
   }
 

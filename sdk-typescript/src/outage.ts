@@ -1,4 +1,4 @@
-/** Logs one warning when a server cannot be reached, and one when it is back. */
+/** Warns when a server cannot be reached, when it is back, and when streams keep being cut. */
 
 import { monotonicMs } from "./clock.js";
 import type { Logger } from "./logger.js";
@@ -7,12 +7,16 @@ import type { Logger } from "./logger.js";
 export const NO_ANSWER_MS = 3_000;
 // A dropped connection or a standby's refusal is routine unless it goes on for this long.
 const LASTING_MS = 1_000;
+const CUTS_TO_WARN = 3;
+const CUTS_WINDOW_MS = 600_000;
 
 /** The outages of one client or worker. */
 export class OutageLog {
   readonly #logger: Logger;
   #failingSince: number | undefined;
   #hasWarned = false;
+  #cuts: number[] = [];
+  #warnedOfCutsAt = -Infinity;
 
   constructor(logger: Logger) {
     this.#logger = logger;
@@ -40,6 +44,22 @@ export class OutageLog {
     this.#failingSince ??= monotonicMs();
     if (monotonicMs() - this.#failingSince >= LASTING_MS) {
       this.unreachable(endpoint, cause);
+    }
+  }
+
+  /** WP-35: a registered stream ended without notice. */
+  cut(endpoint: string, cause: string): void {
+    const now = monotonicMs();
+    this.#cuts = [...this.#cuts, now]
+      .filter((at) => now - at < CUTS_WINDOW_MS)
+      .slice(-CUTS_TO_WARN);
+    if (this.#cuts.length === CUTS_TO_WARN && now - this.#warnedOfCutsAt >= CUTS_WINDOW_MS) {
+      this.#warnedOfCutsAt = now;
+      this.#logger.warn(
+        `the stream to ${endpoint} was cut ${CUTS_TO_WARN} times in 10 minutes (${cause}); a proxy ` +
+          "may limit the size or duration of a request (nginx: set client_max_body_size 0 and " +
+          "raise grpc_read_timeout)",
+      );
     }
   }
 

@@ -17,7 +17,6 @@ import type {
   Receipt,
   Register,
   Registered,
-  Report,
   ServerMessage,
   Shutdown,
   WorkerMessage,
@@ -26,6 +25,13 @@ import { MESSAGE_ROOM } from "./options.js";
 import { failed, failedPermanently, nacked, type Outcome, type Recorded } from "./outcome.js";
 import { reportOf, roomOf, singleOf } from "./report.js";
 import { RunningAttempt, Stop } from "./running-attempt.js";
+import {
+  giveUpLarge,
+  split,
+  STALLS_TO_GIVE_UP,
+  STALLS_TO_SPLIT,
+  type Unconfirmed,
+} from "./unconfirmed.js";
 
 export const PROTOCOL_VERSION = 5;
 const JOURNALS_SINCE = 5;
@@ -55,15 +61,6 @@ export interface Received {
   shutdown: Shutdown | undefined;
 }
 
-/** A Reports message without receipt. */
-interface Sent {
-  readonly reports: Report[];
-  /** Lease → task id, of the attempts that it ends. */
-  readonly tasks: Map<bigint, bigint>;
-  /** Steps that wait for its receipt. */
-  readonly steps: Recorded[];
-}
-
 /** One worker's session over all its streams. */
 export class Session {
   readonly #register: Register;
@@ -75,7 +72,12 @@ export class Session {
   readonly #attempts = new Map<bigint, RunningAttempt>();
   /** Leases that were reported, oldest first. */
   readonly #recent = new Set<bigint>();
-  readonly #sent = new Map<bigint, Sent>();
+  /** Reports messages without a receipt, by number. */
+  readonly #sent = new Map<bigint, Unconfirmed[]>();
+  /** Number of the oldest message that the server had not read at the last registration. */
+  #head: bigint | undefined;
+  #stalls = 0;
+  #sawShutdown = false;
   #held: (Ended | Stepped)[] = [];
   #holdTimer: NodeJS.Timeout | undefined;
   #reportNumber = 0n;
@@ -99,6 +101,8 @@ export class Session {
   /** True while this worker receives work (WP-03). */
   isServing = false;
   sawNotLeader = false;
+  /** Called for a task whose report is replaced by a failure (WP-36). */
+  onUndelivered: ((taskId: bigint, message: string) => void) | undefined;
 
   constructor(register: Register, maxMessageBytes: number) {
     this.#register = register;
@@ -121,10 +125,7 @@ export class Session {
   opening(now: number): WorkerMessage {
     this.#openedAt = now;
     this.sawNotLeader = false;
-    const leases = [...this.#attempts.keys()];
-    for (const { tasks } of this.#sent.values()) {
-      leases.push(...tasks.keys());
-    }
+    const leases = [...this.#attempts.keys(), ...this.#unconfirmedEnds().map(({ lease }) => lease)];
     const resume = this.#token.length > 0 ? { sessionToken: this.#token, leases } : undefined;
     return { message: { $case: "register", value: { ...this.#register, resume } } };
   }
@@ -153,7 +154,12 @@ export class Session {
     if (answer.adopted.length === 0 && answer.reportsSeen === 0n) {
       this.#beginAnew();
     }
-    this.feeds.connected(write, answer.feeds); // WP-63: ahead of the reports.
+    this.#countStall(answer.reportsSeen);
+    const resendsFeeds = this.#stalls < STALLS_TO_SPLIT;
+    if (!resendsFeeds) {
+      lost.push(...this.#repack(answer.reportsSeen));
+    }
+    this.feeds.connected(write, answer.feeds, resendsFeeds); // WP-63: ahead of the reports.
     this.#sendAgain(answer.reportsSeen);
     if (this.#isDraining) {
       this.#putSlots(0); // WP-40
@@ -184,19 +190,57 @@ export class Session {
     this.#lastLease = 0n;
   }
 
+  /** WP-36: a stream stalled if what it began with has still not been read. */
+  #countStall(seen: bigint): void {
+    const head = [...this.#sent.keys()].find((number) => number > seen);
+    const hasStalled = (head !== undefined && head === this.#head) || this.feeds.isResendUnread;
+    this.#stalls = hasStalled && !this.#sawShutdown ? this.#stalls + 1 : 0;
+    this.#head = head;
+    this.#sawShutdown = false;
+  }
+
+  /** WP-36: makes the unread messages smaller; returns the running attempts that it gave up. */
+  #repack(seen: bigint): RunningAttempt[] {
+    if (this.#head === undefined) {
+      return [];
+    }
+    const messages = [...this.#sent].flatMap(([number, kept]) =>
+      number > seen ? split(kept) : [],
+    );
+    this.#reportNumber = this.#head - 1n;
+    for (const message of messages) {
+      this.#sent.set(++this.#reportNumber, message);
+    }
+    const lost: RunningAttempt[] = [];
+    const replaced = this.#stalls >= STALLS_TO_GIVE_UP ? giveUpLarge(messages) : [];
+    for (const [{ lease, taskId }, text] of replaced) {
+      this.#stalls = 0;
+      this.onUndelivered?.(taskId, text);
+      const run = this.#attempts.get(lease);
+      if (run !== undefined) {
+        run.tell(Stop.LOST, text);
+        this.#attempts.delete(lease);
+        this.#remember(lease);
+        lost.push(run);
+      }
+    }
+    return lost;
+  }
+
   /** WP-33: everything the server has not read; it tells stale reports by itself. */
   #sendAgain(seen: bigint): void {
     if (this.#version < RECEIPTS_SINCE) {
       this.#sent.clear();
       return;
     }
-    for (const [number, { reports, steps }] of this.#sent) {
+    for (const [number, message] of this.#sent) {
       if (number > seen) {
-        this.#writeReports(number, reports);
+        this.#writeReports(number, message);
       } else {
         // Durable already; their receipt would come only with the next heartbeat.
-        for (const step of steps.splice(0)) {
-          step.onDurable();
+        for (const kept of message) {
+          kept.step?.onDurable();
+          kept.step = undefined;
         }
       }
     }
@@ -238,6 +282,7 @@ export class Session {
         break;
       case "shutdown":
         received.shutdown = content.value;
+        this.#sawShutdown = true;
         this.sawNotLeader = content.value.notLeader;
         this.isServing = false;
         break;
@@ -284,13 +329,13 @@ export class Session {
     if (receipt.reports > this.#confirmedNumber) {
       this.#confirmedNumber = receipt.reports;
     }
-    for (const [number, { steps }] of this.#sent) {
+    for (const [number, message] of this.#sent) {
       if (number > receipt.reports) {
         break; // Few entries: each is a message, not a task.
       }
       this.#sent.delete(number);
-      for (const step of steps) {
-        step.onDurable();
+      for (const { step } of message) {
+        step?.onDurable();
       }
     }
     let [beat] = this.#beats;
@@ -340,30 +385,29 @@ export class Session {
 
   #report(news: readonly (Ended | Stepped)[]): void {
     const room = this.#room;
-    let sent: Sent = { reports: [], tasks: new Map(), steps: [] };
+    let sent: Unconfirmed[] = [];
     let left = room;
     for (const [run, told] of news) {
       if (this.#attempts.get(run.lease) !== run) {
         continue; // Lost, or reported already by a stop that could not wait for it.
       }
-      const outcome = told.type === "recorded" ? told : this.#sendable(run, told);
+      const outcome = told.type === "recorded" ? told : this.sendable(run, told);
       const size = roomOf(outcome);
-      if (sent.reports.length > 0 && (size > left || sent.reports.length >= REPORTS_PER_MESSAGE)) {
+      if (sent.length > 0 && (size > left || sent.length >= REPORTS_PER_MESSAGE)) {
         this.#putReports(sent);
-        sent = { reports: [], tasks: new Map(), steps: [] };
+        sent = [];
         left = room;
       }
-      sent.reports.push(reportOf(run.lease, outcome));
+      const { lease, taskId } = run;
+      const step = outcome.type === "recorded" ? outcome : undefined; // WP-51: the lease goes on.
+      sent.push({ report: reportOf(lease, outcome), lease, taskId, step });
       left -= size;
-      if (outcome.type === "recorded") {
-        sent.steps.push(outcome); // WP-51: the lease goes on.
-      } else {
-        this.#attempts.delete(run.lease);
-        this.#remember(run.lease);
-        sent.tasks.set(run.lease, run.taskId);
+      if (step === undefined) {
+        this.#attempts.delete(lease);
+        this.#remember(lease);
       }
     }
-    if (sent.reports.length > 0) {
+    if (sent.length > 0) {
       this.#putReports(sent);
     }
   }
@@ -373,7 +417,8 @@ export class Session {
     return Math.max(REPORT_SIZE_MIN, this.#maxMessageBytes) - MESSAGE_ROOM / 2;
   }
 
-  #sendable(run: RunningAttempt, outcome: Outcome): Outcome {
+  /** Returns the outcome that is reported for an attempt's own. */
+  sendable(run: RunningAttempt, outcome: Outcome): Outcome {
     if (run.stop === Stop.ABORTED) {
       return { type: "cancelled", reason: "" }; // WP-16: whatever it came to.
     }
@@ -398,10 +443,9 @@ export class Session {
     }
   }
 
-  #putReports(sent: Sent): void {
-    const { reports } = sent;
+  #putReports(sent: Unconfirmed[]): void {
     if (this.#version < RECEIPTS_SINCE) {
-      for (const report of reports) {
+      for (const { report } of sent) {
         this.#write?.(singleOf(report));
       }
       return; // Forgotten once written: an old server knows no resume.
@@ -409,11 +453,12 @@ export class Session {
     this.#reportNumber += 1n;
     const number = this.#reportNumber;
     this.#sent.set(number, sent);
-    this.#writeReports(number, reports);
+    this.#writeReports(number, sent);
   }
 
   /** WP-71: reports are kept as rows, since the next server may not read columns. */
-  #writeReports(number: bigint, rows: Report[]): void {
+  #writeReports(number: bigint, message: readonly Unconfirmed[]): void {
+    const rows = message.map(({ report }) => report);
     const reports = this.#hasColumns && rows.length > 1 ? joinCompletes(rows) : rows;
     this.#write?.({ message: { $case: "reports", value: { reports, number } } });
   }
@@ -543,7 +588,13 @@ export class Session {
 
   /** Returns the tasks whose report has no receipt yet. */
   unconfirmedTasks(): bigint[] {
-    return [...this.#sent.values()].flatMap(({ tasks }) => [...tasks.values()]);
+    return this.#unconfirmedEnds().map(({ taskId }) => taskId);
+  }
+
+  #unconfirmedEnds(): Unconfirmed[] {
+    return [...this.#sent.values()]
+      .flat()
+      .filter(({ report }) => report.report?.$case !== "record");
   }
 
   /** True when nothing runs and every report has its receipt. */

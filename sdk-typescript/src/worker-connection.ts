@@ -244,6 +244,9 @@ export class WorkerConnection {
     const said = event.type === "ended" ? event.message : "";
     const reason = said === "" ? "the server ended the stream" : said;
     if (wasRegistered) {
+      if (this.#session.isServing) {
+        this.#outage.cut(endpoint, reason);
+      }
       this.#session.broken();
       this.#listener.disconnected(endpoint, reason);
     } else {

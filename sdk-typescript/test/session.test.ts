@@ -8,6 +8,7 @@ import {
   Register,
   Registered,
   type Reports,
+  StepRecord,
   WorkerMessage,
 } from "../src/gen/cronoq/v1/workers.js";
 import { cleanMessage, failed, MESSAGE_BYTES_MAX, type Outcome } from "../src/outcome.js";
@@ -360,4 +361,56 @@ describe("messages for people (WP-19)", () => {
       assert.match(cut, new RegExp(`^(${character})+ … \\(cut\\)$`, "u"));
     });
   }
+});
+
+describe("streams that a proxy cuts", () => {
+  const KIB = 1024;
+  const kinds = (): string[] =>
+    reports().map(
+      ({ number, reports: all }) => `${number} ${all.map((each) => each.report?.$case).join()}`,
+    );
+  function reconnect(times: number, fields: Partial<Registered> = {}): RunningAttempt[] {
+    let lost: RunningAttempt[] = [];
+    for (let n = 0; n < times; n += 1) {
+      session.broken();
+      lost = register({ adopted: [1n, 2n, 3n], ...fields });
+    }
+    return lost;
+  }
+
+  it("get smaller messages, and lose no small report (WP-36)", () => {
+    finish(lease(1, 2, 3), completed(30 * KIB));
+    reconnect(2);
+    assert.deepEqual(kinds(), ["1 complete,complete,complete"]);
+    reconnect(9);
+    assert.deepEqual(kinds(), ["1 complete,complete", "2 complete"]);
+  });
+
+  it("fail the tasks of reports that never arrive, and stop their handlers (WP-36)", () => {
+    const undelivered: bigint[] = [];
+    session.onUndelivered = (taskId) => undelivered.push(taskId);
+    const [large, stepping, small] = lease(1, 2, 3);
+    assert.ok(large && stepping && small);
+    finish([large], completed(1500 * KIB));
+    const record = { ...StepRecord.create(), lease: 2n, output: Buffer.alloc(1600 * KIB) };
+    session.report([], now, [[stepping, { type: "recorded", record, onDurable: assert.fail }]]);
+    finish([small]);
+    assert.deepEqual(reconnect(4), [stepping]);
+    assert.deepEqual(kinds(), ["1 fail", "2 fail", "3 complete"]);
+    assert.deepEqual(undelivered, [1001n, 1002n]);
+    receipt(3);
+    assert.ok(session.isSettled);
+  });
+
+  it("stop getting the feeds that they never read (WP-36)", () => {
+    const hasFeeds = (): boolean => written.some(({ message }) => message?.$case === "feeds");
+    reconnect(1, { feeds: true });
+    lease(1).forEach((run) => {
+      session.feeds.log(run, "line", "info");
+    });
+    reconnect(2, { feeds: true });
+    assert.ok(hasFeeds());
+    reconnect(1, { feeds: true });
+    assert.ok(!hasFeeds());
+  });
 });
