@@ -99,11 +99,11 @@ export type WireEnum<Value extends number> = Readonly<Record<string, Value | str
 /** Returns the number on the wire of a word of the SDK's, 0 for none. */
 export function numberOf<Value extends number>(
   names: WireEnum<Value>,
-  word: string | undefined,
+  word: string | null | undefined,
   field: string,
 ): Value {
   const number = names[typeof word === "string" ? word.toUpperCase() : "UNSPECIFIED"];
-  if (typeof number !== "number" || (word !== undefined && number === 0)) {
+  if (typeof number !== "number" || (word !== undefined && word !== null && number === 0)) {
     const words = Object.entries(names)
       .filter(([, value]) => typeof value === "number" && value > 0)
       .map(([name]) => name.toLowerCase());
@@ -169,8 +169,8 @@ export function maybeInstant(unixNanoseconds: bigint | undefined): Date | undefi
 }
 
 /** Returns a duration in milliseconds as seconds. */
-export function secondsOf(ms: number | undefined, field: string): number | undefined {
-  if (ms === undefined) {
+export function secondsOf(ms: number | null | undefined, field: string): number | undefined {
+  if (ms === undefined || ms === null) {
     return undefined;
   }
   if (typeof ms !== "number" || Number.isNaN(ms)) {
@@ -194,8 +194,8 @@ export function checkedId(id: bigint, field: string): bigint {
 }
 
 /** Returns a count, checked against its 32 bits. */
-export function checkedCount(count: number | undefined, field: string): number {
-  if (count === undefined) {
+export function checkedCount(count: number | null | undefined, field: string): number {
+  if (count === undefined || count === null) {
     return 0;
   }
   if (!Number.isInteger(count) || count < 0 || count > UINT32_MAX) {
@@ -251,7 +251,7 @@ export function readMap<V>(map: ReadonlyMap<string, V>): Readonly<Record<string,
  * @throws {PayloadError} The payload cannot be encoded.
  */
 export function writeSpec(spec: TaskSpec, codec: Codec): wire.TaskSpec {
-  checkFields(spec, TASK_SPEC);
+  checkFields(spec, TASK_SPEC); // An option that is null is absent.
   if (spec.timeoutMs === 0) {
     throw new InvalidFieldError("timeoutMs: must be above 0; leave it out for the pool's default");
   }
@@ -285,8 +285,8 @@ export function writeSpec(spec: TaskSpec, codec: Codec): wire.TaskSpec {
   };
 }
 
-function maybeNs(instant: Instant | undefined, field: string): bigint | undefined {
-  return instant === undefined ? undefined : unixNs(instant, field);
+function maybeNs(instant: Instant | null | undefined, field: string): bigint | undefined {
+  return instant === undefined || instant === null ? undefined : unixNs(instant, field);
 }
 
 function writeRetry(retry: RetryPolicy): wire.RetryPolicy {
@@ -296,7 +296,7 @@ function writeRetry(retry: RetryPolicy): wire.RetryPolicy {
     multiplier: retry.multiplier ?? 0,
     maxBackoffS: secondsOf(retry.maxBackoffMs ?? 0, "retry.maxBackoffMs") ?? 0,
     jitter: retry.jitter ?? true, // For servers that do not know inheritJitter.
-    inheritJitter: retry.jitter === undefined,
+    inheritJitter: typeof retry.jitter !== "boolean",
   };
 }
 

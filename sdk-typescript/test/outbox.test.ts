@@ -51,6 +51,17 @@ describe("outbox text", () => {
     }
   });
 
+  it("takes a null option as absent, and a null payload as a value", () => {
+    const names = ["key", "tenant", "priority", "delayMs", "notBefore", "tags", "deps"];
+    const nulls = Object.fromEntries(names.map((name) => [name, null]));
+    const retry = { maxAttempts: null, jitter: null } as never;
+    assert.deepEqual(JSON.parse(outboxText({ ...nulls, retry, payload: null })), {
+      payload_base64: btoa("null"),
+      content_type: "application/json",
+      retry: {},
+    });
+  });
+
   it("takes a codec, and keeps the case of tags", () => {
     const text = outboxText({ payload: 1, tags: { userId: "7" } }, { codec: new MsgpackCodec() });
     assert.deepEqual(JSON.parse(text), {
