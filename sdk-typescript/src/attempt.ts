@@ -26,6 +26,7 @@ export const PROGRESS_BYTES_MAX = 1024;
 const NOTHING = new Uint8Array(0);
 // Global, so that tracing from the CommonJS build works with a worker from the ES module one.
 export const AROUND_STEP = Symbol.for("cronoq.aroundStep");
+const INSIDE = Symbol.for("cronoq.inside");
 const LEVELS = Object.values(LogLevel);
 
 /** Goes around every handler; calls `next`, once, and returns what that returned, or throws. */
@@ -45,8 +46,16 @@ export interface ParentResult<T = unknown> {
   readonly output: T | undefined;
 }
 
-/** Returns an attempt's internal state; private to this package. */
-export let insideOf: (attempt: Attempt) => { readonly run: RunningAttempt; readonly host: Host };
+/** An attempt's internal state. */
+export interface Inside {
+  readonly run: RunningAttempt;
+  readonly host: Host;
+}
+
+/** Returns an attempt's internal state, whichever build of this package made it. */
+export function insideOf(attempt: Attempt): Inside {
+  return attempt[INSIDE]();
+}
 
 /**
  * One execution of a task, while its handler runs.
@@ -55,10 +64,6 @@ export let insideOf: (attempt: Attempt) => { readonly run: RunningAttempt; reado
  * the same task is the newer attempt.
  */
 export class Attempt extends JournalCalls {
-  static {
-    insideOf = (attempt) => ({ run: attempt.#run, host: attempt.#host });
-  }
-
   readonly #run: RunningAttempt;
   readonly #host: Host;
 
@@ -72,6 +77,11 @@ export class Attempt extends JournalCalls {
   /** @internal */
   [AROUND_STEP](around: RunningAttempt["aroundStep"]): void {
     this.#run.aroundStep = around;
+  }
+
+  /** @internal */
+  [INSIDE](): Inside {
+    return { run: this.#run, host: this.#host };
   }
 
   /** Id of the task. */
@@ -186,14 +196,19 @@ export class Attempt extends JournalCalls {
     this.#host.noteProgress(this.#run);
   }
 
-  /** Adds a line to this attempt's log. Never blocks or throws; cuts a line over 16 KiB. */
+  /**
+   * Adds a line to this attempt's log, unless the handler is replaying its journal. Never blocks or
+   * throws; cuts a line over 16 KiB.
+   */
   log(text: string, level: LogLevel = "info"): void {
-    this.#host.log(this.#run, textOf(text), LEVELS.includes(level) ? level : "info");
+    if (!this.#run.isReplaying) {
+      this.#host.log(this.#run, textOf(text), LEVELS.includes(level) ? level : "info");
+    }
   }
 
   /**
    * Sends a chunk of live output to the readers of `Client.follow`, encoded like an output. Waits up
-   * to 5 s while the server is behind.
+   * to 5 s while the server is behind. Sends nothing while the handler is replaying its journal.
    *
    * @throws {PayloadError} The value cannot be encoded.
    * @throws {TooLargeError} It takes more than 64 KiB.
@@ -203,7 +218,9 @@ export class Attempt extends JournalCalls {
     if (chunk.payload.length > CHUNK_BYTES_MAX) {
       throw new TooLargeError(`chunk too large (${chunk.payload.length} > ${CHUNK_BYTES_MAX})`);
     }
-    await this.#host.emit(this.#run, chunk);
+    if (!this.#run.isReplaying) {
+      await this.#host.emit(this.#run, chunk);
+    }
   }
 
   /**

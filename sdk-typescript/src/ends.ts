@@ -1,10 +1,13 @@
 /** What a handler throws to end its attempt, and what journal calls throw at it. */
 
 import type { TaskStatus } from "./spec.js";
-import { textOf } from "./thrown.js";
+import { describeCauses, isError, textOf, wrappedBy } from "./thrown.js";
 
 // Found on what is thrown, so that it does not matter which build of this package made it.
 const END = Symbol.for("cronoq.end");
+const PRECEDENCE = ["cancel", "permanent", "retryable", "reject"];
+// A getter can make a chain of causes endless.
+const WRAPPED_MAX = 10_000;
 
 /** What an attempt that ends by an exception comes to. */
 export type End = Retryable | Permanent | Cancel | Reject;
@@ -109,9 +112,53 @@ export class Suspended extends Error {
   }
 }
 
-/** Returns what was thrown if it is one of the ends above. */
+brand({
+  Retryable,
+  Permanent,
+  Cancel,
+  Reject,
+  StepFailedError,
+  ReceiveTimeoutError,
+  SubtaskFailedError,
+  Suspended,
+});
+
+/** Makes `instanceof` accept the instances of the same class in the package's other build. */
+function brand(classes: Record<string, { readonly prototype: object }>): void {
+  for (const [name, branded] of Object.entries(classes)) {
+    const mark = Symbol.for(`cronoq.${name}`);
+    Object.defineProperty(branded.prototype, mark, { value: true });
+    Object.defineProperty(branded, Symbol.hasInstance, {
+      value(this: unknown, value: unknown): boolean {
+        // A user's subclass inherits this method, and is tested the ordinary way.
+        return this === branded
+          ? mark in Object(value)
+          : Function.prototype[Symbol.hasInstance].call(this, value);
+      },
+    });
+  }
+}
+
+/**
+ * Returns the end that an error is or wraps. An end hides what it wraps itself; among the members of
+ * an `AggregateError`, the most final one counts.
+ */
 export function endOf(thrown: unknown): End | undefined {
-  return thrown instanceof Error && END in thrown ? (thrown as End) : undefined;
+  const ends: End[] = [];
+  const found = new Set([thrown]);
+  for (const each of found) {
+    if (isError(each) && END in each) {
+      ends.push(each as End);
+    } else if (found.size < WRAPPED_MAX) {
+      wrappedBy(each).forEach((cause) => found.add(cause));
+    }
+  }
+  return ends.sort((a, b) => PRECEDENCE.indexOf(a[END]) - PRECEDENCE.indexOf(b[END]))[0];
+}
+
+/** Returns the message for an error that is or wraps an end. */
+export function messageOfEnd(thrown: unknown): string {
+  return (textOf(thrown) + describeCauses(thrown)).replace(/^; caused by /, "");
 }
 
 /** Returns which of the ends it is. */

@@ -26,6 +26,10 @@ const TYPES = {
     "a plain object of strings",
     (value) => isObject(value) && Object.entries(value).every((pair) => pair.every(isString)),
   ],
+  parser: [
+    "a schema, or anything else that has parse()",
+    (value) => typeof (value as { parse?: unknown }).parse === "function",
+  ],
   signal: ["an AbortSignal", (value) => isObject(value) && "throwIfAborted" in value],
   string: ["a well-formed string", isString],
   strings: ["an array of strings", (value) => Array.isArray(value) && value.every(isString)],

@@ -6,20 +6,28 @@
  */
 
 import type { Attempt, Interceptor } from "./attempt.js";
-import { capture } from "./capture.js";
-import { endOf, kindOfEnd, type Retryable } from "./ends.js";
+import { capturing } from "./capture.js";
+import { endOf, kindOfEnd, messageOfEnd, type Retryable } from "./ends.js";
 import type { Logger } from "./logger.js";
 import { type Completed, failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
 import { type Codec, decodeWith, encodeOutput, type Parser } from "./payload.js";
 import { type RunningAttempt, Stop, StopError } from "./running-attempt.js";
-import { describe, describeCauses, textOf, traceOf } from "./thrown.js";
+import { describe, textOf } from "./thrown.js";
+
+const ENCODED = Symbol.for("cronoq.encodedOutput");
 
 /** What a user writes: returns a value, or a promise of one, or throws. */
 export type HandlerFunction<T = unknown> = (payload: T, attempt: Attempt) => unknown;
 
 /** What a handler returns that has encoded its output itself: one that runs elsewhere. */
 export class EncodedOutput {
+  readonly [ENCODED] = true;
+
   constructor(readonly outcome: Completed) {}
+}
+
+function isEncoded(value: unknown): value is EncodedOutput {
+  return typeof value === "object" && value !== null && ENCODED in value;
 }
 
 /** On a function: it takes no payload, since it decodes the attempt's own elsewhere. */
@@ -55,15 +63,15 @@ export class Handler {
     } catch (error) {
       return failedPermanently(textOf(error)); // WP-14
     }
+    let hasReturned = false;
     try {
       try {
-        value = await (capture.current === undefined
-          ? this.#call(0, value, attempt, run)
-          : capture.current.run(attempt, async () => await this.#call(0, value, attempt, run)));
+        value = await capturing(attempt, () => this.#call(0, value, attempt, run));
         run.journal?.checkAwaited();
+        hasReturned = true;
       } finally {
         if (run.journal !== undefined) {
-          await run.journal.close(); // Its verdict replaces the handler's own end.
+          await run.journal.close(hasReturned); // Its verdict replaces the handler's own end.
         }
       }
     } catch (thrown) {
@@ -74,7 +82,7 @@ export class Handler {
         return failed(describe(thrown)); // One of its getters threw.
       }
     }
-    return value instanceof EncodedOutput ? value.outcome : this.#completed(value);
+    return isEncoded(value) ? value.outcome : this.#completed(value);
   }
 
   #payloadOf(run: RunningAttempt): unknown {
@@ -89,9 +97,11 @@ export class Handler {
     }
     // Its own promise: what the handler throws at once must reach the interceptor's await.
     return interceptor(attempt, async () => {
-      const value = await this.#call(depth + 1, payload, attempt, run);
-      run.journal?.throwVerdict();
-      return value;
+      try {
+        return await this.#call(depth + 1, payload, attempt, run);
+      } finally {
+        run.journal?.throwVerdict();
+      }
     });
   }
 
@@ -114,7 +124,7 @@ export class Handler {
     }
     const end = endOf(thrown);
     if (end !== undefined) {
-      const text = textOf(end) + describeCauses(end);
+      const text = messageOfEnd(thrown);
       switch (kindOfEnd(end)) {
         case "retryable": {
           const { retryAfterMs } = end as Retryable;
@@ -132,7 +142,6 @@ export class Handler {
     if (run.isStopped()) {
       return failed(isAbort(thrown) ? (run.stop ?? run.stopText) : describe(thrown));
     }
-    this.#logger.warn(`handler of task ${run.taskId} failed: ${traceOf(thrown)}`);
     return failed(describe(thrown));
   }
 }

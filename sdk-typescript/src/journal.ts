@@ -5,23 +5,25 @@
  * throws it again, and it replaces whatever the handler returns (WP-53 to WP-55).
  */
 
-import { AsyncLocalStorage } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { untilAborted } from "./abort.js";
-import { endOf, kindOfEnd, Permanent, StepFailedError, Suspended } from "./ends.js";
+import { Delivery, type DeliveryListener, type Positioned } from "./delivery.js";
+import { endOf, kindOfEnd, messageOfEnd, Permanent, StepFailedError, Suspended } from "./ends.js";
 import { UnsupportedError } from "./errors.js";
 import { EntryKind, EntryState, type JournalEntry } from "./gen/cronoq/v1/task.js";
 import { type JournalWait, type StepRecord, Suspend } from "./gen/cronoq/v1/workers.js";
 import type { Host } from "./host.js";
 import { cleanMessage, type Suspension } from "./outcome.js";
-import { decodeWith, encodeOutput, type Parser } from "./payload.js";
+import { decodeResult, type Encoded, encodeOutput, type Parser } from "./payload.js";
 import { type RunningAttempt, StopError } from "./running-attempt.js";
-import { describeCauses, textOf } from "./thrown.js";
+import { textOf } from "./thrown.js";
+import { isUnhandled } from "./unhandled.js";
 
 const NAME = /^[^\p{Cc}\p{Cs}]{1,256}$/u;
 const NO_WAITS: Suspension = { type: "suspended", waits: [], size: 0 };
-const inside = new AsyncLocalStorage<{ readonly journal: Journal; readonly step: string }>();
+const NO_RESULT: Encoded = { payload: new Uint8Array(0), contentType: "" };
+const USE_SUBTASKS = "to run branches that wait, give each its own subtask";
 
 /** Returns an attempt's journal, made on first use. */
 export function journalOf(run: RunningAttempt, host: Host): Journal {
@@ -29,32 +31,61 @@ export function journalOf(run: RunningAttempt, host: Host): Journal {
 }
 
 /** The journal of one running attempt. */
-export class Journal {
+export class Journal implements DeliveryListener {
   readonly #run: RunningAttempt;
   readonly #host: Host;
-  readonly #entries = new Map<string, JournalEntry>();
+  readonly #delivery = new Delivery(this);
+  readonly #entries = new Map<string, Positioned<JournalEntry>>();
+  /** Position of the next step to be recorded. */
+  #nextPosition = 0;
+  /** Position of the newest entry that the attempt began with. */
+  readonly #newest: number;
+  readonly #positions = new Map<unknown, number>();
+  /** The failures that were delivered, with their calls. */
+  readonly #failures = new Map<Permanent, { readonly isAwaited: boolean }>();
   readonly #used = new Set<string>();
-  readonly #running = new Set<string>();
   /** Names of sleeps and receives that were made and not awaited yet. */
   readonly #unawaited = new Set<string>();
   /** The same for subtasks, which may be collected across steps for one `all`. */
   readonly #unawaitedSubtasks = new Set<string>();
-  #onIdle: (() => void) | undefined;
-  #isClosed = false;
+  #isClosed: boolean;
   #open: Suspension | undefined;
   #verdict: { readonly thrown: unknown; readonly suspension?: Suspension } | undefined;
 
   constructor(run: RunningAttempt, host: Host) {
     this.#run = run;
     this.#host = host;
+    this.#isClosed = run.isEnded;
     for (const entry of run.entries) {
       if (entry.kind !== EntryKind.SIGNAL && entry.state !== EntryState.OPEN) {
-        this.#entries.set(
-          labelOf(entry.kind === EntryKind.STEP ? "step" : "wait", entry.name),
-          entry,
-        );
+        const label = labelOf(entry.kind === EntryKind.STEP ? "step" : "wait", entry.name);
+        this.#entries.set(label, { value: entry, position: this.#nextPosition++ });
       }
     }
+    this.#newest = this.#nextPosition - 1;
+  }
+
+  /** Returns the promise through which the handler receives a call's outcome. */
+  deliver<T>(outcome: Promise<Positioned<T>>): Promise<T> {
+    return this.#delivery.promise(outcome);
+  }
+
+  onValue(position: number): void {
+    this.#run.isReplaying &&= position < this.#newest;
+  }
+
+  onError(error: unknown, call: { readonly isAwaited: boolean }): void {
+    const position = this.#positions.get(error);
+    if (position !== undefined) {
+      this.onValue(position);
+      this.#failures.set(error as Permanent, call);
+    }
+  }
+
+  /** Marks an error as the recorded outcome of the entry at this position. */
+  recorded(error: Permanent, position: number): Permanent {
+    this.#positions.set(error, position);
+    return error;
   }
 
   /** The attempt's outcome, if its verdict is a suspension. */
@@ -101,7 +132,7 @@ export class Journal {
   }
 
   /** The checks that every call begins with; returns the recorded entry. */
-  #claim(what: "step" | "wait", name: string): JournalEntry | undefined {
+  #claim(what: "step" | "wait", name: string): Positioned<JournalEntry> | undefined {
     this.throwVerdict();
     this.#throwIfStopped();
     if (this.#isClosed) {
@@ -114,19 +145,23 @@ export class Journal {
       this.#verdict = { thrown: new Permanent(text) };
       throw new UnsupportedError(text);
     }
-    const outer = inside.getStore();
-    if (outer?.journal === this && this.#running.has(outer.step)) {
-      this.fail(`${label} is inside step '${outer.step}': steps do not nest`);
+    const outer = this.#delivery.enclosing;
+    if (outer !== undefined) {
+      this.fail(`${label} is inside step '${outer.name}': steps do not nest`);
     }
     const open = this.#open?.waits[0];
     if (open !== undefined) {
-      this.fail(`${label} began beside wait '${open.name}': one wait at a time, or attempt.all()`);
+      this.fail(
+        `${label} began beside wait '${open.name}': one wait at a time, or attempt.all(); ${USE_SUBTASKS}`,
+      );
     }
     if (this.#used.has(label)) {
       this.fail(`${label}: the name is used twice; in a loop, add the index to it`);
     }
     this.#used.add(label);
-    return this.#entries.get(label);
+    const entry = this.#entries.get(label);
+    this.#run.isReplaying &&= entry !== undefined;
+    return entry;
   }
 
   /** Decodes the content of an entry, or fails the task. */
@@ -136,7 +171,7 @@ export class Journal {
     isSignal = false,
   ): unknown {
     try {
-      return decodeWith(this.#host.codec, entry.content, entry.contentType, as);
+      return decodeResult(this.#host.codec, entry.content, entry.contentType, as);
     } catch (error) {
       // WP-54: a redrive recognizes the wording for a signal.
       const what = isSignal ? "signal for" : "result of";
@@ -145,62 +180,56 @@ export class Journal {
   }
 
   /** See `Attempt.step`. */
-  async step(name: string, work: () => unknown, as?: Parser<unknown>): Promise<unknown> {
-    const entry = this.#claim("step", name);
+  async step(name: string, work: () => unknown, as?: Parser<unknown>): Promise<Positioned> {
+    const found = this.#claim("step", name);
     this.#checkAwaited(`step '${name}'`);
     if (typeof work !== "function") {
       this.fail(`step '${name}': pass a function, not its result`);
     }
-    if (entry?.state === EntryState.FAILED) {
-      throw this.#stepFailed(entry.message, name);
+    if (found?.value.state === EntryState.FAILED) {
+      throw this.#stepFailed(found.value.message, name, found.position);
     }
-    if (entry !== undefined) {
-      return this.decode(entry, as);
+    if (found !== undefined) {
+      return { value: this.decode(found.value, as), position: found.position };
     }
     if (Atomics.load(this.#host.limits.stopping, 0) !== 0) {
       this.suspend(NO_WAITS); // WP-57
     }
-    this.#running.add(name);
-    try {
-      return await this.#runStep(name, work, as);
-    } finally {
-      this.#running.delete(name);
-      if (this.#running.size === 0) {
-        this.#onIdle?.();
-      }
-    }
+    return await this.#delivery.run(name, (enter) => this.#runStep(name, () => enter(work), as));
   }
 
-  async #runStep(name: string, work: () => unknown, as?: Parser<unknown>): Promise<unknown> {
+  async #runStep(name: string, work: () => unknown, as?: Parser<unknown>): Promise<Positioned> {
     const { aroundStep, lease } = this.#run;
-    const call = async (): Promise<unknown> =>
-      await inside.run({ journal: this, step: name }, work);
+    const call = async (): Promise<unknown> => await work();
     let value: unknown;
     try {
       value = await (aroundStep === undefined ? call() : aroundStep(name, call));
     } catch (thrown) {
       const end = endOf(thrown);
       // A misuse inside the step is not the step's result.
-      if (end === undefined || kindOfEnd(end) !== "permanent" || thrown === this.#verdict?.thrown) {
+      if (end === undefined || kindOfEnd(end) !== "permanent" || end === this.#verdict?.thrown) {
         this.#decide(thrown);
       }
       this.#throwIfStopped();
-      const failure = cleanMessage(textOf(end) + describeCauses(end)) || "failed";
-      await this.#record({ lease, name, output: new Uint8Array(0), contentType: "", failure });
-      throw this.#stepFailed(failure, name);
+      const failure = cleanMessage(messageOfEnd(thrown)) || "failed";
+      const record = { lease, name, output: NO_RESULT.payload, contentType: "", failure };
+      throw this.#stepFailed(failure, name, await this.#record(record));
     }
     const { contentType, payload } = this.orFail(`step '${name}': result not encodable`, () =>
-      encodeOutput(this.#host.codec, value),
+      value === undefined ? NO_RESULT : encodeOutput(this.#host.codec, value),
     );
     this.#checkSize(`step '${name}': result`, payload.length);
     const decoded = this.decode({ name, content: payload, contentType }, as);
-    await this.#record({ lease, name, output: payload, contentType });
-    return decoded;
+    const position = await this.#record({ lease, name, output: payload, contentType });
+    return { value: decoded, position };
   }
 
-  async #record(record: StepRecord): Promise<void> {
+  /** Returns the position of the new entry once it is durable. */
+  async #record(record: StepRecord): Promise<number> {
+    const position = this.#nextPosition++;
     await untilAborted(this.#host.record(this.#run, record), this.#run.signal);
     this.#throwIfStopped(); // WP-52: after a stop, a receipt does not mean that it was taken.
+    return position;
   }
 
   /** Returns what `make` returns; its error fails the task. */
@@ -235,16 +264,16 @@ export class Journal {
     }
   }
 
-  #stepFailed(message: string, name: string): StepFailedError {
+  #stepFailed(message: string, name: string, position: number): Permanent {
     this.#unawaitedSubtasks.clear(); // The handler has a reason to leave their `all` out.
-    return new StepFailedError(message, name);
+    return this.recorded(new StepFailedError(message, name), position);
   }
 
   /** Returns each wait with its entry if all are over; else suspends the attempt. */
   async wait<T extends { readonly message: JournalWait }>(
     wanted: readonly T[],
-  ): Promise<[T, JournalEntry][]> {
-    const over: [T, JournalEntry][] = [];
+  ): Promise<[T, Positioned<JournalEntry>][]> {
+    const over: [T, Positioned<JournalEntry>][] = [];
     const waits: JournalWait[] = [];
     for (const wait of wanted) {
       const entry = this.#claim("wait", wait.message.name);
@@ -252,18 +281,20 @@ export class Journal {
       this.#unawaitedSubtasks.delete(wait.message.name);
       if (entry === undefined) {
         waits.push(wait.message);
-      } else if (isOfKind(entry, wait.message)) {
+      } else if (isOfKind(entry.value, wait.message)) {
         over.push([wait, entry]);
       } else {
-        this.fail(`wait '${entry.name}' is recorded as another kind; give it a new name`);
+        this.fail(`wait '${wait.message.name}' is recorded as another kind; give it a new name`);
       }
     }
     if (waits[0] === undefined) {
       return over;
     }
-    const [step] = this.#running;
+    const step = this.#delivery.running;
     if (step !== undefined) {
-      this.fail(`wait '${waits[0].name}' began while step '${step}' is running`);
+      this.fail(
+        `wait '${waits[0].name}' began while step '${step.name}' is running; ${USE_SUBTASKS}`,
+      );
     }
     const size = Suspend.encode({ lease: 0n, waits }).finish().length;
     this.#checkSize("waits", size);
@@ -274,19 +305,26 @@ export class Journal {
     this.suspend(this.#open);
   }
 
-  /** Waits for steps that outlive the handler, so that no retry overlaps them; throws the verdict. */
-  async close(): Promise<void> {
+  /**
+   * Waits for steps that outlive the handler, so that no retry overlaps them. Throws the verdict,
+   * or else a failure that a handler which `hasReturned` never awaited.
+   */
+  async close(hasReturned: boolean): Promise<void> {
     this.#isClosed = true;
-    // Up to megabytes, and a socket that a step opened keeps this object as its async context.
     this.#entries.clear();
-    this.#run.entries = [];
-    if (this.#running.size > 0) {
-      await new Promise<void>((resolve) => (this.#onIdle = resolve));
-    }
+    await this.#delivery.idle();
     if (this.#open !== undefined) {
       this.suspend(this.#open);
     }
     this.throwVerdict();
+    if (hasReturned && this.#failures.size > 0) {
+      await nextTurn(); // Node reports unhandled rejections first.
+      for (const [error, { isAwaited }] of this.#failures) {
+        if (!isAwaited || isUnhandled(error)) {
+          throw error;
+        }
+      }
+    }
   }
 }
 

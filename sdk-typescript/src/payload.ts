@@ -15,6 +15,7 @@ import { deflateSync, inflateSync } from "node:zlib";
 
 import { PayloadError } from "./errors.js";
 import { isTextUtf8 } from "./msgpack-utf8.js";
+import { shared } from "./shared.js";
 import { textOf } from "./thrown.js";
 import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
 
@@ -37,14 +38,14 @@ export interface Parser<T> {
 }
 
 /** Requests the raw bytes, regardless of content type. */
-export const BYTES: Parser<Uint8Array> = {
+export const BYTES: Parser<Uint8Array> = shared("bytes", () => ({
   parse(value: unknown): Uint8Array {
     if (value instanceof Uint8Array) {
       return value;
     }
     throw new PayloadError("payload is not bytes");
   },
-};
+}));
 
 /** Turns values into bytes and back. */
 export interface Codec {
@@ -217,6 +218,30 @@ export function decodeWith(
       throw error;
     }
     throw new PayloadError(`cannot decode the payload: ${textOf(error)}`, { cause: error });
+  }
+}
+
+/** Decodes a journal entry. A task that returned `undefined` sent `null`, so `wanted` may take either. */
+export function decodeResult(
+  codec: Codec,
+  content: Uint8Array,
+  contentType: string,
+  wanted: Parser<unknown> | undefined,
+): unknown {
+  if (content.length === 0 && contentType === "") {
+    return decodeAs(content, contentType, wanted, JSON_TYPE); // No codec wrote this.
+  }
+  try {
+    return decodeWith(codec, content, contentType, wanted);
+  } catch (error) {
+    if (wanted === undefined || decodeWith(codec, content, contentType, undefined) !== null) {
+      throw error;
+    }
+    try {
+      return wanted.parse(undefined);
+    } catch {
+      throw error;
+    }
   }
 }
 

@@ -39,6 +39,10 @@ export class RunningAttempt {
   aroundStep: ((name: string, next: () => Promise<unknown>) => Promise<unknown>) | undefined;
   /** What ended the handler, for the last line of its log. */
   thrown: unknown;
+  /** True while the handler repeats what an earlier attempt did; log lines and chunks are dropped. */
+  isReplaying: boolean;
+  /** Set by test helpers, whose logs are not stored. */
+  isTest = false;
   /** Once true, log lines and chunks are dropped. */
   isEnded = false;
   #stop: Stop | undefined;
@@ -50,6 +54,7 @@ export class RunningAttempt {
   constructor(message: Lease, arrivedAt: number, ttlMs: number) {
     this.message = message;
     this.entries = message.entries;
+    this.isReplaying = message.entries.length > 0;
     this.lease = message.lease;
     this.taskId = message.taskId;
     this.arrivedAt = arrivedAt;
@@ -87,6 +92,13 @@ export class RunningAttempt {
     this.#stop = stop;
     this.#stopReason = reason;
     this.#controller?.abort(new StopError(this.stopText));
+  }
+
+  /** The handler has ended: lets go of its errors, whose stacks refer to its variables. */
+  end(): void {
+    this.isEnded = true;
+    this.entries = [];
+    this.journal = this.thrown = undefined;
   }
 
   /** Records the handler's progress. */

@@ -6,6 +6,7 @@
  */
 
 import { readStatus, unixNs, writeSpec } from "./convert.js";
+import type { Positioned } from "./delivery.js";
 import { ReceiveTimeoutError, SubtaskFailedError } from "./ends.js";
 import { checkFields, type Shape } from "./fields.js";
 import { EntryState, type JournalEntry, TaskStatus } from "./gen/cronoq/v1/task.js";
@@ -42,7 +43,12 @@ export interface Wait<T> extends Promise<T> {
   readonly name: string;
 }
 
-const RECEIVE: Shape<ReceiveOptions<unknown>> = { as: "any", name: "string", timeoutMs: "number" };
+const RECEIVE: Shape<ReceiveOptions<unknown>> = {
+  as: "parser",
+  name: "string",
+  timeoutMs: "number",
+};
+const RESULT: Shape<StepOptions<unknown>> = { as: "parser" };
 
 class LazyWait<T> implements Wait<T> {
   readonly [Symbol.toStringTag] = "Wait";
@@ -64,16 +70,21 @@ class LazyWait<T> implements Wait<T> {
     return this.message.name;
   }
 
-  readonly then: Promise<T>["then"] = (onValue, onError) =>
-    handled(this.#begin().then(onValue, onError));
+  readonly then: Promise<T>["then"] = (onValue, onError) => this.#begin().then(onValue, onError);
   readonly catch: Promise<T>["catch"] = (onError) => this.then(undefined, onError);
-  readonly finally: Promise<T>["finally"] = (onEnd) => handled(this.#begin().finally(onEnd));
+  readonly finally: Promise<T>["finally"] = (onEnd) => this.#begin().finally(onEnd);
 
   #begin(): Promise<T> {
-    return (this.#promise ??= resultsOf(this.#journal, [this]).then(([value]) => value as T));
+    return (this.#promise ??= this.#journal.deliver(
+      resultsOf(this.#journal, [this]).then(({ position, value }) => ({
+        position,
+        value: value[0] as T,
+      })),
+    ));
   }
 
-  resultOf(entry: JournalEntry): unknown {
+  /** Returns its result; `position` is that of the last wait that ended with it. */
+  resultOf(entry: JournalEntry, position: number): unknown {
     const { name, what } = this.message;
     if (what === undefined) {
       return undefined;
@@ -82,14 +93,20 @@ class LazyWait<T> implements Wait<T> {
       return this.#journal.decode(entry, this.#as, what.$case === "signal");
     }
     if (what.$case === "signal") {
-      throw new ReceiveTimeoutError(`no signal '${what.value}' in time`, name);
+      throw this.#journal.recorded(
+        new ReceiveTimeoutError(`no signal '${what.value}' in time`, name),
+        position,
+      );
     }
     const status = entry.status === TaskStatus.UNSPECIFIED ? "failed" : readStatus(entry.status);
-    throw new SubtaskFailedError(entry.message, name, status, entry.taskId);
+    throw this.#journal.recorded(
+      new SubtaskFailedError(entry.message, name, status, entry.taskId),
+      position,
+    );
   }
 }
 
-async function resultsOf(journal: Journal, waits: unknown): Promise<unknown[]> {
+async function resultsOf(journal: Journal, waits: unknown): Promise<Positioned<unknown[]>> {
   if (
     !Array.isArray(waits) ||
     !waits.every((wait): wait is LazyWait<unknown> => wait instanceof LazyWait)
@@ -98,13 +115,9 @@ async function resultsOf(journal: Journal, waits: unknown): Promise<unknown[]> {
       "all() takes an array of sleeps, receives and subtasks; for steps use Promise.all",
     );
   }
-  return (await journal.wait(waits)).map(([wait, entry]) => wait.resultOf(entry));
-}
-
-/** A call may reject while the handler still awaits another. That must not end the process. */
-function handled<T>(promise: Promise<T>): Promise<T> {
-  promise.catch(() => undefined);
-  return promise;
+  const over = await journal.wait(waits);
+  const position = over.reduce((last, [, entry]) => Math.max(last, entry.position), -1);
+  return { value: over.map(([wait, entry]) => wait.resultOf(entry.value, position)), position };
 }
 
 function limitOf(ms: number): number {
@@ -142,10 +155,10 @@ export class JournalCalls {
   step<T>(name: string, work: () => T | PromiseLike<T>): Promise<T>;
   step<T = unknown>(name: string, work: () => unknown, options: StepOptions<T>): Promise<T>;
   step(name: string, work: () => unknown, options: StepOptions<unknown> = {}): Promise<unknown> {
-    this.#journal.orFail("step", () => {
-      checkFields(options, { as: "any" });
+    this.#journal.orFail(`step '${textOf(name)}'`, () => {
+      checkFields(options, RESULT);
     });
-    return handled(this.#journal.step(name, work, options.as));
+    return this.#journal.deliver(this.#journal.step(name, work, options.as));
   }
 
   /** Suspends the task for so many milliseconds or until a date, up to a year. */
@@ -183,6 +196,7 @@ export class JournalCalls {
   subtask<T = unknown>(kind: string, payload?: unknown, options: SubtaskOptions<T> = {}): Wait<T> {
     return this.#journal.orFail(`subtask '${textOf(kind)}'`, () => {
       const { as, name, ...rest } = options;
+      checkFields({ as }, RESULT);
       const value = writeSpec({ ...rest, kind, payload }, this.#host.codec);
       value.payload = new Uint8Array(value.payload); // A copy: it is sent later.
       return new LazyWait(
@@ -198,6 +212,6 @@ export class JournalCalls {
     waits: Waits,
   ): Promise<{ -readonly [Index in keyof Waits]: Awaited<Waits[Index]> }>;
   all(waits: readonly Wait<unknown>[]): Promise<unknown> {
-    return handled(resultsOf(this.#journal, waits));
+    return this.#journal.deliver(resultsOf(this.#journal, waits));
   }
 }

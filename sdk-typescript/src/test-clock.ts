@@ -10,12 +10,13 @@ import type { Caller } from "./calls.js";
 import { writeFilter } from "./convert.js";
 import { WaitTimeoutError } from "./errors.js";
 import { TaskPages } from "./pages.js";
+import { shared } from "./shared.js";
 import type { TaskInfo } from "./views.js";
 
 const LIST_DEADLINE_MS = 2_000;
 
 /** The clocks of this process's test servers, by endpoint. */
-export const TEST_CLOCKS = new Map<string, TestClock>();
+export const TEST_CLOCKS = shared("testClocks", () => new Map<string, TestClock>());
 
 /** The clock of one test server. */
 export class TestClock {

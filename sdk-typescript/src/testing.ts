@@ -26,6 +26,7 @@ import { clientSettings } from "./options.js";
 import type { Outcome } from "./outcome.js";
 import {
   type Codec,
+  decodeResult,
   decodeWith,
   type Encoded,
   encodeWith,
@@ -151,6 +152,7 @@ export async function runHandler<T = unknown>(
 ): Promise<HandlerOutcome> {
   const codec = fake.codec ?? new JsonCodec();
   const run = new RunningAttempt(leaseOf(payload, fake, codec), 0, Infinity);
+  run.isTest = true;
   run.entries = [
     ...entriesOf(fake.steps, EntryKind.STEP, codec),
     ...entriesOf(fake.waits, EntryKind.UNSPECIFIED, codec),
@@ -177,6 +179,9 @@ function entriesOf(results: FakeAttempt["steps"], kind: EntryKind, codec: Codec)
     }
     if (result instanceof Error) {
       return { ...entry, message: result.message };
+    }
+    if (result === undefined) {
+      return { ...entry, state: EntryState.DONE };
     }
     const { contentType, payload } = encodeWith(codec, result);
     return { ...entry, state: EntryState.DONE, content: payload, contentType };
@@ -226,7 +231,7 @@ class FakeHost<T> implements Host {
     this.written.steps.set(
       name,
       failure === undefined
-        ? decodeWith(this.codec, output, contentType, undefined)
+        ? decodeResult(this.codec, output, contentType, undefined)
         : new StepFailedError(failure, name),
     );
     return Promise.resolve();

@@ -50,21 +50,39 @@ function headline(thrown: unknown): string {
   });
 }
 
-function causesOf(thrown: unknown): unknown[] {
+/** Returns the first few errors that an error wraps, at any depth, the outermost first. */
+export function causesOf(thrown: unknown): unknown[] {
   const found = new Set([thrown]);
   // A Set also visits what is added during the loop, each value once.
   for (const each of found) {
-    if (isError(each) && found.size <= CAUSES_MAX) {
-      const members: unknown[] = each instanceof AggregateError ? each.errors : [];
-      for (const cause of [each.cause, ...members]) {
-        found.add(cause ?? thrown);
-      }
+    if (found.size <= CAUSES_MAX) {
+      wrappedBy(each).forEach((cause) => found.add(cause));
     }
   }
   return [...found].slice(1, 1 + CAUSES_MAX);
 }
 
-function isError(value: unknown): value is Error {
+/** Returns an error's `cause`, and the members of an `AggregateError` or a `SuppressedError`. */
+export function wrappedBy(thrown: unknown): unknown[] {
+  try {
+    if (!isError(thrown)) {
+      return [];
+    }
+    // By name too: another realm has its own classes, and Node 20 has no SuppressedError.
+    const { cause, error, errors, name, suppressed } = thrown as Error & Record<string, unknown>;
+    const isAggregate = thrown instanceof AggregateError || name === "AggregateError";
+    return [
+      cause,
+      ...(isAggregate && Array.isArray(errors) ? (errors as unknown[]) : []),
+      ...(name === "SuppressedError" ? [error, suppressed] : []),
+    ].filter((each) => each !== undefined && each !== null);
+  } catch {
+    return [];
+  }
+}
+
+/** Whether a value is an error, of any realm. */
+export function isError(value: unknown): value is Error {
   return value instanceof Error || types.isNativeError(value);
 }
 

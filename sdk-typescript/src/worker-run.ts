@@ -18,7 +18,7 @@ import type { Handler, Handlers } from "./handlers.js";
 import type { Host, JournalLimits } from "./host.js";
 import { WorkerConnection, type Listener } from "./worker-connection.js";
 import type { WorkerSettings } from "./options.js";
-import { failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
+import { type Failed, failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
 import type { Encoded } from "./payload.js";
 import { ReconnectPolicy } from "./reconnect.js";
 import { type RunningAttempt, Stop } from "./running-attempt.js";
@@ -78,6 +78,9 @@ export class WorkerRun implements Listener, Host {
       columns: true,
     };
     this.session = new Session(register, settings.maxMessageBytes);
+    this.session.onUndelivered = (taskId, message) => {
+      this.logger.error(`task ${taskId} failed: ${message}`);
+    };
     this.#connection = new WorkerConnection(
       this.session,
       new ReconnectPolicy(policySettings(settings, settings.endpoint), Math.random),
@@ -238,6 +241,7 @@ export class WorkerRun implements Listener, Host {
   async #resume(handler: Handler, run: RunningAttempt): Promise<Outcome> {
     try {
       run.entries = await this.#connection.fetchJournal(run);
+      run.isReplaying = run.entries.length > 0;
       run.signal.throwIfAborted();
     } catch (error) {
       const reason = `cannot fetch the journal: ${textOf(error)}`;
@@ -263,14 +267,29 @@ export class WorkerRun implements Listener, Host {
     return nacked(text);
   }
 
-  #end(run: RunningAttempt, outcome: Outcome): void {
+  #end(run: RunningAttempt, ended: Outcome): void {
     const { feeds } = this.session;
-    if (outcome.type === "failed" && (capture.current !== undefined || feeds.hasLogged(run))) {
-      feeds.log(run, traceOf(run.thrown ?? outcome.message), "error"); // WP-61
+    const outcome = this.session.sendable(run, ended);
+    if (outcome.type === "failed") {
+      this.#logFailure(run, outcome);
     }
-    run.isEnded = true;
-    this.#ended.push([run, outcome]);
+    if (ended.type === "failed" && (capture.current !== undefined || feeds.hasLogged(run))) {
+      feeds.log(run, traceOf(run.thrown ?? ended.message), "error"); // WP-61
+    }
+    run.end();
+    this.#ended.push([run, ended]);
     this.#flushSoon();
+  }
+
+  /** A failure that ends the task is an error, where error trackers look. */
+  #logFailure(run: RunningAttempt, { message, permanent }: Failed): void {
+    const task = `task ${run.taskId} (${run.message.kind})`;
+    const trace = traceOf(run.thrown ?? message);
+    if (permanent) {
+      this.logger.error(`${task} failed: ${trace}`);
+    } else if (!run.isStopped()) {
+      this.logger.warn(`attempt ${run.message.attempt} of ${task} failed: ${trace}`);
+    }
   }
 
   #flushSoon(): void {

@@ -97,6 +97,23 @@ describe("the package", () => {
     );
   });
 
+  it("is used from both at once", async () => {
+    const source = `
+      import { createRequire } from "node:module";
+      import { runHandler } from "cronoq/testing";
+      const cjs = createRequire(import.meta.url)("cronoq");
+      const stream = cjs.logStream();
+      const outcome = await runHandler(async (bytes, attempt) => {
+        const failed = await attempt.step("a", () => { throw new cjs.Permanent(); }).catch((e) => e);
+        const suspended = await attempt.sleep("nap", 1).catch((e) => e);
+        stream.write([bytes, failed instanceof cjs.StepFailedError, suspended instanceof cjs.Suspended].join(" "));
+      }, 7, { as: cjs.BYTES });
+      console.log(outcome.logs[0]?.text);`;
+    writeFileSync(join(project, "both.mjs"), source);
+    const ended = await runProgram(process.execPath, ["both.mjs"], { cwd: project });
+    assert.deepEqual([ended.stderr, ended.stdout], ["", "55 true true\n"]);
+  });
+
   it("has types for both, in TypeScript 6 and 7", async () => {
     mkdirSync(join(project, "node_modules/@types"), { recursive: true });
     for (const name of ["node", "../undici-types"]) {

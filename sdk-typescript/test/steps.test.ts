@@ -166,7 +166,7 @@ describe("feeds", () => {
     const printed = t.mock.method(console, "warn", () => undefined);
     const restore = captureConsole();
     captureConsole();
-    const stream = logStream();
+    const stream = logStream(null);
     const handler = async (n: unknown): Promise<void> => {
       await nextTurn();
       console.warn("n=%d", n);

@@ -1109,3 +1109,62 @@ describe("a worker", () => {
     }
   });
 });
+
+describe("the worker's log", () => {
+  it("has an error for a failure that ends the task, else a warning", async () => {
+    const errors: string[] = [];
+    const worker = workerOf({ logger: { ...logger, error: (text) => errors.push(text) } });
+    worker.handler("echo", (_, { taskId }) => {
+      throw taskId === 1001n ? new Permanent("declined") : new Error("reset");
+    });
+    await running(worker, async (stream) => {
+      stream.lease(makeLease(1), makeLease(2));
+      await stream.reports(2);
+    });
+    assert.match(errors.join("|"), /^task 1001 \(echo\) failed: Permanent: declined\n +at [^|]*$/);
+    assert.match(said.join("|"), /^attempt 1 of task 1002 \(echo\) failed: Error: reset\n[^|]*$/);
+  });
+
+  it("has one warning about streams that keep being cut (WP-35)", async () => {
+    const worker = workerOf().handler("echo", () => null);
+    let stream: WorkStream;
+    worker.start();
+    for (let cuts = 0; ; cuts += 1) {
+      stream = await server.stream();
+      assert.equal(said.filter((text) => text.includes("cut 3 times")).length, cuts < 3 ? 0 : 1);
+      stream.accept();
+      await soon(worker.waitReady());
+      if (cuts === 4) {
+        break;
+      }
+      stream.cut();
+    }
+    await stopped(worker, stream);
+  });
+});
+
+it("a stop between concurrent branches suspends the task and rejects nothing unhandled", async () => {
+  const gate = new Gate();
+  const branch = async (attempt: Attempt, name: string): Promise<void> => {
+    await attempt.step(`${name}1`, () => gate.stubborn(null, attempt));
+    await attempt.step(`${name}2`, () => null);
+  };
+  const worker = workerOf().handler("echo", async (_, attempt) => {
+    const [a, b] = [branch(attempt, "a"), branch(attempt, "b")];
+    await a;
+    await b;
+  });
+  worker.start();
+  const stream = await server.stream();
+  stream.accept({ protocolVersion: 5 });
+  stream.lease(makeLease(1));
+  await gate.entered.take();
+  const stopping = worker.stop();
+  await stream.expect("setSlots");
+  gate.open();
+  const kinds = (await stream.reports(3)).map(({ report }) => report?.$case);
+  assert.deepEqual(kinds, ["record", "record", "suspend"]);
+  await stream.endOfWorker();
+  stream.end();
+  await soon(stopping);
+});

@@ -6,7 +6,7 @@ import { logStream, Suspended } from "../../../sdk-typescript/dist/esm/index.js"
 import { ms, snake, toSpec, toValue } from "./values.mjs";
 
 const NAMED_ERRORS = /^(StepFailed|ReceiveTimeout|SubtaskFailed|Unsupported)Error$/;
-const stream = logStream();
+const stream = logStream(null);
 
 /** Makes the calls of one script. */
 export class Script {

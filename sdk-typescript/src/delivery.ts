@@ -1,0 +1,171 @@
+/**
+ * Decides when a handler receives the outcomes of its journal calls.
+ *
+ * Values arrive one at a time in their recorded order, so concurrent branches interleave the same
+ * way in every attempt. Errors arrive together, once no step is running and no value is waiting, so
+ * the code that handles them never runs beside a step.
+ */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+
+import { interceptUnhandled } from "./unhandled.js";
+
+// Taken at load, because fake timers replace it.
+const nextTick = process.nextTick.bind(process);
+const currentStep = new AsyncLocalStorage<RunningStep>();
+
+/** A step whose function has been called and whose outcome is not durable yet. */
+export interface RunningStep {
+  readonly name: string;
+}
+
+/** A call's value, with the position of its entry in the journal. */
+export interface Positioned<T = unknown> {
+  readonly value: T;
+  readonly position: number;
+}
+
+/** Is told of each outcome just before the handler receives it. */
+export interface DeliveryListener {
+  onValue(position: number): void;
+  onError(error: unknown, call: { readonly isAwaited: boolean }): void;
+}
+
+/** The promise of a journal call, which knows whether anything waits for it. */
+class CallPromise<T> extends Promise<T> {
+  static override get [Symbol.species](): PromiseConstructor {
+    return Promise;
+  }
+
+  isAwaited = false;
+  /** Returns the promise to subscribe to instead of this one, if any. */
+  redirect: (() => Promise<T> | undefined) | undefined;
+
+  override then<A = T, B = never>(
+    onValue?: ((value: T) => A | PromiseLike<A>) | null,
+    onError?: ((reason: unknown) => B | PromiseLike<B>) | null,
+  ): Promise<A | B> {
+    this.isAwaited = true;
+    return this.redirect?.()?.then(onValue, onError) ?? super.then(onValue, onError);
+  }
+}
+
+/** The running steps and undelivered outcomes of one attempt. */
+export class Delivery {
+  readonly #listener: DeliveryListener;
+  readonly #running = new Set<RunningStep>();
+  /** Highest position first, if `#isSorted`. */
+  readonly #values: { readonly position: number; readonly deliver: () => void }[] = [];
+  readonly #errors: (() => void)[] = [];
+  #isSorted = true;
+  #isScheduled = false;
+  #onIdle: (() => void) | undefined;
+
+  constructor(listener: DeliveryListener) {
+    this.#listener = listener;
+  }
+
+  /** One of the running steps. */
+  get running(): RunningStep | undefined {
+    const [step] = this.#running;
+    return step;
+  }
+
+  /** The running step whose function is the caller. */
+  get enclosing(): RunningStep | undefined {
+    const step = currentStep.getStore();
+    return step !== undefined && this.#running.has(step) ? step : undefined;
+  }
+
+  /** Counts a step as running until `work` settles; `work` calls its function through `enter`. */
+  async run<T>(
+    name: string,
+    work: (enter: (body: () => unknown) => unknown) => Promise<T>,
+  ): Promise<T> {
+    // Only a name: a socket that the function opens keeps this object as its async context.
+    const step = { name };
+    this.#running.add(step);
+    try {
+      return await work((body) => currentStep.run(step, body));
+    } finally {
+      this.#running.delete(step);
+    }
+  }
+
+  /** Returns the promise through which the handler receives an outcome. */
+  promise<T>(outcome: Promise<Positioned<T>>): Promise<T> {
+    const call: CallPromise<T> = new CallPromise<T>((resolve, reject) => {
+      outcome.then(
+        ({ position, value }) => {
+          this.#values.push({
+            position,
+            deliver: () => {
+              this.#listener.onValue(position);
+              resolve(value);
+            },
+          });
+          this.#isSorted = false;
+          this.#schedule();
+        },
+        (error: unknown) => {
+          interceptUnhandled(error);
+          this.#errors.push(() => {
+            this.#listener.onError(error, call);
+            // eslint-disable-next-line @typescript-eslint/prefer-promise-reject-errors
+            reject(error);
+          });
+          this.#schedule();
+        },
+      );
+    });
+    call.catch(() => undefined);
+    call.isAwaited = false;
+    // A step that awaits another call would otherwise wait for its own end.
+    call.redirect = () => this.enclosing && outcome.then(({ value }) => value);
+    return call;
+  }
+
+  /** Resolves once no step is running and every outcome is delivered. */
+  idle(): Promise<void> {
+    return new Promise((resolve) => {
+      this.#onIdle = resolve;
+      this.#schedule();
+    });
+  }
+
+  /** A tick that a microtask queues runs after all microtasks: the handler has gone as far as it can. */
+  #schedule(): void {
+    if (!this.#isScheduled) {
+      this.#isScheduled = true;
+      void Promise.resolve().then(() => {
+        nextTick(() => {
+          this.#isScheduled = false;
+          this.#deliverNext();
+        });
+      });
+    }
+  }
+
+  #deliverNext(): void {
+    if (!this.#isSorted) {
+      this.#values.sort((a, b) => b.position - a.position);
+      this.#isSorted = true;
+    }
+    const next = this.#values.pop();
+    if (next !== undefined) {
+      next.deliver();
+    } else if (this.#running.size > 0) {
+      return;
+    } else if (this.#errors.length > 0) {
+      for (const deliver of this.#errors.splice(0)) {
+        deliver();
+      }
+    } else {
+      this.#onIdle?.();
+      return;
+    }
+    if (this.#values.length + this.#errors.length > 0 || this.#onIdle !== undefined) {
+      this.#schedule();
+    }
+  }
+}

@@ -1,0 +1,39 @@
+/** What capturing stores, and what the process still prints. */
+
+import assert from "node:assert/strict";
+import { it } from "node:test";
+
+import { runProgram } from "./real-server.js";
+
+/** Runs a handler's body in a process of its own; returns its output, errors and stored lines. */
+async function captured(setUp: string, body: string): Promise<[string, string, string[]]> {
+  const source = `
+    import { captureConsole, logStream } from "./build/src/index.js";
+    import { runHandler } from "./build/src/testing.js";
+    ${setUp};
+    const { logs } = await runHandler(() => { ${body} });
+    process.stdout.write("\\0" + JSON.stringify(logs.map(({ text }) => text)));`;
+  const ended = await runProgram(process.execPath, ["--input-type=module", "-e", source]);
+  const [printed = "", stored = ""] = ended.stdout.split("\0");
+  return [printed, ended.stderr, JSON.parse(stored) as string[]];
+}
+
+it("stores what a wrapper of the console has redacted", async () => {
+  const redact = `
+    const { log } = console;
+    console.log = (text) => log(text.replace("hunter2", "***"))`;
+  for (const setUp of [`${redact}; captureConsole()`, `captureConsole(); ${redact}`]) {
+    const found = await captured(setUp, 'console.log("password hunter2")');
+    assert.deepEqual(found, ["password ***\n", "", ["password ***"]]);
+  }
+});
+
+it("does not silence a logger that writes to logStream alone", async () => {
+  const [info, error] = ['{"level":30}', '{"level":50}'];
+  const body = `stream.write('${info}')`;
+  const setUp = (argument: string): string =>
+    `const stream = logStream(${argument}); stream.write('${error}')`;
+  assert.deepEqual(await captured(setUp(""), body), ["", error, [info]]);
+  assert.deepEqual(await captured(setUp("process.stdout"), body), [error + info, "", [info]]);
+  assert.deepEqual(await captured(setUp("null"), body), ["", "", [info]]);
+});

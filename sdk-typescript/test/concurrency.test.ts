@@ -1,0 +1,193 @@
+/** Steps with JavaScript's own concurrency and error wrapping. */
+
+import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
+import { describe, it } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { setFlagsFromString } from "node:v8";
+import { runInNewContext } from "node:vm";
+
+import { z } from "zod";
+
+import {
+  type Attempt,
+  Cancel,
+  logStream,
+  Permanent,
+  Retryable,
+  StepFailedError,
+} from "../src/index.js";
+import { type FakeAttempt, type HandlerOutcome, runHandler } from "../src/testing.js";
+import { runProgram } from "./real-server.js";
+
+function play(handler: (attempt: Attempt) => unknown, fake?: FakeAttempt): Promise<HandlerOutcome> {
+  return runHandler((_, attempt) => handler(attempt), undefined, fake);
+}
+
+function decline(): never {
+  throw new Permanent("declined");
+}
+
+async function slowly<T>(value: T): Promise<T> {
+  await nextTurn();
+  return await nextTurn(value);
+}
+
+describe("a step's failure", () => {
+  for (const steps of [{}, { card: new Error("declined") }]) {
+    it(`waits for every other branch (recorded: ${"card" in steps})`, async () => {
+      const pack = async (attempt: Attempt): Promise<void> => {
+        await attempt.step("pick", () => slowly(1));
+        await attempt.step("pack", () => slowly(2));
+      };
+      const outcome = await play(
+        (attempt) =>
+          Promise.all([attempt.step("card", decline), pack(attempt)]).catch(() =>
+            attempt.subtask("undo"),
+          ),
+        { steps },
+      );
+      assert.deepEqual([outcome.waitingFor, outcome.steps["pack"]], [["undo"], 2]);
+    });
+  }
+
+  it("does not abort a sibling through the handler's controller", async () => {
+    const siblings = new AbortController();
+    const outcome = await play((attempt) =>
+      Promise.all([
+        attempt.step("flaky", () => Promise.reject(new Error("reset"))),
+        attempt.step("slow", () => slowly(1).then(() => siblings.signal.aborted)),
+      ]).finally(() => {
+        siblings.abort();
+      }),
+    );
+    assert.deepEqual([outcome.failure, outcome.steps], ["Error: reset", { slow: false }]);
+  });
+
+  it("reaches a step that awaits it", async () => {
+    const outcome = await play((attempt) => {
+      const card = attempt.step("card", decline);
+      return attempt.step("receipt", async () => await card);
+    });
+    assert.deepEqual([outcome.failure, outcome.isPermanent], ["declined", true]);
+  });
+
+  const forgetful: Record<string, (attempt: Attempt) => unknown> = {
+    "the step": (attempt) => void attempt.step("card", decline),
+    "its continuation": (attempt) => void attempt.step("card", decline).then(String),
+    "its caller": (attempt) => void (async () => await attempt.step("card", decline))(),
+  };
+  for (const [name, handler] of Object.entries(forgetful)) {
+    it(`fails the task if nobody awaits ${name}`, async () => {
+      for (const steps of [{}, { card: new Error("declined") }]) {
+        const outcome = await play(handler, { steps });
+        assert.deepEqual([outcome.failure, outcome.isPermanent], ["declined", true]);
+      }
+    });
+  }
+
+  it("may be awaited late", async () => {
+    const outcome = await play(async (attempt) => {
+      const card = (async () => await attempt.step("card", decline))();
+      await slowly(0);
+      return await card.catch(() => "invoice");
+    });
+    assert.equal(outcome.value(), "invoice");
+  });
+
+  it("leaves other unhandled rejections to Node", async () => {
+    const source = `
+      import { runHandler } from "./build/src/testing.js";
+      await runHandler((_, attempt) => void attempt.step("a", () => x).then(String));
+      console.log("survived");
+      Promise.reject(new Error("unrelated"));`;
+    const ended = await runProgram(process.execPath, ["--input-type=module", "-e", source]);
+    assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);
+    assert.match(ended.stderr, /unrelated/);
+  });
+});
+
+describe("a race of steps", () => {
+  const race = (attempt: Attempt): Promise<string> =>
+    Promise.race([
+      attempt.step("slow", () => slowly("slow")),
+      attempt.step("first", () => 1).then(() => attempt.step("second", () => "chain")),
+    ]);
+
+  it("has the same winner on replay", async () => {
+    const first = await play(race);
+    assert.equal(first.value(), "chain");
+    assert.equal((await play(race, { steps: first.steps })).value(), "chain");
+    const steps = { first: 1, slow: "slow", second: "chain" };
+    assert.equal((await play(race, { steps })).value(), "slow");
+  });
+});
+
+describe("a wrapped error", () => {
+  const wrap = (cause: unknown): Error => new Error("while paying", { cause });
+
+  it("keeps its meaning", async () => {
+    const end = (thrown: Error): Promise<HandlerOutcome> => play(() => Promise.reject(thrown));
+    const failed = await end(wrap(wrap(new Permanent("declined"))));
+    assert.ok(failed.isPermanent);
+    assert.match(failed.failure ?? "", /^while paying; .*declined$/);
+    assert.ok((await end(new AggregateError([new Error(), wrap(new Cancel())]))).isCancelled);
+    assert.equal((await end(wrap(new Retryable("", { retryAfterMs: 7 })))).retryAfterMs, 7);
+    assert.ok(!(await end(new Retryable("again", { cause: new Permanent() }))).isPermanent);
+  });
+
+  it("is recorded as a step's failure, and fails Promise.any permanently", async () => {
+    const outcome = await play((attempt) =>
+      Promise.any([attempt.step("a", () => Promise.reject(wrap(new Permanent("declined"))))]),
+    );
+    assert.ok(outcome.isPermanent && outcome.steps["a"] instanceof StepFailedError);
+  });
+
+  it("is no instance of a subclass", () => {
+    class Declined extends Permanent {}
+    assert.ok(new Declined() instanceof Permanent && new Declined() instanceof Declined);
+    assert.ok(!(new Permanent() instanceof Declined));
+  });
+});
+
+describe("a result", () => {
+  it("may be undefined", async () => {
+    const handler = async (attempt: Attempt): Promise<string[]> =>
+      [
+        await attempt.step<unknown>("plain", () => undefined),
+        await attempt.step<unknown>("typed", () => undefined, { as: z.void() }),
+        await attempt.step<unknown>("null", () => null),
+        await attempt.subtask<unknown>("mail", 1, { as: z.undefined() }),
+      ].map(String);
+    const waits = { mail: null };
+    const first = await play(handler, { waits });
+    assert.deepEqual(first.value(), ["undefined", "undefined", "null", "undefined"]);
+    assert.deepEqual((await play(handler, { waits, steps: first.steps })).value(), first.value());
+  });
+
+  it("type that cannot decode is refused before the function runs", async () => {
+    let calls = 0;
+    const outcome = await play((attempt) =>
+      attempt.step("a", () => ++calls, { as: Date.now as never }),
+    );
+    assert.match(outcome.failure ?? "", /^step 'a': as: must be a schema/);
+    assert.equal(calls, 0);
+  });
+});
+
+it("an ended attempt is not kept by the async context of a socket", async () => {
+  setFlagsFromString("--expose-gc");
+  const collect = runInNewContext("gc") as () => void;
+  logStream(null);
+  const kept: [AsyncResource, WeakRef<object>][] = [];
+  await play(async (attempt) => {
+    await attempt.step("a", () => kept.push([new AsyncResource("socket"), new WeakRef(attempt)]));
+    await attempt.sleep("nap", 1);
+  });
+  await nextTurn();
+  collect();
+  assert.deepEqual(
+    kept.map(([, attempt]) => attempt.deref()),
+    [undefined],
+  );
+});
