@@ -75,6 +75,7 @@ export function readSchedule(message: wire.RecurringInfo): ScheduleInfo {
     catchUp: wordOf(wire.CatchUp, CatchUp, message.catchUp) ?? "latest",
     skippedAt: maybeInstant(message.skippedUnixNs),
     skipReason: message.skipReason,
+    quarantined: message.quarantined,
   };
 }
 
@@ -145,6 +146,7 @@ export function readPool(message: wire.PoolSnapshot): PoolSnapshot {
       capacity,
       busy,
     })),
+    groupsOmitted: Number(message.groupsOmitted),
     paused: message.paused,
     oldestReadyMs: msOf(message.oldestReadyS) ?? 0,
     ready: Number(message.ready),
@@ -155,8 +157,8 @@ export function readPool(message: wire.PoolSnapshot): PoolSnapshot {
 
 /** Returns a resource at one moment. */
 export function readResource(message: wire.Resource): ResourceInfo {
-  const { held, waiting, ...rest } = message;
-  return { ...rest, held: Number(held), waiting: Number(waiting) };
+  const { held, values, waiting, ...rest } = message;
+  return { ...rest, held: Number(held), waiting: Number(waiting), values: Number(values) };
 }
 
 /** Returns everything at one moment. */
@@ -170,6 +172,7 @@ export function readSnapshot(message: wire.SnapshotResponse): Snapshot {
     workersConnected: Number(message.workersConnected),
     unavailableShards: message.unavailableShards,
     resources: message.resources.map(readResource),
+    valuesOmitted: Number(message.valuesOmitted),
   };
 }
 

@@ -17,7 +17,7 @@ import { monotonicMs } from "./clock.js";
 import { instantOf, maybeInstant, unixNs } from "./convert.js";
 import { ClosedError } from "./errors.js";
 import { type AnyShape, checkFields } from "./fields.js";
-import { AdminService, type RecurringRequest } from "./gen/cronoq/v1/admin.js";
+import { AdminService, PageRequest, type RecurringRequest } from "./gen/cronoq/v1/admin.js";
 import type {
   Backfill,
   Gathered,
@@ -86,8 +86,27 @@ export class AdminCalls {
 
   /** Returns the connected workers. */
   async workers(options: CallOptions = {}): Promise<Gathered<WorkerInfo>> {
-    const answer = await this.call(AdminService.listWorkers, {}, options);
-    return gathered(answer.workers.map(readWorker), answer.unavailableShards);
+    const { listWorkers, listWorkersPage } = AdminService;
+    return await this.#gather(listWorkers, listWorkersPage, options, (page) =>
+      page.workers.map(readWorker),
+    );
+  }
+
+  /** Fetches a whole listing. Older servers know only the first call, and name no next page. */
+  async #gather<Page extends { nextAfter: string; unavailableShards: string[] }, T>(
+    start: Method<object, Page>,
+    next: Method<PageRequest, Page>,
+    options: CallOptions,
+    read: (page: Page) => T[],
+  ): Promise<Gathered<T>> {
+    let page = await this.call(start, {}, options);
+    const pages = [page];
+    while (page.nextAfter !== "") {
+      page = await this.call(next, { ...PageRequest.create(), after: page.nextAfter }, options);
+      pages.push(page);
+    }
+    const unavailable = new Set(pages.flatMap((each) => each.unavailableShards));
+    return gathered(pages.flatMap(read), [...unavailable]);
   }
 
   // --- schedules --------------------------------------------------------------------------------
@@ -115,8 +134,10 @@ export class AdminCalls {
 
   /** Returns all schedules. */
   async schedules(options: CallOptions = {}): Promise<Gathered<ScheduleInfo>> {
-    const answer = await this.call(AdminService.listRecurring, {}, options);
-    return gathered(answer.schedules.map(readSchedule), answer.unavailableShards);
+    const { listRecurring, listRecurringPage } = AdminService;
+    return await this.#gather(listRecurring, listRecurringPage, options, (page) =>
+      page.schedules.map(readSchedule),
+    );
   }
 
   /**
@@ -213,10 +234,11 @@ export class AdminCalls {
     await this.call(AdminService.resumePool, { pool }, options);
   }
 
-  /** Returns the resources at one moment. */
+  /** Returns the resources at one moment, with at most their 1000 busiest values per shard. */
   async resources(options: CallOptions = {}): Promise<Gathered<ResourceInfo>> {
     const answer = await this.call(AdminService.listResources, {}, options);
-    return gathered(answer.resources.map(readResource), answer.unavailableShards);
+    const resources = gathered(answer.resources.map(readResource), answer.unavailableShards);
+    return Object.assign(resources, { omitted: Number(answer.valuesOmitted) });
   }
 
   /** Changes the size of a resource, or of one `name:value`, until its configured size changes. */

@@ -114,14 +114,14 @@ export class Attempt extends JournalCalls {
     return wordOf(WirePriority, Priority, this.#run.message.priority) ?? "normal";
   }
 
-  /** The raw payload. */
+  /** The raw payload; after a restart, that of the restart. */
   get payload(): Uint8Array {
-    return this.#run.message.payload;
+    return this.#run.input.payload;
   }
 
   /** Content type of the payload. */
   get contentType(): string {
-    return this.#run.message.contentType;
+    return this.#run.input.contentType;
   }
 
   /** Tags of the task. */
@@ -154,14 +154,18 @@ export class Attempt extends JournalCalls {
     return this.#run.message.parents;
   }
 
-  /** Aborted when the handler should stop. */
+  /** Aborted when the handler should stop. Read inside a step, it includes the step's timeout. */
   get signal(): AbortSignal {
-    return this.#run.signal;
+    return this.#stepSignal ?? this.#run.signal;
   }
 
-  /** True once the handler should stop. In a thread it is true at once, even in a busy loop. */
+  get #stepSignal(): AbortSignal | undefined {
+    return this.#run.journal?.delivery.enclosing?.signal;
+  }
+
+  /** True once `signal` is aborted. In a thread a stop shows at once, even in a busy loop. */
   get isCancelled(): boolean {
-    return this.#run.isStopped();
+    return this.#run.isStopped() || this.#stepSignal?.aborted === true;
   }
 
   /** Why the handler should stop, empty while it need not. */

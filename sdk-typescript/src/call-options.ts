@@ -62,8 +62,14 @@ export interface ResultOptions<T> extends WaitOptions {
   readonly as?: Parser<T> | undefined;
 }
 
+/** Options of a cancellation. */
+export interface CancelOptions extends CallOptions {
+  /** Ends the task at once, skipping its compensations and those of its subtasks. */
+  readonly force?: boolean | undefined;
+}
+
 /** Options of a bulk call. */
-export interface BulkOptions extends CallOptions {
+export interface BulkOptions extends CancelOptions {
   /** Makes one request for at most so many tasks; go on with `after`. All tasks if not given. */
   readonly limit?: number | undefined;
   /** Only tasks with a higher id. */
@@ -71,6 +77,19 @@ export interface BulkOptions extends CallOptions {
   /** Count, but change nothing. */
   readonly dryRun?: boolean | undefined;
 }
+
+/** Options of a redrive. Forgetting a step does not undo its effect. */
+export interface RedriveOptions extends CallOptions {
+  /** Also forgets the entry of this name, and all that began after the handler received it. */
+  readonly from?: string | undefined;
+  /** Forgets every entry since the last restart. */
+  readonly fromStart?: boolean | undefined;
+  /** Answer, but change nothing. */
+  readonly dryRun?: boolean | undefined;
+}
+
+/** Options of `Client.redriveMany`. */
+export interface RedriveManyOptions extends RedriveOptions, Pick<BulkOptions, "limit" | "after"> {}
 
 /** Options of a listing. */
 export interface ListOptions {
@@ -119,8 +138,20 @@ export const WAIT_OPTIONS: Shape<ResultOptions<unknown>> = {
   signal: "signal",
   as: "any",
 };
-export const BULK_OPTIONS: Shape<BulkOptions> = {
+export const CANCEL_OPTIONS: Shape<CancelOptions> = { ...CALL_OPTIONS, force: "boolean" };
+export const REDRIVE_OPTIONS: Shape<RedriveOptions> = {
   ...CALL_OPTIONS,
+  from: "string",
+  fromStart: "boolean",
+  dryRun: "boolean",
+};
+export const REDRIVE_MANY_OPTIONS: Shape<RedriveManyOptions> = {
+  ...REDRIVE_OPTIONS,
+  limit: "count",
+  after: "any",
+};
+export const BULK_OPTIONS: Shape<BulkOptions> = {
+  ...CANCEL_OPTIONS,
   limit: "count",
   after: "any",
   dryRun: "boolean",

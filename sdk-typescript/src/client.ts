@@ -12,8 +12,14 @@ import {
   type BulkOptions,
   CALL_OPTIONS,
   type CallOptions,
+  CANCEL_OPTIONS,
+  type CancelOptions,
   LIST_OPTIONS,
   type ListOptions,
+  REDRIVE_MANY_OPTIONS,
+  REDRIVE_OPTIONS,
+  type RedriveManyOptions,
+  type RedriveOptions,
   type ResultOptions,
   type SendSignalOptions,
   SIGNAL_OPTIONS,
@@ -30,8 +36,11 @@ import {
   numberOf,
   readDetail,
   readInfo,
+  readRedrive,
   taskIdOf,
   writeFilter,
+  writeListFilter,
+  writeRedrive,
   writeRef,
   writeSpec,
 } from "./convert.js";
@@ -53,10 +62,11 @@ import {
 import { checkFields } from "./fields.js";
 import { BulkAction as WireAction, TasksService } from "./gen/cronoq/v1/tasks.js";
 import { type ClientOptions, clientSettings, type Submission } from "./options.js";
-import { TaskPages } from "./pages.js";
+import { inPages, TaskPages } from "./pages.js";
 import { decodeWith, encodeWith, type Parser } from "./payload.js";
 import {
   type BulkAction,
+  type ListFilter,
   newKey,
   type Target,
   type TaskFilter,
@@ -67,7 +77,15 @@ import {
 import type { Admitted, Member } from "./submit-member.js";
 import { TaskHandle } from "./task-handle.js";
 import { Connection } from "./transport.js";
-import type { BulkOutcome, StatusEvent, TaskDetail, TaskInfo, TaskResult } from "./views.js";
+import type {
+  BulkOutcome,
+  CancelOutcome,
+  RedriveOutcome,
+  StatusEvent,
+  TaskDetail,
+  TaskInfo,
+  TaskResult,
+} from "./views.js";
 import { bounded, SharedWaits } from "./waits.js";
 import { watchEvents } from "./watch.js";
 
@@ -347,11 +365,11 @@ export class Client extends AdminCalls implements AsyncDisposable {
   }
 
   /** Lists tasks in id order; iterate over it with `for await`. */
-  list(wanted: TaskFilter = {}, options: ListOptions = {}): TaskPages {
+  list(wanted: ListFilter = {}, options: ListOptions = {}): TaskPages {
     checkFields(options, LIST_OPTIONS);
     this.endsAt(undefined); // Throws when the client is closed.
     const request = {
-      ...writeFilter(wanted),
+      ...writeListFilter(wanted),
       after: checkedId(options.after ?? 0n, "after"),
       limit: options.pageSize ?? 0,
       newestFirst: options.newestFirst ?? false,
@@ -530,15 +548,20 @@ export class Client extends AdminCalls implements AsyncDisposable {
     return id === "" || !response.duplicate;
   }
 
-  /** Cancels a task; true if it is cancelled, by whichever call. */
-  async cancel(target: Target, options: CallOptions = {}): Promise<boolean> {
-    const request = { task: writeRef(target) };
-    return (await this.call(TasksService.cancel, request, options)).cancelled;
+  /** Cancels a task; true if it is cancelled, or will be after its compensations. */
+  async cancel(target: Target, options: CancelOptions = {}): Promise<boolean> {
+    return (await this.requestCancel(target, options)).cancelled;
+  }
+
+  /** Cancels a task, and says whether its compensations are still pending. */
+  async requestCancel(target: Target, options: CancelOptions = {}): Promise<CancelOutcome> {
+    const request = { task: writeRef(target), force: options.force ?? false };
+    return await this.call(TasksService.cancel, request, options, { shape: CANCEL_OPTIONS });
   }
 
   /**
-   * Requeues a task that ended without success, with fresh attempts. Not retried if its outcome is
-   * unknown.
+   * Requeues a task that ended without success, with fresh attempts: a `redrive` without options.
+   * Not retried if its outcome is unknown.
    *
    * @throws {KeyInUseError} Another live task has its key.
    * @throws {DependencyImpossibleError} A dependency cannot be met any more.
@@ -547,6 +570,28 @@ export class Client extends AdminCalls implements AsyncDisposable {
   async retry(target: Target, options: CallOptions = {}): Promise<boolean> {
     const request = { task: writeRef(target) };
     return (await this.call(TasksService.retry, request, options, { idempotent: false })).retried;
+  }
+
+  /**
+   * Requeues a task that ended without success, and says what its journal forgets: the failures
+   * that its handler has not acted on, and whatever `from` or `fromStart` names.
+   *
+   * @throws {NotRedrivableError} Its compensation has begun, or a subtask is gone.
+   * @throws {UnsupportedError} The server is older than 0.4.
+   */
+  async redrive(target: Target, options: RedriveOptions = {}): Promise<RedriveOutcome> {
+    const request = { task: writeRef(target), ...writeRedrive(options) };
+    const how = { idempotent: request.dryRun, shape: REDRIVE_OPTIONS };
+    return readRedrive(await this.call(TasksService.redrive, request, options, how));
+  }
+
+  /** Redrives all tasks that match, except subtasks; the deadline applies to each request. */
+  async redriveMany(wanted: TaskFilter, options: RedriveManyOptions = {}): Promise<BulkOutcome> {
+    const request = { filter: writeFilter(wanted), ...writeRedrive(options) };
+    const how = { idempotent: request.dryRun, shape: REDRIVE_MANY_OPTIONS };
+    return await inPages(options, (page) =>
+      this.call(TasksService.redriveMany, { ...request, ...page }, options, how),
+    );
   }
 
   /**
@@ -573,21 +618,12 @@ export class Client extends AdminCalls implements AsyncDisposable {
       // An older server would ignore the search and change too much. Without `action` it refuses.
       action: isSearch(filter) ? WireAction.UNSPECIFIED : number,
       searchAction: isSearch(filter) ? number : WireAction.UNSPECIFIED,
-      limit: options.limit ?? 0,
-      after: checkedId(options.after ?? 0n, "after"),
+      force: options.force ?? false,
       dryRun,
     };
     const how = { idempotent: dryRun, shape: BULK_OPTIONS };
-    const unavailable = new Set<string>();
-    let matched = 0;
-    let changed = 0;
-    do {
-      const answer = await this.call(TasksService.bulk, request, options, how);
-      matched += Number(answer.matched);
-      changed += Number(answer.changed);
-      answer.unavailableShards.forEach((shard) => unavailable.add(shard));
-      request.after = answer.nextAfter;
-    } while (request.limit === 0 && request.after !== 0n);
-    return { matched, changed, nextAfter: request.after, unavailableShards: [...unavailable] };
+    return await inPages(options, (page) =>
+      this.call(TasksService.bulk, { ...request, ...page }, options, how),
+    );
   }
 }

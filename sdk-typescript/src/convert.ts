@@ -6,10 +6,15 @@
 
 import { types } from "node:util";
 
+import type { RedriveOptions } from "./call-options.js";
 import { InternalError, InvalidFieldError } from "./errors.js";
 import { checkFields, type Shape } from "./fields.js";
 import * as wire from "./gen/cronoq/v1/task.js";
-import type { TaskFilter as WireFilter } from "./gen/cronoq/v1/tasks.js";
+import type {
+  RedriveRequest,
+  RedriveResponse,
+  TaskFilter as WireFilter,
+} from "./gen/cronoq/v1/tasks.js";
 import { type Codec, encodeWith } from "./payload.js";
 import {
   type Dep,
@@ -18,6 +23,7 @@ import {
   EntryState,
   type HasId,
   type Instant,
+  type ListFilter,
   MissPolicy,
   Priority,
   type RetryPolicy,
@@ -32,6 +38,7 @@ import type {
   JournalEntry,
   ParentRecord,
   Progress,
+  RedriveOutcome,
   StatusEvent,
   TaskDetail,
   TaskInfo,
@@ -44,7 +51,7 @@ const INT64_MAX = (1n << 63n) - 1n;
 const UINT32_MAX = 2 ** 32 - 1;
 const NOTHING = new Uint8Array(0);
 
-const RETRY: Shape<RetryPolicy> = {
+export const RETRY: Shape<RetryPolicy> = {
   maxAttempts: "count",
   initialBackoffMs: "number",
   multiplier: "number",
@@ -289,7 +296,8 @@ function maybeNs(instant: Instant | null | undefined, field: string): bigint | u
   return instant === undefined || instant === null ? undefined : unixNs(instant, field);
 }
 
-function writeRetry(retry: RetryPolicy): wire.RetryPolicy {
+/** Returns a retry policy as a message. */
+export function writeRetry(retry: RetryPolicy): wire.RetryPolicy {
   return {
     maxAttempts: checkedCount(retry.maxAttempts, "retry.maxAttempts"),
     initialBackoffS: secondsOf(retry.initialBackoffMs ?? 0, "retry.initialBackoffMs") ?? 0,
@@ -334,6 +342,28 @@ export function writeFilter(wanted: TaskFilter): WireFilter {
     signature: wanted.signature ?? "",
     resource: wanted.resource ?? "",
   };
+}
+
+/** Returns the filter of a listing as fields of its request. */
+export function writeListFilter(wanted: ListFilter): WireFilter & { starter: bigint } {
+  checkFields(wanted, { ...FILTER, starter: "any" });
+  const { starter, ...filter } = wanted;
+  return {
+    ...writeFilter(filter),
+    starter: (starter ?? undefined) === undefined ? 0n : taskIdOf(starter, "starter"),
+  };
+}
+
+/** Returns the options of a redrive as fields of its request. */
+export function writeRedrive({
+  dryRun,
+  from,
+  fromStart,
+}: RedriveOptions): Omit<RedriveRequest, "task"> {
+  if (from === "") {
+    throw new InvalidFieldError("from: must name a journal entry");
+  }
+  return { fromEntry: from ?? "", fromStart: fromStart ?? false, dryRun: dryRun ?? false };
 }
 
 /** True if a filter has conditions that an older server would silently ignore. */
@@ -387,6 +417,7 @@ export function readInfo(message: wire.TaskInfo): TaskInfo {
     starter: message.starter === 0n ? undefined : message.starter,
     journal: message.journal,
     worker: message.worker,
+    compensating: message.compensating,
   };
 }
 
@@ -474,7 +505,8 @@ export function readDetail(message: wire.TaskDetail): TaskDetail {
   };
 }
 
-function readEntry(message: wire.JournalEntry): JournalEntry {
+/** Returns a journal entry. */
+export function readEntry(message: wire.JournalEntry): JournalEntry {
   return {
     name: message.name,
     kind: wordOf(wire.EntryKind, EntryKind, message.kind) ?? "step",
@@ -485,10 +517,20 @@ function readEntry(message: wire.JournalEntry): JournalEntry {
     attempt: message.attempt,
     limitAt: maybeInstant(message.limitUnixNs),
     signal: message.signal,
+    beganAt: maybeInstant(message.beganUnixNs),
+    first: message.first,
+    tries: message.tries,
+    errorType: message.errorType,
+    generation: message.generation,
     taskId: message.taskId === 0n ? undefined : message.taskId,
     status: STATUSES[message.status],
     message: message.message,
   };
+}
+
+/** Returns what a redrive did. */
+export function readRedrive(message: RedriveResponse): RedriveOutcome {
+  return { ...message, forgotten: message.forgotten.map(readEntry) };
 }
 
 function readAttempt(message: wire.Attempt): AttemptRecord {

@@ -12,11 +12,16 @@ import { interceptUnhandled } from "./unhandled.js";
 
 // Taken at load, because fake timers replace it.
 const nextTick = process.nextTick.bind(process);
-const currentStep = new AsyncLocalStorage<RunningStep>();
+// Weak, because a socket that a step opens keeps its async context.
+const currentStep = new AsyncLocalStorage<WeakRef<RunningStep>>();
 
 /** A step whose function has been called and whose outcome is not durable yet. */
 export interface RunningStep {
   readonly name: string;
+  /** Undefined if the step has no retry policy. */
+  readonly isLastTry?: boolean | undefined;
+  /** Undefined if the step has no timeout. */
+  readonly signal?: AbortSignal | undefined;
 }
 
 /** A call's value, with the position of its entry in the journal. */
@@ -73,23 +78,23 @@ export class Delivery {
 
   /** The running step whose function is the caller. */
   get enclosing(): RunningStep | undefined {
-    const step = currentStep.getStore();
+    const step = currentStep.getStore()?.deref();
     return step !== undefined && this.#running.has(step) ? step : undefined;
   }
 
-  /** Counts a step as running until `work` settles; `work` calls its function through `enter`. */
-  async run<T>(
-    name: string,
-    work: (enter: (body: () => unknown) => unknown) => Promise<T>,
-  ): Promise<T> {
-    // Only a name: a socket that the function opens keeps this object as its async context.
-    const step = { name };
+  /** Counts a step as running until `work` settles. */
+  async run<T>(step: RunningStep, work: () => Promise<T>): Promise<T> {
     this.#running.add(step);
     try {
-      return await work((body) => currentStep.run(step, body));
+      return await work();
     } finally {
       this.#running.delete(step);
     }
+  }
+
+  /** Calls a step's function, for which the step is then `enclosing`. */
+  enter<T>(step: RunningStep, body: () => T): T {
+    return currentStep.run(new WeakRef(step), body);
   }
 
   /** Returns the promise through which the handler receives an outcome. */
@@ -111,7 +116,6 @@ export class Delivery {
           interceptUnhandled(error);
           this.#errors.push(() => {
             this.#listener.onError(error, call);
-            // eslint-disable-next-line @typescript-eslint/prefer-promise-reject-errors
             reject(error);
           });
           this.#schedule();

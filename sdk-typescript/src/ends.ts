@@ -65,13 +65,15 @@ export class Reject extends Error {
   }
 }
 
-/** A step threw `Permanent`, in this attempt or an earlier one. Uncaught, it fails the task. */
+/** A step threw `Permanent` or used up its own retries. Uncaught, it fails the task. */
 export class StepFailedError extends Permanent {
   override name = "StepFailedError";
 
   constructor(
     message = "",
     readonly step = "",
+    /** Name of the class of the error that the step threw; empty if it was not recorded. */
+    readonly errorType = "",
   ) {
     super(message);
   }
@@ -103,7 +105,7 @@ export class SubtaskFailedError extends Permanent {
   }
 }
 
-/** Unwinds a handler that has to wait. The attempt is suspended even if this is caught. */
+/** Unwinds a handler that waits or restarts. It does so even if this is caught. */
 export class Suspended extends Error {
   override name = "Suspended";
 

@@ -18,6 +18,7 @@
  *     ├── ConflictError                  the present state forbids it (FAILED_PRECONDITION)
  *     │   └── ReservationConflictError · WrongShardError · KeyAmbiguousError · KeyInUseError
  *     │       · DependencyImpossibleError · NotTerminalError · TaskEndedError
+ *     │       · NotRedrivableError · DataDamagedError
  *     ├── ExhaustedError                 a limit is reached, try later (RESOURCE_EXHAUSTED)
  *     │   └── QueueFullError · ShedNoneError · TooManyRequestsError · TooManyStreamsError
  *     │       · RateLimitedError · MailboxFullError
@@ -88,6 +89,8 @@ export const ErrorReason = {
   INTERNAL: "internal",
   TASK_ENDED: "task_ended",
   MAILBOX_FULL: "mailbox_full",
+  NOT_REDRIVABLE: "not_redrivable",
+  DATA_DAMAGED: "data_damaged",
 } as const;
 
 /** One of the reasons. */
@@ -354,6 +357,18 @@ export class TaskEndedError extends ConflictError {
   static override readonly defaultMessage: string = "The task has ended and takes no signal.";
 }
 
+/** The task cannot be redriven this way; `details` has the `cause` and a `task_id`. */
+export class NotRedrivableError extends ConflictError {
+  static override readonly defaultReason: ErrorReason = ErrorReason.NOT_REDRIVABLE;
+  static override readonly defaultMessage: string = "The task cannot be redriven this way.";
+}
+
+/** The answer needs stored data that is damaged. */
+export class DataDamagedError extends ConflictError {
+  static override readonly defaultReason: ErrorReason = ErrorReason.DATA_DAMAGED;
+  static override readonly defaultMessage: string = "The stored data is damaged.";
+}
+
 /** A limit is reached; the same call may pass later. */
 export class ExhaustedError extends CronoqError {
   static override readonly defaultMessage: string =
@@ -588,6 +603,8 @@ const BY_REASON = new Map<ErrorReason | undefined, ErrorClass>(
     IdsExhaustedError,
     TaskEndedError,
     MailboxFullError,
+    NotRedrivableError,
+    DataDamagedError,
   ].map((kind) => [kind.defaultReason, kind]),
 );
 

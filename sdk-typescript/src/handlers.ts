@@ -9,7 +9,15 @@ import type { Attempt, Interceptor } from "./attempt.js";
 import { capturing } from "./capture.js";
 import { endOf, kindOfEnd, messageOfEnd, type Retryable } from "./ends.js";
 import type { Logger } from "./logger.js";
-import { type Completed, failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
+import {
+  type Completed,
+  type Failed,
+  failed,
+  type FailureDetails,
+  failedPermanently,
+  nacked,
+  type Outcome,
+} from "./outcome.js";
 import { type Codec, decodeWith, encodeOutput, type Parser } from "./payload.js";
 import { type RunningAttempt, Stop, StopError } from "./running-attempt.js";
 import { describe, textOf } from "./thrown.js";
@@ -57,6 +65,11 @@ export class Handler {
 
   /** Runs the handler to its end; never rejects. */
   async run(attempt: Attempt, run: RunningAttempt): Promise<Outcome> {
+    const outcome = await this.#run(attempt, run);
+    return outcome.type === "failed" ? { ...outcome, details: detailsOf(outcome, run) } : outcome;
+  }
+
+  async #run(attempt: Attempt, run: RunningAttempt): Promise<Outcome> {
     let value: unknown;
     try {
       value = RUNS_ELSEWHERE in this.#function ? undefined : this.#payloadOf(run);
@@ -67,7 +80,7 @@ export class Handler {
     try {
       try {
         value = await capturing(attempt, () => this.#call(0, value, attempt, run));
-        run.journal?.checkAwaited();
+        run.journal?.checkAwaited("the handler returned", true);
         hasReturned = true;
       } finally {
         if (run.journal !== undefined) {
@@ -86,7 +99,7 @@ export class Handler {
   }
 
   #payloadOf(run: RunningAttempt): unknown {
-    const { contentType, payload } = run.message;
+    const { contentType, payload } = run.input;
     return decodeWith(this.#codec, payload, contentType, this.#wanted);
   }
 
@@ -119,8 +132,8 @@ export class Handler {
       // WP-24: the task may be another worker's by now; only success counts.
       return failed(run.stop);
     }
-    if (run.journal?.suspension !== undefined) {
-      return run.journal.suspension;
+    if (run.journal?.outcome !== undefined) {
+      return run.journal.outcome;
     }
     const end = endOf(thrown);
     if (end !== undefined) {
@@ -144,6 +157,18 @@ export class Handler {
     }
     return failed(describe(thrown));
   }
+}
+
+function detailsOf({ permanent }: Failed, run: RunningAttempt): FailureDetails | undefined {
+  if (run.isStopped() && !permanent) {
+    return undefined;
+  }
+  if (run.threadFailure?.permanent === permanent) {
+    return run.threadFailure.details;
+  }
+  return (
+    run.journal?.failures.details(permanent) ?? { isLast: run.message.lastAttempt !== undefined }
+  );
 }
 
 /** What functions throw that listen to a signal. */

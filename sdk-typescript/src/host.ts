@@ -6,9 +6,19 @@ import type { Codec, Encoded } from "./payload.js";
 import type { RunningAttempt } from "./running-attempt.js";
 import type { LogLevel } from "./spec.js";
 
+/** The first protocol version with journals. */
+export const JOURNALS_SINCE = 5;
+/** The first with step retries, `first`, compensations and restarts. */
+export const WORKFLOWS_SINCE = 6;
+/** The server's defaults, which also stand for servers that state no limits. */
+export const JOURNAL_DEFAULTS = { maxJournalRows: 10_000, maxJournalBytes: 16 * 1024 * 1024 };
+
 /** What restricts journal calls. Plain data, so that it can be posted to a thread. */
 export interface JournalLimits {
-  readonly hasJournals: boolean;
+  /** The session's protocol version. */
+  readonly version: number;
+  readonly maxJournalRows: number;
+  readonly maxJournalBytes: number;
   /** The most that one report may carry. */
   readonly maxOutputBytes: number;
   /** One cell of shared memory; not 0 once the worker is stopping. */

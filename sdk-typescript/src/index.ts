@@ -15,8 +15,11 @@ export type {
   BackfillOptions,
   BulkOptions,
   CallOptions,
+  CancelOptions,
   ListOptions,
   PreviewOptions,
+  RedriveManyOptions,
+  RedriveOptions,
   ResourceSize,
   ResultOptions,
   ScheduleCallOptions,
@@ -42,6 +45,7 @@ export {
 export * from "./errors.js";
 export type { Chunk, FeedPosition, FollowOptions, LogLine, LogsOptions } from "./feed-reader.js";
 export type { HandlerFunction } from "./handlers.js";
+export type { Wait, Winner } from "./journal-waits.js";
 export type { Logger } from "./logger.js";
 export type {
   Backfill,
@@ -91,6 +95,7 @@ export {
   type HasId,
   type Instant,
   isTerminal,
+  type ListFilter,
   LogLevel,
   MissPolicy,
   newKey,
@@ -104,16 +109,24 @@ export {
   type TaskSpec,
   TaskStatus,
 } from "./spec.js";
-export type { ReceiveOptions, StepOptions, SubtaskOptions, Wait } from "./steps.js";
+export type {
+  ChangedOptions,
+  CompensationSpec,
+  ReceiveOptions,
+  StepOptions,
+  SubtaskOptions,
+} from "./steps.js";
 export { TaskHandle } from "./task-handle.js";
 export { VERSION } from "./version.js";
 export type {
   AttemptRecord,
   BulkOutcome,
+  CancelOutcome,
   JournalEntry,
   ParentRecord,
   Progress,
   QueuePosition,
+  RedriveOutcome,
   StatusEvent,
   TaskDetail,
   TaskInfo,

@@ -11,6 +11,8 @@ import type { CatchUp, Fold, Gap, Overlap, ScheduleSpec } from "./spec.js";
 export interface Gathered<T> extends ReadonlyArray<T> {
   /** Shards that the list lacks. */
   readonly unavailableShards: readonly string[];
+  /** Of resources: how many of the less busy values the list lacks. */
+  readonly omitted?: number;
 }
 
 /** Returns a list that says which shards it lacks. */
@@ -50,7 +52,9 @@ export interface PoolSnapshot {
   /** Slot seconds used by attempts. */
   readonly cost: number;
   readonly workersConnected: number;
+  /** At most the 100 groups with the most slots. */
   readonly groups: readonly WorkerGroup[];
+  readonly groupsOmitted?: number;
   readonly paused: boolean;
   /** How long the longest waiting ready task has waited. */
   readonly oldestReadyMs: number;
@@ -93,6 +97,8 @@ export interface ResourceInfo {
   readonly overridden: boolean;
   /** Whether each value counts alone. */
   readonly perValue: boolean;
+  /** Values in use, if each counts alone. */
+  readonly values?: number;
 }
 
 /** Everything at one moment. */
@@ -105,6 +111,8 @@ export interface Snapshot {
   readonly workersConnected: number;
   readonly unavailableShards: readonly string[];
   readonly resources: readonly ResourceInfo[];
+  /** How many of the less busy resource values `resources` lacks. */
+  readonly valuesOmitted?: number;
 }
 
 /** A connected worker. */
@@ -140,6 +148,8 @@ export interface ScheduleInfo {
   /** When an occurrence was last skipped. */
   readonly skippedAt: Date | undefined;
   readonly skipReason: string;
+  /** Whether its stored row is unreadable; it does not fire until it is put again. */
+  readonly quarantined?: boolean;
 }
 
 /** All that is known about a schedule. The payload in its template is bytes. */

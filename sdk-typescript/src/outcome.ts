@@ -1,6 +1,7 @@
 /** The attempt outcomes that a worker can report. */
 
-import type { JournalWait, StepRecord } from "./gen/cronoq/v1/workers.js";
+import type { Fail, JournalWait, StepRecord } from "./gen/cronoq/v1/workers.js";
+import type { Encoded } from "./payload.js";
 
 export const MESSAGE_BYTES_MAX = 32 * 1024;
 const CUT_MARK = " … (cut)";
@@ -21,6 +22,15 @@ export interface Failed {
   readonly retryAfterMs?: number | undefined;
   /** The worker's own stop ended it: it uses none of the task's attempts. */
   readonly interrupted?: boolean;
+  readonly details?: FailureDetails | undefined;
+}
+
+/** What the journal adds to a failure (WP-80 to WP-84). */
+export interface FailureDetails extends Partial<
+  Pick<Fail, "unhandledSteps" | "unhandledWaits" | "undecodableSignal" | "place" | "stepRetry">
+> {
+  /** Whether the failure ends the task. */
+  readonly isLast: boolean;
 }
 
 /** The attempt was returned without being run. */
@@ -39,8 +49,15 @@ export interface Cancelled {
 export interface Suspension {
   readonly type: "suspended";
   readonly waits: JournalWait[];
+  /** Name of the `first` that the waits belong to; empty to wait for all. */
+  readonly first: string;
   /** Bytes of the waits when encoded. */
   readonly size: number;
+}
+
+/** The attempt ends, and the task continues with this payload and an empty journal. */
+export interface Restarted extends Encoded {
+  readonly type: "restarted";
 }
 
 /** A step has finished. It is reported like an outcome, but the attempt goes on. */
@@ -51,7 +68,7 @@ export interface Recorded {
 }
 
 /** How an attempt ended. */
-export type Outcome = Completed | Failed | Nacked | Cancelled | Suspension;
+export type Outcome = Completed | Failed | Nacked | Cancelled | Suspension | Restarted;
 
 /** Returns a failure that another attempt may follow. */
 export function failed(message: string, retryAfterMs?: number): Failed {

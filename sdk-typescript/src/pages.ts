@@ -1,11 +1,12 @@
-/** Lazy pagination of listings. */
+/** Pagination of listings and bulk calls. */
 
+import type { BulkOptions } from "./call-options.js";
 import type { Caller } from "./calls.js";
 import { monotonicMs } from "./clock.js";
-import { isSearch, readInfo } from "./convert.js";
+import { checkedId, isSearch, readInfo } from "./convert.js";
 import { UnsupportedError } from "./errors.js";
-import { type ListTasksRequest, TasksService } from "./gen/cronoq/v1/tasks.js";
-import type { TaskInfo } from "./views.js";
+import { type BulkResponse, type ListTasksRequest, TasksService } from "./gen/cronoq/v1/tasks.js";
+import type { BulkOutcome, TaskInfo } from "./views.js";
 
 /** Tasks of a listing, fetched page by page while they are read with `for await`. */
 export class TaskPages implements AsyncIterable<TaskInfo> {
@@ -44,10 +45,33 @@ export class TaskPages implements AsyncIterable<TaskInfo> {
       }
       page.unavailableShards.forEach((shard) => this.unavailableShards.add(shard));
       for (const message of page.tasks) {
-        yield readInfo(message);
+        // Servers before 0.4 ignore this condition.
+        if (this.#request.starter === 0n || this.#request.starter === message.starter) {
+          yield readInfo(message);
+        }
       }
       // Pages may be short or empty; only 0 is the end.
       after = page.nextAfter;
     } while (after !== 0n);
   }
+}
+
+/** Makes a bulk call for every page, or for one if there is a `limit`, and adds up the answers. */
+export async function inPages(
+  options: Pick<BulkOptions, "limit" | "after">,
+  call: (page: { limit: number; after: bigint }) => Promise<BulkResponse>,
+): Promise<BulkOutcome> {
+  const limit = options.limit ?? 0;
+  let after = checkedId(options.after ?? 0n, "after");
+  const counts = { matched: 0, changed: 0, skippedSubtasks: 0, refused: 0 };
+  const unavailable = new Set<string>();
+  do {
+    const answer = await call({ limit, after });
+    for (const name of ["matched", "changed", "skippedSubtasks", "refused"] as const) {
+      counts[name] += Number(answer[name]);
+    }
+    answer.unavailableShards.forEach((shard) => unavailable.add(shard));
+    after = answer.nextAfter;
+  } while (limit === 0 && after !== 0n);
+  return { ...counts, nextAfter: after, unavailableShards: [...unavailable] };
 }

@@ -31,6 +31,9 @@ export interface Encoded {
   readonly contentType: string;
 }
 
+/** Stands for `undefined` in a journal. */
+export const NO_PAYLOAD: Encoded = { payload: new Uint8Array(0), contentType: "" };
+
 /** Validates a value: a zod schema, or anything else that has `parse`. */
 export interface Parser<T> {
   /** Returns the validated value, or throws. */

@@ -1,8 +1,11 @@
 /** The state of one lease in this process: its message, its progress, its stop. */
 
-import type { JournalEntry } from "./gen/cronoq/v1/task.js";
+import { EntryKind, type JournalEntry } from "./gen/cronoq/v1/task.js";
 import type { Lease } from "./gen/cronoq/v1/workers.js";
 import type { Journal } from "./journal.js";
+import { isReplayable } from "./journal-entries.js";
+import type { Failed } from "./outcome.js";
+import type { Encoded } from "./payload.js";
 import type { Progress } from "./views.js";
 
 /** Why a handler was told to stop, as a report says it. */
@@ -33,14 +36,20 @@ export class RunningAttempt {
   progress: Progress | undefined;
   progressIsNew = false;
   /** What the task's journal held when the attempt began. */
-  entries: readonly JournalEntry[];
+  entries: readonly JournalEntry[] = [];
+  /** The handler's input: the task's payload, or that of its last restart. */
+  input: Encoded;
   journal: Journal | undefined;
   /** Wraps the function of each step that runs; tracing sets it. */
   aroundStep: ((name: string, next: () => Promise<unknown>) => Promise<unknown>) | undefined;
+  /** Returns the function to call instead of a step's own; the test driver sets it. */
+  replaceStep: ((name: string) => (() => unknown) | undefined) | undefined;
+  /** What the journal of a handler in a thread says about its failure. */
+  threadFailure: Failed | undefined;
   /** What ended the handler, for the last line of its log. */
   thrown: unknown;
   /** True while the handler repeats what an earlier attempt did; log lines and chunks are dropped. */
-  isReplaying: boolean;
+  isReplaying = false;
   /** Set by test helpers, whose logs are not stored. */
   isTest = false;
   /** Once true, log lines and chunks are dropped. */
@@ -53,12 +62,24 @@ export class RunningAttempt {
   /** `ttlMs` is the session's, for leases that name none. */
   constructor(message: Lease, arrivedAt: number, ttlMs: number) {
     this.message = message;
-    this.entries = message.entries;
-    this.isReplaying = message.entries.length > 0;
+    this.input = message;
     this.lease = message.lease;
     this.taskId = message.taskId;
     this.arrivedAt = arrivedAt;
     this.ttlMs = message.leaseTtlS === undefined ? ttlMs : message.leaseTtlS * 1000;
+    if (message.entries.length > 0) {
+      this.load(message.entries);
+    }
+  }
+
+  /** Takes the task's journal, before the handler starts. */
+  load(entries: readonly JournalEntry[]): void {
+    this.entries = entries;
+    this.isReplaying = entries.some(isReplayable);
+    const restart = entries.find(({ kind }) => kind === EntryKind.RESTART);
+    if (restart !== undefined) {
+      this.input = { payload: restart.content, contentType: restart.contentType }; // WP-87
+    }
   }
 
   /** Why the handler was told to stop, if it was. */

@@ -21,6 +21,7 @@ import type {
   Shutdown,
   WorkerMessage,
 } from "./gen/cronoq/v1/workers.js";
+import { JOURNAL_DEFAULTS, type JournalLimits } from "./host.js";
 import { MESSAGE_ROOM } from "./options.js";
 import { failed, failedPermanently, nacked, type Outcome, type Recorded } from "./outcome.js";
 import { reportOf, roomOf, singleOf } from "./report.js";
@@ -33,8 +34,7 @@ import {
   type Unconfirmed,
 } from "./unconfirmed.js";
 
-export const PROTOCOL_VERSION = 5;
-const JOURNALS_SINCE = 5;
+export const PROTOCOL_VERSION = 6;
 export const RECEIPTS_SINCE = 4; // Older servers know no batches, receipts or resume.
 export const LEASE_TTL_MS = 30_000; // What a server that names none means.
 export const BEATS_PER_TTL = 3;
@@ -93,6 +93,7 @@ export class Session {
   #isDraining = false;
   #hasProgress = false;
   #hasColumns = false;
+  #journalLimits = JOURNAL_DEFAULTS;
 
   readonly feeds = new FeedWriter();
   /** Slots that the server granted. */
@@ -109,9 +110,9 @@ export class Session {
     this.#maxMessageBytes = maxMessageBytes;
   }
 
-  /** Whether the server keeps journals. */
-  get hasJournals(): boolean {
-    return this.#version >= JOURNALS_SINCE;
+  /** What the server allows of journal calls. */
+  get limits(): Omit<JournalLimits, "stopping"> {
+    return { version: this.#version, maxOutputBytes: this.maxOutputBytes, ...this.#journalLimits };
   }
 
   /** The most that one report may carry. */
@@ -142,6 +143,10 @@ export class Session {
     if (answer.maxMessageBytes > 0) {
       this.#maxMessageBytes = answer.maxMessageBytes;
     }
+    this.#journalLimits = {
+      maxJournalRows: answer.maxJournalRows || JOURNAL_DEFAULTS.maxJournalRows,
+      maxJournalBytes: Number(answer.maxJournalBytes) || JOURNAL_DEFAULTS.maxJournalBytes,
+    };
     this.granted = answer.slots;
     this.#hasColumns = answer.columns;
     this.#write = write;

@@ -110,16 +110,19 @@ export const EntryKind = {
   RECEIVE: "receive",
   SUBTASK: "subtask",
   SIGNAL: "signal",
+  COMPENSATION: "compensation",
+  RESTART: "restart",
 } as const;
 /** One of the kinds. */
 export type EntryKind = (typeof EntryKind)[keyof typeof EntryKind];
 
-/** The state of a journal entry. */
+/** The state of a journal entry; a wait is `lost` if another one won its `first`. */
 export const EntryState = {
   OPEN: "open",
   DONE: "done",
   TIMED_OUT: "timed_out",
   FAILED: "failed",
+  LOST: "lost",
 } as const;
 /** One of the states. */
 export type EntryState = (typeof EntryState)[keyof typeof EntryState];
@@ -241,6 +244,12 @@ export interface TaskFilter {
   readonly signature?: string | undefined;
   /** Needs this resource, or any value of it. */
   readonly resource?: string | undefined;
+}
+
+/** Selects tasks for a listing. */
+export interface ListFilter extends TaskFilter {
+  /** Subtasks and compensations of this task. */
+  readonly starter?: Exclude<Target, string> | undefined;
 }
 
 /** A schedule's definition; saving it again under the same name replaces it. */

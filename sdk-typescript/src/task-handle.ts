@@ -1,6 +1,6 @@
 /** What a submit returns. */
 
-import type { CallOptions, ResultOptions, WaitOptions } from "./call-options.js";
+import type { CancelOptions, ResultOptions, WaitOptions } from "./call-options.js";
 import type { Client } from "./client.js";
 import type { HasId } from "./spec.js";
 import type { TaskResult } from "./views.js";
@@ -31,8 +31,8 @@ export class TaskHandle implements HasId {
     return this.#client.wait(this.id, options);
   }
 
-  /** Cancels the task; true if it is cancelled now. */
-  cancel(options: CallOptions = {}): Promise<boolean> {
+  /** Cancels the task; see `Client.cancel`. */
+  cancel(options: CancelOptions = {}): Promise<boolean> {
     return this.#client.cancel(this.id, options);
   }
 

@@ -7,7 +7,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 
 import type { Caller } from "./calls.js";
-import { writeFilter } from "./convert.js";
+import { writeListFilter } from "./convert.js";
 import { WaitTimeoutError } from "./errors.js";
 import { TaskPages } from "./pages.js";
 import { shared } from "./shared.js";
@@ -46,7 +46,7 @@ async function unfinished(caller: Caller): Promise<TaskInfo[]> {
   if (!TEST_CLOCKS.has(caller.settings.endpoint.target)) {
     return []; // The server was stopped.
   }
-  const filter = writeFilter({ statuses: ["blocked", "running", "retrying"] });
+  const filter = writeListFilter({ statuses: ["blocked", "running", "retrying"] });
   const request = { ...filter, after: 0n, limit: 0, newestFirst: false };
   const tasks = [];
   try {

@@ -1,90 +1,36 @@
-/** Test helpers: run a handler without a server, or start a server with a manual clock. */
+/** Test helpers: run an attempt or a whole task without a server, or start a server with a manual clock. */
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { createInterface } from "node:readline";
 
-import { addAbortCallback, removeAbortCallback } from "./abort.js";
-import { Attempt, type Interceptor } from "./attempt.js";
 import { clamped } from "./clock.js";
-import { checkedId, numberOf, unixNs, writeMap } from "./convert.js";
+import { numberOf } from "./convert.js";
 import { parseConfigured } from "./endpoint.js";
 import { StepFailedError, SubtaskFailedError } from "./ends.js";
+import { WaitTimeoutError } from "./errors.js";
+import { type FakeAttempt, FakeHost, leaseOf, Written } from "./fake-host.js";
 import { checkFields, type Shape } from "./fields.js";
 import {
   EntryKind,
   EntryState,
   JournalEntry,
-  Priority as WirePriority,
   TaskStatus as WireStatus,
 } from "./gen/cronoq/v1/task.js";
 import { TestingService } from "./gen/cronoq/v1/testing.js";
-import { Lease, type Output, type StepRecord } from "./gen/cronoq/v1/workers.js";
-import { Handler, type HandlerFunction } from "./handlers.js";
-import type { Host } from "./host.js";
-import { CONSOLE, type Logger } from "./logger.js";
+import type { HandlerFunction } from "./handlers.js";
 import { clientSettings } from "./options.js";
 import type { Outcome } from "./outcome.js";
-import {
-  type Codec,
-  decodeResult,
-  decodeWith,
-  type Encoded,
-  encodeWith,
-  JsonCodec,
-  type Parser,
-} from "./payload.js";
-import { RunningAttempt, Stop } from "./running-attempt.js";
-import type { Instant, LogLevel, Priority, TaskStatus } from "./spec.js";
+import { type Codec, decodeWith, encodeWith, type Parser } from "./payload.js";
+import { RunningAttempt } from "./running-attempt.js";
 import { TEST_CLOCKS, TestClock } from "./test-clock.js";
 import { type Channel, Dialer } from "./transport.js";
-import type { Progress } from "./views.js";
+
+export type { FakeAttempt } from "./fake-host.js";
+export { runTask, type StartedTask, type TaskRun, type TaskScript } from "./test-driver.js";
 
 const ADVANCE_TIMEOUT_MS = 60_000;
+const SETTLE_MS = 10_000;
 const STALL_MS = 5_000;
-const SILENT: Logger = { ...CONSOLE, warn: () => undefined };
-
-/** The attempt and worker options that `runHandler` uses. */
-export interface FakeAttempt<T = unknown> {
-  /** Validates the payload, as it does at `Worker.handler`. */
-  readonly as?: Parser<T> | undefined;
-  /** Id of the task; 1 if not given. */
-  readonly taskId?: bigint | undefined;
-  /** Number of the attempt; 1 if not given. */
-  readonly number?: number | undefined;
-  /** Kind of the task; `test` if not given. */
-  readonly kind?: string | undefined;
-  readonly key?: string | undefined;
-  /** Pool of the task; `default` if not given. */
-  readonly pool?: string | undefined;
-  readonly priority?: Priority | undefined;
-  readonly tags?: Readonly<Record<string, string>> | undefined;
-  readonly deadline?: Instant | undefined;
-  readonly timeoutMs?: number | undefined;
-  readonly traceContext?: Readonly<Record<string, string>> | undefined;
-  readonly lastProgress?: Progress | undefined;
-  /** Values of parents by task id. */
-  readonly outputs?: ReadonlyMap<bigint, unknown> | undefined;
-  /** Statuses of parents by task id; those in `outputs` have succeeded. */
-  readonly parentStatuses?: ReadonlyMap<bigint, TaskStatus> | undefined;
-  /** Results of recorded steps, by name. An error stands for a step that failed. */
-  readonly steps?: Readonly<Record<string, unknown>> | undefined;
-  /** Results of waits that are over, by name. An error stands for a timeout or a failed subtask. */
-  readonly waits?: Readonly<Record<string, unknown>> | undefined;
-  /** Called with each progress that the handler reports. */
-  readonly onProgress?: ((progress: Progress) => void) | undefined;
-  /** Tells the handler to stop when aborted. */
-  readonly signal?: AbortSignal | undefined;
-  /** JSON if not given. */
-  readonly codec?: Codec | undefined;
-  readonly interceptors?: readonly Interceptor[] | undefined;
-}
-
-/** What a handler wrote while it ran. */
-class Written {
-  readonly steps = new Map<string, unknown>();
-  readonly logs: { readonly level: LogLevel; readonly text: string }[] = [];
-  readonly chunks: unknown[] = [];
-}
 
 /** How a handler ended. */
 export class HandlerOutcome {
@@ -105,6 +51,8 @@ export class HandlerOutcome {
   readonly rejection: string | undefined;
   /** Names of the waits that suspended the attempt; empty if it was not suspended. */
   readonly waitingFor: readonly string[];
+  /** Whether the handler restarted its task; `runTask` follows restarts. */
+  readonly isRestarted: boolean;
   /** Results of the steps that ran, in the form of `FakeAttempt.steps`. */
   readonly steps: Readonly<Record<string, unknown>>;
   readonly logs: Readonly<Written["logs"]>;
@@ -115,6 +63,7 @@ export class HandlerOutcome {
   constructor(outcome: Outcome, codec: Codec, written = new Written()) {
     this.waitingFor = outcome.type === "suspended" ? outcome.waits.map(({ name }) => name) : [];
     this.steps = Object.fromEntries(written.steps);
+    this.isRestarted = outcome.type === "restarted";
     this.logs = written.logs;
     this.chunks = written.chunks;
     this.#codec = codec;
@@ -136,7 +85,9 @@ export class HandlerOutcome {
     if (this.output === undefined) {
       const otherwise = this.isCancelled
         ? "it cancelled its task"
-        : `it waits for ${this.waitingFor.join(", ")}`;
+        : this.isRestarted
+          ? "it restarted its task"
+          : `it waits for ${this.waitingFor.join(", ")}`;
       const what = this.failure ?? this.rejection ?? otherwise;
       throw new Error(`the handler did not succeed: ${what}`);
     }
@@ -144,30 +95,21 @@ export class HandlerOutcome {
   }
 }
 
-/** Runs a handler as a worker would. `payload` is what a client would submit. */
+/** Runs one attempt as a worker would. `payload` is what a client would submit. */
 export async function runHandler<T = unknown>(
   handler: HandlerFunction<T>,
   payload?: unknown,
   fake: FakeAttempt<T> = {},
 ): Promise<HandlerOutcome> {
-  const codec = fake.codec ?? new JsonCodec();
+  const host = new FakeHost(fake);
+  const { codec } = host;
   const run = new RunningAttempt(leaseOf(payload, fake, codec), 0, Infinity);
-  run.isTest = true;
+  // Not loaded as a journal: their order is unknown, so every line and chunk is kept.
   run.entries = [
     ...entriesOf(fake.steps, EntryKind.STEP, codec),
     ...entriesOf(fake.waits, EntryKind.UNSPECIFIED, codec),
   ];
-  const host = new FakeHost(codec, fake);
-  const onAbort = (): void => {
-    run.tell(Stop.ABORTED);
-  };
-  addAbortCallback(fake.signal, onAbort);
-  const called = new Handler(fake.as, handler, codec, fake.interceptors ?? [], SILENT);
-  try {
-    return new HandlerOutcome(await called.run(new Attempt(run, host), run), codec, host.written);
-  } finally {
-    removeAbortCallback(fake.signal, onAbort);
-  }
+  return new HandlerOutcome(await host.run(handler, run), codec, host.written);
 }
 
 function entriesOf(results: FakeAttempt["steps"], kind: EntryKind, codec: Codec): JournalEntry[] {
@@ -178,7 +120,8 @@ function entriesOf(results: FakeAttempt["steps"], kind: EntryKind, codec: Codec)
       return { ...entry, message: result.taskMessage, status, taskId: result.taskId };
     }
     if (result instanceof Error) {
-      return { ...entry, message: result.message };
+      const errorType = result instanceof StepFailedError ? result.errorType : result.name;
+      return { ...entry, message: result.message, errorType };
     }
     if (result === undefined) {
       return { ...entry, state: EntryState.DONE };
@@ -186,76 +129,6 @@ function entriesOf(results: FakeAttempt["steps"], kind: EntryKind, codec: Codec)
     const { contentType, payload } = encodeWith(codec, result);
     return { ...entry, state: EntryState.DONE, content: payload, contentType };
   });
-}
-
-function leaseOf<T>(payload: unknown, fake: FakeAttempt<T>, codec: Codec): Lease {
-  const encoded = payload === undefined ? undefined : encodeWith(codec, payload);
-  return {
-    ...Lease.create(),
-    lease: 1n,
-    taskId: checkedId(fake.taskId ?? 1n, "taskId"),
-    attempt: fake.number ?? 1,
-    payload: encoded?.payload ?? new Uint8Array(0),
-    contentType: encoded?.contentType ?? "",
-    kind: fake.kind ?? "test",
-    key: fake.key ?? "",
-    tags: writeMap(fake.tags, "tags"),
-    timeoutS: fake.timeoutMs === undefined ? undefined : fake.timeoutMs / 1000,
-    deadlineUnixNs: fake.deadline === undefined ? undefined : unixNs(fake.deadline, "deadline"),
-    pool: fake.pool ?? "default",
-    priority: numberOf(WirePriority, fake.priority, "priority"),
-    traceContext: writeMap(fake.traceContext, "traceContext"),
-    lastProgress: fake.lastProgress,
-    parents: [...new Map([...(fake.outputs ?? []), ...(fake.parentStatuses ?? [])]).keys()],
-  };
-}
-
-/** A fake worker that serves parents' outputs and records progress. */
-class FakeHost<T> implements Host {
-  readonly logger = SILENT;
-  readonly limits = { hasJournals: true, maxOutputBytes: Infinity, stopping: new Int32Array(1) };
-  readonly written = new Written();
-
-  constructor(
-    readonly codec: Codec,
-    readonly fake: FakeAttempt<T>,
-  ) {}
-
-  noteProgress(run: RunningAttempt): void {
-    if (run.progress !== undefined) {
-      this.fake.onProgress?.(run.progress);
-    }
-  }
-
-  record(_run: RunningAttempt, { contentType, failure, name, output }: StepRecord): Promise<void> {
-    this.written.steps.set(
-      name,
-      failure === undefined
-        ? decodeResult(this.codec, output, contentType, undefined)
-        : new StepFailedError(failure, name),
-    );
-    return Promise.resolve();
-  }
-
-  log(_run: RunningAttempt, text: string, level: LogLevel): void {
-    this.written.logs.push({ level, text });
-  }
-
-  emit(_run: RunningAttempt, { contentType, payload }: Encoded): Promise<void> {
-    this.written.chunks.push(decodeWith(this.codec, payload, contentType, undefined));
-    return Promise.resolve();
-  }
-
-  fetchOutput(_lease: bigint, taskId: bigint): Promise<Output> {
-    const { contentType, payload } = encodeWith(this.codec, this.fake.outputs?.get(taskId));
-    const ended = this.fake.parentStatuses?.get(taskId) ?? "succeeded";
-    const status = numberOf(WireStatus, ended, "parentStatuses");
-    return Promise.resolve(
-      ended === "succeeded"
-        ? { output: payload, contentType, status }
-        : { output: undefined, contentType: "", status },
-    );
-  }
 }
 
 // --- a server -----------------------------------------------------------------------------------
@@ -289,14 +162,28 @@ const ADVANCE: Shape<Advance> = {
   ms: "number",
 };
 
+/** Options of `TestServer.settle`. */
+export interface SettleOptions {
+  /** Also waits until no handler is running. */
+  readonly handlers?: boolean | undefined;
+  /** Real time for the handlers, ms; 10 000. */
+  readonly timeoutMs?: number | undefined;
+}
+
+const SETTLE: Shape<SettleOptions> = { handlers: "boolean", timeoutMs: "number" };
+
 /** A server in memory with a manual clock. */
 export interface TestServer extends AsyncDisposable {
   /** Where it listens, for clients and workers. */
   readonly endpoint: string;
-  /** Moves its clock forward, by milliseconds or by parts. */
+  /** Moves its clock forward, by milliseconds or by parts, and waits briefly for the attempts that this wakes. */
   advance(by: number | Advance): Promise<void>;
-  /** Resolves when everything that is due has been done. */
-  settle(): Promise<void>;
+  /**
+   * Resolves when everything that is due has been done.
+   *
+   * @throws {WaitTimeoutError} With `handlers`: some were still running after `timeoutMs`.
+   */
+  settle(options?: SettleOptions): Promise<void>;
   /** Ends it. */
   stop(): Promise<void>;
 }
@@ -352,8 +239,19 @@ class RunningServer implements TestServer {
     await this.#channel.unary(TestingService.advance, { seconds: secondsIn(by) }, bounds);
   }
 
-  async settle(): Promise<void> {
-    await this.#channel.unary(TestingService.settle, {}, { timeoutMs: ADVANCE_TIMEOUT_MS });
+  async settle(options: SettleOptions = {}): Promise<void> {
+    checkFields(options, SETTLE);
+    const timeoutMs = options.timeoutMs ?? SETTLE_MS;
+    const bounds = { timeoutMs: timeoutMs + ADVANCE_TIMEOUT_MS };
+    if (options.handlers !== true) {
+      await this.#channel.unary(TestingService.settle, {}, bounds);
+      return;
+    }
+    const request = { timeoutS: timeoutMs / 1000 };
+    const { running } = await this.#channel.unary(TestingService.settleAttempts, request, bounds);
+    if (running > 0) {
+      throw new WaitTimeoutError(`handlers still running after ${timeoutMs} ms: ${running}`);
+    }
   }
 
   async stop(): Promise<void> {

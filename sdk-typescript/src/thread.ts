@@ -184,14 +184,15 @@ class ThreadEndedError extends Error {
 
 /** What a thread came to, as a handler says it. */
 function outputOrThrow({ outcome, trace }: ThreadEnd, attempt: Attempt): EncodedOutput {
+  const { host, run } = insideOf(attempt);
   switch (outcome.type) {
     case "completed":
       return new EncodedOutput(outcome);
-    case "suspended": {
-      const { host, run } = insideOf(attempt);
-      return journalOf(run, host).suspend(outcome);
-    }
+    case "suspended":
+    case "restarted":
+      return journalOf(run, host).unwind(outcome);
     case "failed": {
+      run.threadFailure = outcome;
       const error = outcome.permanent
         ? new Permanent(outcome.message)
         : new Retryable(outcome.message, { retryAfterMs: outcome.retryAfterMs });

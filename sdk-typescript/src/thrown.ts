@@ -3,6 +3,7 @@
 import { inspect, types } from "node:util";
 
 const CAUSES_MAX = 8;
+const TYPE_NAME_MAX = 128;
 
 /** Returns the message of an error, or any other value as text. */
 export function textOf(thrown: unknown): string {
@@ -41,6 +42,21 @@ export function traceOf(thrown: unknown): string {
       )
       .join("\ncaused by "),
   );
+}
+
+/** Returns the name of an error's class, or its `name` if the class is a general one. */
+export function typeNameOf(thrown: unknown): string {
+  return guarded(() => {
+    if (!isError(thrown)) {
+      return typeof thrown;
+    }
+    const { name } = thrown.constructor;
+    const specific = ["", "Error", "DOMException"].includes(name) ? textOf(thrown.name) : name;
+    return specific
+      .slice(0, TYPE_NAME_MAX)
+      .replace(/\p{Cc}/gu, "")
+      .toWellFormed();
+  });
 }
 
 function headline(thrown: unknown): string {

@@ -44,6 +44,8 @@ export interface TaskInfo {
   readonly journal: number;
   /** Name of the worker that runs it; empty if none does. */
   readonly worker: string;
+  /** Whether it will not succeed, and stays live until its compensations have ended. */
+  readonly compensating?: boolean;
 }
 
 /** How a task ended. */
@@ -96,7 +98,7 @@ export interface TaskDetail {
   readonly signature: string;
 }
 
-/** A step, a wait or a signal, in its latest state. */
+/** A step, wait, signal, compensation or restart, in its latest state. */
 export interface JournalEntry {
   readonly name: string;
   readonly kind: EntryKind;
@@ -117,6 +119,16 @@ export interface JournalEntry {
   readonly status: TaskStatus | undefined;
   /** Why it failed. */
   readonly message: string;
+  /** When the step's function was called, the wait opened or the compensation was submitted. */
+  readonly beganAt?: Date | undefined;
+  /** Name of the `first` that this wait is part of; empty if none. */
+  readonly first?: string;
+  /** Tries of a step with its own retry policy. */
+  readonly tries?: number;
+  /** Class of the error that failed a step or its last try. */
+  readonly errorType?: string;
+  /** The generation in a step's idempotency key. */
+  readonly generation?: number;
 }
 
 /** Where a ready task stands in its pool's queue. */
@@ -148,8 +160,41 @@ export interface BulkOutcome {
   readonly matched: number;
   /** Tasks that were changed. */
   readonly changed: number;
+  /** Subtasks that a redrive skipped; they return through their starter, or by id. */
+  readonly skippedSubtasks?: number;
+  /** Matched tasks whose redrive was refused. */
+  readonly refused?: number;
   /** Pass it as `after` to continue; 0 when there is no more. */
   readonly nextAfter: bigint;
   /** Shards that did not answer. */
   readonly unavailableShards: readonly string[];
+}
+
+/** What a cancellation did. */
+export interface CancelOutcome {
+  /** Whether the task is cancelled, or will be after its compensations. */
+  readonly cancelled: boolean;
+  /** Whether it stays live until its compensations have ended. */
+  readonly compensating: boolean;
+}
+
+/** What a redrive did, or would do. Each list holds at most 1000 members. */
+export interface RedriveOutcome {
+  /** False if the task has succeeded. */
+  readonly redriven: boolean;
+  /** The entries that are forgotten, oldest first, without contents and messages. */
+  readonly forgotten: readonly JournalEntry[];
+  readonly forgottenCount: number;
+  /** The successful steps and subtasks among them, which run again. */
+  readonly repeatedSteps: readonly string[];
+  /** Received signals that are dropped, and must be sent again. */
+  readonly droppedSignals: readonly string[];
+  /** Unread signals, which are kept. */
+  readonly unreadSignals: readonly string[];
+  /** Subtasks at any depth that are redriven too, under their own ids. */
+  readonly redrivenSubtasks: readonly bigint[];
+  /** Live subtasks that are forgotten, and so cancelled. */
+  readonly cancelledSubtasks: readonly bigint[];
+  /** Whether the handler will replay to the same recorded failure, unless its code has changed. */
+  readonly repeatsFailure: boolean;
 }

@@ -173,8 +173,7 @@ export class WorkerRun implements Listener, Host {
   }
 
   get limits(): JournalLimits {
-    const { hasJournals, maxOutputBytes } = this.session;
-    return { hasJournals, maxOutputBytes, stopping: this.#stoppingCell };
+    return { ...this.session.limits, stopping: this.#stoppingCell };
   }
 
   record(run: RunningAttempt, record: StepRecord): Promise<void> {
@@ -240,8 +239,7 @@ export class WorkerRun implements Listener, Host {
   /** WP-50: fetches a journal that was too large to come with its lease. */
   async #resume(handler: Handler, run: RunningAttempt): Promise<Outcome> {
     try {
-      run.entries = await this.#connection.fetchJournal(run);
-      run.isReplaying = run.entries.length > 0;
+      run.load(await this.#connection.fetchJournal(run));
       run.signal.throwIfAborted();
     } catch (error) {
       const reason = `cannot fetch the journal: ${textOf(error)}`;
@@ -282,10 +280,10 @@ export class WorkerRun implements Listener, Host {
   }
 
   /** A failure that ends the task is an error, where error trackers look. */
-  #logFailure(run: RunningAttempt, { message, permanent }: Failed): void {
+  #logFailure(run: RunningAttempt, { details, message, permanent }: Failed): void {
     const task = `task ${run.taskId} (${run.message.kind})`;
     const trace = traceOf(run.thrown ?? message);
-    if (permanent) {
+    if (permanent || details?.isLast === true) {
       this.logger.error(`${task} failed: ${trace}`);
     } else if (!run.isStopped()) {
       this.logger.warn(`attempt ${run.message.attempt} of ${task} failed: ${trace}`);

@@ -7,6 +7,11 @@ import { status as Code } from "@grpc/grpc-js";
 
 import { BackoffSeries } from "../src/calls.js";
 import {
+  type ListRecurringResponse,
+  type PageRequest,
+  RecurringInfo,
+} from "../src/gen/cronoq/v1/admin.js";
+import {
   TaskDetail as WireDetail,
   TaskInfo as WireInfo,
   TaskSpec as WireSpec,
@@ -902,12 +907,38 @@ describe("calls", () => {
       changed: 1n,
       nextAfter: 9n,
       unavailableShards: ["b"],
+      skippedSubtasks: 3n,
+      refused: 1n,
     }));
     const outcome = await soon(client.bulk("retry", { kinds: ["k"] }, { limit: 5, after: 3n }));
-    assert.deepEqual(outcome, { matched: 2, changed: 1, nextAfter: 9n, unavailableShards: ["b"] });
+    assert.deepEqual(outcome, {
+      matched: 2,
+      changed: 1,
+      skippedSubtasks: 3,
+      refused: 1,
+      nextAfter: 9n,
+      unavailableShards: ["b"],
+    });
     const [request] = server.requests<BulkRequest>("bulk");
     assert.deepEqual([request?.action, request?.limit, request?.after], [2, 5, 3n]);
     assert.deepEqual(request?.filter?.kinds, ["k"]);
+  });
+
+  it("list schedules through all pages", async () => {
+    const page = (name: string, nextAfter: string): ListRecurringResponse => ({
+      schedules: [{ ...RecurringInfo.create(), name }],
+      unavailableShards: [name],
+      nextAfter,
+    });
+    server.on("listRecurring", () => page("a", "b"));
+    server.on("listRecurringPage", ({ after }: PageRequest) =>
+      page(after, after === "b" ? "c" : ""),
+    );
+    const found = await soon(client.schedules());
+    assert.deepEqual(
+      [found.map(({ name }) => name).join(), found.unavailableShards.join()],
+      ["a,b,c", "a,b,c"],
+    );
   });
 
   it("ask a standby again soon", () => {

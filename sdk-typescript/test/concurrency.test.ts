@@ -155,9 +155,9 @@ describe("a result", () => {
     const handler = async (attempt: Attempt): Promise<string[]> =>
       [
         await attempt.step<unknown>("plain", () => undefined),
-        await attempt.step<unknown>("typed", () => undefined, { as: z.void() }),
+        await attempt.step("typed", () => undefined, { as: z.void() }).then(String),
         await attempt.step<unknown>("null", () => null),
-        await attempt.subtask<unknown>("mail", 1, { as: z.undefined() }),
+        await attempt.subtask("mail", 1, { as: z.undefined() }).then(String),
       ].map(String);
     const waits = { mail: null };
     const first = await play(handler, { waits });

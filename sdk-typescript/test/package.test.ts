@@ -106,12 +106,12 @@ describe("the package", () => {
       const outcome = await runHandler(async (bytes, attempt) => {
         const failed = await attempt.step("a", () => { throw new cjs.Permanent(); }).catch((e) => e);
         const suspended = await attempt.sleep("nap", 1).catch((e) => e);
-        stream.write([bytes, failed instanceof cjs.StepFailedError, suspended instanceof cjs.Suspended].join(" "));
+        stream.write([bytes instanceof Uint8Array, failed instanceof cjs.StepFailedError, suspended instanceof cjs.Suspended].join(" "));
       }, 7, { as: cjs.BYTES });
       console.log(outcome.logs[0]?.text);`;
     writeFileSync(join(project, "both.mjs"), source);
     const ended = await runProgram(process.execPath, ["both.mjs"], { cwd: project });
-    assert.deepEqual([ended.stderr, ended.stdout], ["", "55 true true\n"]);
+    assert.deepEqual([ended.stderr, ended.stdout], ["", "true true true\n"]);
   });
 
   it("has types for both, in TypeScript 6 and 7", async () => {

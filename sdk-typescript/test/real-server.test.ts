@@ -86,10 +86,7 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
       for await (const { first, position, value } of client.follow(task)) {
         chunks.push([position, first, value]);
       }
-      assert.deepEqual(chunks, [
-        ["1-1", true, 1],
-        ["2-1", false, 1],
-      ]);
+      assert.deepEqual(chunks, [["1-1", true, 1]]); // The replay does not emit it again.
       const lines = [];
       for await (const { level, text } of client.logs(task, { attempt: 2 })) {
         lines.push(`${level} ${text}`);
@@ -102,6 +99,24 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
         "step count done",
         "step large done",
       ]);
+    });
+  });
+
+  it("settles handlers on request, and says if some go on running", async () => {
+    const [entered, gate] = [new Fact(), new Fact()];
+    const worker = new Worker({ endpoint: server.endpoint });
+    worker.handler("gated", () => {
+      entered.tell(undefined);
+      return gate.promise;
+    });
+    await withWorker(worker, async () => {
+      const task = await client.submit("gated");
+      await entered.come();
+      await server.settle();
+      await assert.rejects(server.settle({ handlers: true, timeoutMs: 1 }), /still running/);
+      gate.tell(undefined);
+      await server.settle({ handlers: true, timeoutMs: 60_000 });
+      assert.equal((await client.get(task)).status, "succeeded");
     });
   });
 
@@ -151,6 +166,10 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     };
     await prints("threads", "499500\n");
     await prints("steps", "charging 1000\npayment-1, approved by sales: A B\n");
+    await prints(
+      "trip",
+      "booked 12A\nreleased 12A\ncard declined\n[ 'book' ] [ 'confirmed' ]\nbooked 12A\n12A for sales\n",
+    );
     await prints("live", "warning the cache is cold\nforty-two\n");
     await prints("traces", "false\n");
     await prints("testing", "tested\n");

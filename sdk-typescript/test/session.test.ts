@@ -90,7 +90,13 @@ describe("reports", () => {
   it("of steps that a resumed server has seen need no further receipt", () => {
     const durable: bigint[] = [];
     for (const run of lease(1, 2)) {
-      const record = { lease: run.lease, name: "a", output: Buffer.alloc(0), contentType: "" };
+      const record = {
+        ...StepRecord.create(),
+        lease: run.lease,
+        name: "a",
+        output: Buffer.alloc(0),
+        contentType: "",
+      };
       session.report([], now, [
         [run, { type: "recorded", record, onDurable: () => durable.push(run.lease) }],
       ]);
@@ -393,7 +399,9 @@ describe("streams that a proxy cuts", () => {
     assert.ok(large && stepping && small);
     finish([large], completed(1500 * KIB));
     const record = { ...StepRecord.create(), lease: 2n, output: Buffer.alloc(1600 * KIB) };
-    session.report([], now, [[stepping, { type: "recorded", record, onDurable: assert.fail }]]);
+    session.report([], now, [
+      [stepping, { type: "recorded", record, onDurable: () => assert.fail() }],
+    ]);
     finish([small]);
     assert.deepEqual(reconnect(4), [stepping]);
     assert.deepEqual(kinds(), ["1 fail", "2 fail", "3 complete"]);

@@ -22,6 +22,11 @@ serveThread(
         attempt.log(`got ${await attempt.receive<string>("go")}`);
         throw new Permanent("enough");
       }
+      case "tries":
+        await attempt.step("flaky", () => (attempt.isLast ? 1 : Promise.reject(new Error())), {
+          retries: 2,
+        });
+        return await attempt.restart({ act: "permanent" });
       case "room":
         return attempt.payload.buffer.byteLength - attempt.payload.length;
       case "retryable":

@@ -6,7 +6,7 @@ import { afterEach, beforeEach, describe, it } from "node:test";
 import { status as Code } from "@grpc/grpc-js";
 
 import { Priority as WirePriority } from "../src/gen/cronoq/v1/task.js";
-import type { Fail, GetOutputRequest, Report } from "../src/gen/cronoq/v1/workers.js";
+import { Fail, type GetOutputRequest, type Report } from "../src/gen/cronoq/v1/workers.js";
 import {
   type Attempt,
   BYTES,
@@ -143,7 +143,7 @@ describe("work", () => {
       assert.equal(outputOf(report), '"WORD"');
     });
     const { kinds, labels, pool, protocolVersion, sdk, slots, workerName } = stream.register;
-    assert.deepEqual([pool, slots, workerName, protocolVersion], ["p", 4, "w", 5]);
+    assert.deepEqual([pool, slots, workerName, protocolVersion], ["p", 4, "w", 6]);
     assert.deepEqual([...labels], [["gpu", "1"]]);
     assert.deepEqual(kinds, ["echo"]);
     assert.match(sdk, /^typescript\//);
@@ -219,10 +219,8 @@ describe("work", () => {
           stream.lease(makeLease(1));
           const failure = failureOf((await stream.reports(1))[0]);
           const whole = {
+            ...Fail.create(),
             lease: 1n,
-            permanent: false,
-            interrupted: false,
-            retryAfterS: undefined,
             ...expected,
           };
           assert.deepEqual(failure, whole);
@@ -1118,10 +1116,14 @@ describe("the worker's log", () => {
       throw taskId === 1001n ? new Permanent("declined") : new Error("reset");
     });
     await running(worker, async (stream) => {
-      stream.lease(makeLease(1), makeLease(2));
-      await stream.reports(2);
+      const lastAttempt = { renewable: true, place: "" };
+      stream.lease(makeLease(1), makeLease(2), makeLease(3, { lastAttempt }));
+      await stream.reports(3);
     });
-    assert.match(errors.join("|"), /^task 1001 \(echo\) failed: Permanent: declined\n +at [^|]*$/);
+    assert.deepEqual(
+      errors.map((text) => /^(.*)\n +at /.exec(text)?.[1]),
+      ["task 1001 (echo) failed: Permanent: declined", "task 1003 (echo) failed: Error: reset"],
+    );
     assert.match(said.join("|"), /^attempt 1 of task 1002 \(echo\) failed: Error: reset\n[^|]*$/);
   });
 

@@ -43,6 +43,7 @@ export class Behaviours {
     gates = new Gates();
     #emit;
     #threads = new Map();
+    #runs = new Map();
 
     constructor(emit) {
         this.#emit = emit;
@@ -90,6 +91,21 @@ export class Behaviours {
                     attempt,
                 );
             }
+            case "by_run": {
+                const { counter, runs } = behaviour;
+                const key = `${attempt.taskId} ${counter}`;
+                const count = this.#runs.get(key) ?? 0;
+                this.#runs.set(key, count + 1);
+                return await this.#act(runs[Math.min(count, runs.length - 1)], payload, attempt);
+            }
+            case "payload":
+                return await this.#act(payload, payload, attempt);
+            case "wrapped":
+                try {
+                    return await this.#act(behaviour.does, payload, attempt);
+                } catch (cause) {
+                    throw new AggregateError([new Error("inner", { cause })], "outer");
+                }
             case "parent_outputs": {
                 const outputs = [];
                 for (const parent of attempt.parents) {

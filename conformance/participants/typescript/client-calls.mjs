@@ -5,6 +5,12 @@ import { ms, sized, told, toldError, toOptions, toSchedule, toSpec, toTarget, to
 
 const bounds = (fields) => ({ callDeadlineMs: ms(fields.call_deadline) });
 const patience = (fields) => ({ timeoutMs: ms(fields.timeout) });
+const redriving = (fields) => ({
+    ...bounds(fields),
+    from: fields.from_entry,
+    fromStart: fields.from_start,
+    dryRun: fields.dry_run,
+});
 const outcome = (handle) =>
     handle instanceof TaskHandle
         ? { task_id: String(handle.id), duplicate: handle.duplicate }
@@ -73,16 +79,15 @@ export function clientCommands(emit) {
         cancel: async (f) => ({ changed: await client.cancel(toTarget(f.target), bounds(f)) }),
         retry: async (f) => ({ changed: await client.retry(toTarget(f.target), bounds(f)) }),
         delete: async (f) => ({ changed: await client.delete(toTarget(f.target), bounds(f)) }),
-        bulk: async ({ action, dry_run: dryRun, filter, limit }) => {
-            const found = await client.bulk(action, filter, { limit, dryRun });
-            return {
-                matched: found.matched,
-                changed: found.changed,
-                next_after: told(found.nextAfter),
-            };
-        },
-        list: async ({ filter, newest_first: newestFirst, page_size: pageSize }) => {
-            const pages = client.list(filter, { pageSize, newestFirst });
+        cancel_with: async (f) =>
+            await client.requestCancel(toTarget(f.target), { ...bounds(f), force: f.force }),
+        redrive: async (f) => told(await client.redrive(toTarget(f.target), redriving(f))),
+        redrive_many: async (f) => told(await client.redriveMany(f.filter, redriving(f))),
+        bulk: async ({ action, dry_run: dryRun, filter, force, limit }) =>
+            told(await client.bulk(action, filter, { limit, dryRun, force })),
+        list: async ({ filter, newest_first: newestFirst, page_size: pageSize, starter }) => {
+            const wanted = { ...filter, starter: starter && BigInt(starter) };
+            const pages = client.list(wanted, { pageSize, newestFirst });
             const tasks = [];
             for await (const task of pages) {
                 tasks.push(told(task));

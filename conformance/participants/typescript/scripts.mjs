@@ -2,11 +2,51 @@
 
 import { inspect } from "node:util";
 
-import { logStream, Suspended } from "../../../sdk-typescript/dist/esm/index.js";
-import { ms, snake, toSpec, toValue } from "./values.mjs";
+import {
+    logStream,
+    ReceiveTimeoutError,
+    StepFailedError,
+    SubtaskFailedError,
+    Suspended,
+    UnsupportedError,
+} from "../../../sdk-typescript/dist/esm/index.js";
+import { ms, toSpec, toValue } from "./values.mjs";
 
-const NAMED_ERRORS = /^(StepFailed|ReceiveTimeout|SubtaskFailed|Unsupported)Error$/;
+const RECORDED = new Map([
+    ["step_failed", StepFailedError],
+    ["receive_timeout", ReceiveTimeoutError],
+    ["subtask_failed", SubtaskFailedError],
+]);
+const NAMED = new Map([...RECORDED, ["unsupported", UnsupportedError]]);
+const INTEGER = {
+    parse(value) {
+        if (!Number.isInteger(value)) {
+            throw new TypeError("not an integer");
+        }
+        return value;
+    },
+};
 const stream = logStream(null);
+
+/** Returns the error of this class that an error is or wraps. */
+function find(error, type) {
+    if (error instanceof type || !(error instanceof Error)) {
+        return error instanceof type ? error : undefined;
+    }
+    return [error.cause, ...(error.errors ?? [])].map((each) => find(each, type)).find(Boolean);
+}
+
+/** Returns an error as the result of a call that catches it. */
+function caught(error) {
+    for (const [name, type] of NAMED) {
+        const found = find(error, type);
+        if (found !== undefined) {
+            const { errorType, message, status } = found;
+            return { error: name, message, status, error_type: errorType };
+        }
+    }
+    return { error: "other", message: error.message };
+}
 
 /** Makes the calls of one script. */
 export class Script {
@@ -35,27 +75,75 @@ export class Script {
     }
 
     async #caught(call) {
+        let result;
+        try {
+            result = await this.#withFallback(call);
+        } catch (error) {
+            if (!call.catch || find(error, Suspended)) {
+                throw error;
+            }
+            result = caught(error);
+        }
+        if (call.tell !== undefined) {
+            this.#tell("returned", { label: call.tell, result: result ?? null });
+        }
+        return result;
+    }
+
+    async #withFallback(call) {
         try {
             return await this.#call(call);
         } catch (error) {
-            if (!call.catch || error instanceof Suspended) {
+            if (call.fallback === undefined || !RECORDED.has(caught(error).error)) {
                 throw error;
             }
-            const name = snake(NAMED_ERRORS.exec(error.name)?.[1] ?? "other");
-            return { error: name, message: error.message, status: error.status };
+            const results = await this.run({ calls: call.fallback });
+            if (call.rethrow) {
+                throw error;
+            }
+            return results;
         }
     }
 
     async #call(call) {
+        const attempt = this.#attempt;
+        const waits = () => call.calls.map((each) => this.#wait(each));
         switch (call.op) {
             case "step": {
-                const value = await this.#attempt.step(call.name, () => this.#step(call));
+                const value = await this.#step(call);
                 return call.describe ? inspect(value) : value;
             }
             case "all":
-                return await this.#attempt.all(call.calls.map((each) => this.#wait(each)));
+                return await attempt.all(waits());
+            case "all_settled":
+                return (await attempt.allSettled(waits())).map(({ reason, status, value }) =>
+                    status === "fulfilled" ? { value: value ?? null } : caught(reason),
+                );
+            case "first": {
+                const { name, value } = await attempt.first(call.name, waits());
+                return { winner: name, value: value ?? null };
+            }
+            case "compensate":
+                return await attempt.compensate(call.name, toSpec(call.task));
+            case "restart":
+                return await attempt.restart(toValue(call, "payload"));
+            case "changed":
+                return await attempt.changed(call.name, { before: call.before });
+            case "is_last":
+                return attempt.isLast;
+            case "journal_fill":
+                return attempt.journalFill;
             case "together":
                 return await Promise.all(call.calls.map((each) => this.#caught(each)));
+            case "group":
+                return await Promise.all(call.branches.map((calls) => this.run({ calls })));
+            case "race":
+                return await Promise.race(call.calls.map((each) => this.#caught(each)));
+            case "unawaited":
+                call.calls.forEach((each) =>
+                    each.op === "step" ? this.#step(each) : this.#wait(each),
+                );
+                return null;
             case "do":
                 return await this.#act(call.does);
             case "log":
@@ -69,18 +157,27 @@ export class Script {
         }
     }
 
-    #step({ does = { act: "complete" }, name }) {
-        const { number, taskId } = this.#attempt;
-        this.#emit("step_ran", { task_id: String(taskId), attempt: number, name });
-        return this.#act(does);
+    #step({ does = { act: "complete" }, name, retry, timeout }) {
+        const work = () => {
+            this.#tell("step_ran", { name, idempotency_key: this.#attempt.idempotencyKey(name) });
+            return this.#act(does);
+        };
+        const options = { retry: retry && toSpec(retry), timeoutMs: ms(timeout) };
+        return this.#attempt.step(name, work, options);
     }
 
-    #wait({ name, op, seconds, signal, task, timeout }) {
+    #tell(fact, fields) {
+        const { number, taskId } = this.#attempt;
+        this.#emit(fact, { task_id: String(taskId), attempt: number, ...fields });
+    }
+
+    #wait({ integer, name, op, seconds, signal, task, timeout }) {
         if (op === "sleep") {
             return this.#attempt.sleep(name, ms(seconds));
         }
         if (op === "receive") {
-            return this.#attempt.receive(signal, { name, timeoutMs: ms(timeout) });
+            const as = integer ? INTEGER : undefined;
+            return this.#attempt.receive(signal, { as, name, timeoutMs: ms(timeout) });
         }
         const { kind, payload, ...options } = toSpec(task);
         return this.#attempt.subtask(kind, payload, { ...options, name });

@@ -1,0 +1,208 @@
+/** `runTask`, and through it the calls that span several attempts. */
+
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+import { setTimeout as delay } from "node:timers/promises";
+
+import { z } from "zod";
+
+import { type Attempt, Permanent, ReceiveTimeoutError, StepFailedError } from "../src/index.js";
+import { runHandler, runTask, type TaskRun, type TaskScript } from "../src/testing.js";
+import { threadHandler } from "../src/thread.js";
+
+const DAY = 86_400_000;
+
+function play(handler: (attempt: Attempt) => unknown, script?: TaskScript): Promise<TaskRun> {
+  return runTask((_, attempt) => handler(attempt), undefined, script);
+}
+
+describe("runTask", () => {
+  it("runs steps once, ends waits, and keeps each line once", async () => {
+    let calls = 0;
+    const run = await play(
+      async (attempt) => {
+        attempt.log("start");
+        await attempt.step("a", () => attempt.emit(++calls));
+        attempt.log("between");
+        await attempt.sleep("nap", 3 * DAY);
+        const parts = await attempt.all([attempt.receive("go"), attempt.subtask("double", 4)]);
+        const last = await attempt.step("b", () => assert.fail());
+        attempt.log("end");
+        return [...parts, last];
+      },
+      { steps: { b: "given" }, signals: { go: [1] }, subtasks: { double: (n: number) => 2 * n } },
+    );
+    assert.deepEqual([run.value(), run.elapsedMs, run.chunks], [[1, 8, "given"], 3 * DAY, [1]]);
+    assert.equal(run.logs.map(({ text }) => text).join(), "start,between,end");
+    assert.deepEqual(run.subtasks, [{ name: "double", kind: "double", payload: 4 }]);
+  });
+
+  it("exposes a variable that only a step's function sets", async () => {
+    const handler = async (attempt: Attempt): Promise<string> => {
+      let payment = "lost";
+      await attempt.step("charge", () => (payment = "paid"));
+      return payment;
+    };
+    assert.equal((await play(handler)).value(), "lost");
+    assert.equal((await play(handler, { replay: false })).value(), "paid");
+  });
+
+  it("reports what the script names in vain, and a wait that never ends", async () => {
+    const script = { steps: { chrage: 1 }, signals: { go: [1] }, subtasks: { ship: 1 } };
+    await assert.rejects(
+      play(() => 1, script),
+      /never used: steps.chrage, subtasks.ship, signals.go/,
+    );
+    const run = await play((attempt) => attempt.receive("go"));
+    assert.deepEqual([run.status, run.waitingFor], ["blocked", ["go"]]);
+    assert.throws(() => run.value(), /blocked: waits for go/);
+  });
+
+  const naps = (attempt: Attempt, round: number, count: number): Promise<unknown> =>
+    attempt.all(Array.from({ length: count }, (_, n) => attempt.sleep(`${round}-${n}`, 1)));
+  const excesses: [RegExp, (attempt: Attempt, round: number) => unknown][] = [
+    [/max_waits/, (attempt) => naps(attempt, 0, 1001)],
+    [/max_journal_rows/, (attempt, round) => naps(attempt, round, 1000)],
+    [/max_journal_bytes/, (attempt, round) => attempt.step(`${round}`, () => Buffer.alloc(3e6))],
+    [/too large/, (attempt) => attempt.step("a", () => Buffer.alloc(5e6))],
+    [/more than a year/, (attempt) => attempt.sleep("nap", 400 * DAY)],
+  ];
+  for (const [says, call] of excesses) {
+    it(`enforces the server's limits: ${says.source}`, async () => {
+      const run = await play(async (attempt) => {
+        for (let round = 0; round < 6; round += 1) {
+          await call(attempt, round);
+        }
+      });
+      assert.equal(run.status, "failed");
+      assert.match(run.message, says);
+    });
+  }
+
+  it("renews the attempts with each recorded step, and knows the last", async () => {
+    const seen: string[] = [];
+    const run = await play(async (attempt) => {
+      for (const name of ["a", "b", "c", "broken"]) {
+        await attempt.step(name, () => {
+          const isAgain = seen.includes(name);
+          seen.push(attempt.isLast ? `${name}!` : name);
+          assert.ok(isAgain && name !== "broken");
+        });
+      }
+    });
+    assert.deepEqual(
+      [run.status, seen.join()],
+      ["dead_lettered", "a,a,b,b,c,c,broken,broken,broken!"],
+    );
+  });
+
+  it("follows restarts, which drop compensations and change idempotency keys", async () => {
+    const keys = new Set<string>();
+    const handler = async (n: number, attempt: Attempt): Promise<void> => {
+      await attempt.step("tick", () => keys.add(attempt.idempotencyKey("tick")).size);
+      await attempt.compensate("undo", { kind: "undo", payload: n });
+      await attempt.compensate("mail", { kind: "mail" });
+      await (n < 2 ? attempt.restart(n + 1) : Promise.reject(new Permanent()));
+    };
+    const run = await runTask(handler, 0);
+    assert.deepEqual([run.status, run.restarts, keys.size], ["failed", [1, 2], 3]);
+    assert.deepEqual(
+      run.compensations.map(({ payload }) => payload),
+      [undefined, 2],
+    );
+    assert.equal(
+      (await runTask(handler, -Number.MAX_SAFE_INTEGER, { maxRestarts: 2 })).status,
+      "ready",
+    );
+  });
+
+  it("runs a handler in a thread, whose step retries and restarts reach the worker", async () => {
+    const inThread = threadHandler(new URL("./thread-handler.js", import.meta.url), { threads: 1 });
+    const run = await runTask(inThread, { act: "tries" }, { maxAttempts: 1 });
+    assert.deepEqual([run.message, run.restarts], ["never", [{ act: "permanent" }]]);
+  });
+});
+
+describe("a step with options", () => {
+  it("uses its own tries, and then lets the handler fall back", async () => {
+    const lasts: boolean[] = [];
+    const flaky = (attempt: Attempt): never => {
+      lasts.push(attempt.isLast);
+      throw new RangeError("busy");
+    };
+    const run = await play(
+      (attempt) =>
+        attempt
+          .step("card", () => flaky(attempt), { retries: 4 })
+          .catch((error: unknown) => error instanceof StepFailedError && error.errorType),
+      { maxAttempts: 1 },
+    );
+    assert.deepEqual([run.value(), lasts], ["RangeError", [false, false, false, false, true]]);
+  });
+
+  it("gets a signal only with a timeout, and names the timeout in its failure", async () => {
+    const run = await play(async (attempt) => {
+      const count: number = await attempt.step("plain", (...args: unknown[]) => args.length);
+      const options = { timeoutMs: 1, retries: 0 };
+      await attempt.step("slow", (signal) => delay(DAY, count, { signal }), options);
+    });
+    assert.equal(run.steps["plain"], 0);
+    assert.match(run.message, /^step 'slow' timed out after 1 ms; caused by AbortError/);
+  });
+
+  for (const options of [
+    { retry: {} },
+    { retries: 1, retry: { maxAttempts: 2 } },
+    { timeoutMs: 0 },
+  ]) {
+    it(`is refused with ${JSON.stringify(options)}`, async () => {
+      const run = await play((attempt) => attempt.step("a", () => 1, options));
+      assert.deepEqual([run.status, run.steps], ["failed", {}]);
+    });
+  }
+});
+
+describe("first", () => {
+  const approval = async (attempt: Attempt): Promise<string[]> => {
+    const answers: string[] = [];
+    for (let round = 0; round < 2; round += 1) {
+      const winner = await attempt.first(`round-${round}`, [
+        attempt.sleep("late", DAY),
+        attempt.receive("by", { as: z.string() }),
+      ]);
+      answers.push(winner.index === 1 ? winner.value.toUpperCase() : winner.name);
+    }
+    return answers;
+  };
+
+  it("types its value by the winner's index", async () => {
+    const run = await play(approval, { signals: { by: [new ReceiveTimeoutError(), "sales"] } });
+    assert.deepEqual([run.value(), run.elapsedMs], [["late", "SALES"], DAY]);
+    const outcome = await runHandler((_, attempt) => approval(attempt), 0, { waits: { by: "a" } });
+    assert.deepEqual(outcome.value(), ["A", "A"]);
+  });
+
+  it("does not submit a subtask again that is awaited afterwards", async () => {
+    const run = await play(
+      async (attempt) => {
+        const [quick, slow] = [attempt.subtask("quick"), attempt.subtask("slow")];
+        await attempt.first("race", [slow, quick]);
+        await attempt.emit(await quick);
+        await slow;
+      },
+      { subtasks: { quick: 7 } },
+    );
+    assert.deepEqual([run.chunks, run.subtasks.length], [[7], 2]);
+    assert.match(run.message, /'slow' is awaited after it lost/);
+  });
+});
+
+it("a restart does not erase the failure of a step that still ran", async () => {
+  for (const error of [new Permanent("declined"), new Error("reset")]) {
+    const run = await play((attempt) => {
+      void attempt.step("card", () => delay(1).then(() => Promise.reject(error)));
+      return attempt.restart();
+    });
+    assert.deepEqual([run.restarts, run.message.endsWith(error.message)], [[], true]);
+  }
+});
