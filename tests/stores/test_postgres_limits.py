@@ -7,12 +7,15 @@ import subprocess
 import asyncpg
 import pytest
 
+from cronoq import Client
+from cronoq.errors import InvalidFieldError
 from cronoq_server.config import MIB, parse, within_store_limits
 from cronoq_server.engine.model import YEAR
 from cronoq_server.stores.base import Rejected, Unusable
 from cronoq_server.stores.postgres import session
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
+from tests.api.conftest import ANY_PORT, serving
 from tests.stores.pg import find_programs
 
 HIGHEST = f"[limits]\nmax_key_len = 4096\nmax_message_bytes = {1024 * MIB}\n"
@@ -63,6 +66,18 @@ async def test_the_longest_key_fits_the_index_and_a_longer_one_is_not_retried(po
     await store.commit(term, batch(1, inserted(1, key=incompressible(most))))
     with pytest.raises(Rejected, match="index"):
         await store.commit(term, batch(2, inserted(2, key=incompressible(most + 1))))
+
+
+async def test_a_server_refuses_a_key_that_its_index_cannot_hold(cluster):
+    """Also after a reload; other submits go on."""
+    text = f"[limits]\nmax_key_len = 4096\n[store]\nkind = 'postgres'\nurl = '{cluster.url}'\n"
+    text += "schema = 'long_keys'\n"
+    async with serving(text) as edge, Client(str(edge.server.address)) as client:
+        for size in 2691, 2692:
+            with pytest.raises(InvalidFieldError, match="the limit is 2692"):
+                await client.submit("job", key=incompressible(3100))
+            assert await client.submit("job", key=incompressible(size))
+            edge.server.reload(parse(ANY_PORT + text))
 
 
 async def test_the_longest_commit_timeout_is_accepted(postgres):
