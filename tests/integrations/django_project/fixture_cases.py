@@ -1,6 +1,6 @@
 """A project's own tests with the fixture `cronoq_server`; `test_django.py` runs them."""
 
-# ruff: noqa: ARG001, D103, E402, ERA001 - the manual shows a test; Django is set up first
+# ruff: noqa: ARG001, D103, E402 - docs/django.md shows the first test; Django is set up first
 
 import os
 
@@ -17,13 +17,11 @@ from shop import tasks
 from cronoq.blocking import Client
 
 
-# docs: fixture
 def test_purge(cronoq_server):
     result = tasks.purge.enqueue(30)
     call_command("cronoq_worker", "--max-tasks=1")
     result.refresh()
     assert result.return_value == [30, 0]
-    # docs: end
 
 
 @pytest.mark.parametrize("alias", ["default", "direct", "retrying"])

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import traceback
 from argparse import ArgumentParser
 from concurrent.futures import Future
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError, SystemCheckError
+from django.core.management.base import BaseCommand, CommandError
+from django.utils import autoreload
 
 from cronoq import GaveUpError
 from cronoq.django import Backend, _reloading
@@ -35,15 +37,18 @@ class Command(BaseCommand):
         """Runs the worker; with `DEBUG`, again whenever code changes."""
         worker = self._worker(options)
         if not settings.DEBUG or options["no_reload"] or options["max_tasks"]:
+            self.check()
             self._work(worker, None)
             return
         changed = _reloading.watch_files()
         try:
+            autoreload.check_errors(self.check)()  # also watches a file that fails to import
+        except Exception:  # noqa: BLE001 - the checks run the project's code
+            self.stderr.write(f"{traceback.format_exc()}Waiting for a change of code.")
+            changed.result()
+        else:
             if not self._work(worker, changed):
                 return
-        except (SystemCheckError, SyntaxError, ImportError) as error:
-            self.stderr.write(f"{error}\nWaiting for a change of code.")
-            changed.result()
         _reloading.restart()
 
     def _worker(self, options: dict[str, Any]) -> DjangoWorker:
@@ -68,7 +73,6 @@ class Command(BaseCommand):
             raise CommandError(str(error)) from error
 
     def _work(self, worker: DjangoWorker, until: Future[None] | None) -> bool:
-        self.check()
         try:
             return worker.run(until)
         except GaveUpError as error:
