@@ -7,9 +7,9 @@ from scripted_server import make_lease
 
 from cronoq._cuts import CutWarning
 from cronoq._feed_writer import BufferedFeeds
+from cronoq._lease import Stop
 from cronoq._outcome import Completed, StepRecord
 from cronoq._proto import workers_pb2
-from cronoq._running import Stop
 from cronoq._session import Session
 
 LIMIT = 1024 * 1024

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
+from typing import Any, ParamSpec, Protocol, Self, TypeVar, overload
 
 from . import blocking
 from ._app_handles import BlockingHandle
@@ -13,11 +13,18 @@ from .errors import CronoqError
 from .options import Seconds
 from .spec import TaskSpec
 
-if TYPE_CHECKING:
-    from .app import App
-
 P = ParamSpec("P")
 R = TypeVar("R")
+
+
+class ClientSource(Protocol):
+    """What the blocking calls need of their `App`."""
+
+    def client_options(self) -> dict[str, Any]:
+        """Returns the options for the app's client."""
+
+    def returns_of(self, kind: str) -> Any:
+        """Returns the type that results of a kind are decoded into."""
 
 
 class BlockingApp:
@@ -28,7 +35,7 @@ class BlockingApp:
         is_closed: Whether `close` was called.
     """
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: ClientSource) -> None:
         self._app = app
         self.is_closed = False
         self.client = blocking.Client(**app.client_options())

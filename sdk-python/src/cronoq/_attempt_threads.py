@@ -13,13 +13,12 @@ import inspect
 import os
 import weakref
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
-from ._running import CURRENT, FIRST_USE, RunningAttempt
+from ._lease import FIRST_USE, LeaseState
 from ._running_steps import INSIDE, RunningStep, Wake, waker
 from ._threads import HandlerThreads
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 # As many as asyncio's default executor has.
@@ -39,7 +38,7 @@ def thread_call_of(value: object) -> functools.partial[Any] | None:
     return functools.partial(given["func"], *given["args"], **given["kwargs"])
 
 
-def start_in_thread(run: RunningAttempt, call: Callable[[], T]) -> concurrent.futures.Future[T]:
+def start_in_thread(run: LeaseState, call: Callable[[], T]) -> concurrent.futures.Future[T]:
     """Starts a call in a copy of the current context; needs a running loop."""
     loop = asyncio.get_running_loop()
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
@@ -63,7 +62,7 @@ def _fulfil(future: concurrent.futures.Future[T], call: Callable[[], T]) -> None
             future.set_exception(error)
 
 
-async def threads_ended(run: RunningAttempt, step: RunningStep | None = None) -> None:
+async def threads_ended(run: LeaseState, step: RunningStep | None = None) -> None:
     """Waits for the threads of one step, or of all steps; after a stop, for the others too."""
     for future, owner in (run.threads or {}).copy().items():
         if owner is step if step else owner or run.stop:
@@ -74,15 +73,3 @@ async def threads_ended(run: RunningAttempt, step: RunningStep | None = None) ->
 
 def _call(wake: Wake, _future: object) -> None:
     wake()
-
-
-class AttemptExecutor(concurrent.futures.ThreadPoolExecutor):
-    """The default executor of a loop that the SDK runs, which sees every `to_thread` on it."""
-
-    def submit(
-        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
-    ) -> concurrent.futures.Future[T]:
-        """Gives the calls of attempts to their own threads."""
-        if (attempt := CURRENT.get()) is None or asyncio._get_running_loop() is None:
-            return super().submit(function, *args, **kwargs)
-        return start_in_thread(attempt._run, functools.partial(function, *args, **kwargs))

@@ -7,10 +7,11 @@ import logging
 import traceback
 
 from ._journal import StepCancelled
+from ._lease import Stop
 from ._log_handler import LogHandler
 from ._meaning import describe, meaning_of
 from ._outcome import Cancelled, Failed, Nacked, Outcome
-from ._running import RunningAttempt, Stop
+from ._running import RunningAttempt
 from .attempt import Attempt
 from .outcomes import Cancel, Permanent, Reject, Retryable, Suspended
 

@@ -21,8 +21,8 @@ from ._handler_errors import outcome_of_error
 from ._meaning import describe, drop_tracebacks
 from ._outcome import Completed, Failed, Outcome
 from ._payload import Codec
-from ._running import CURRENT, RunningAttempt
-from .attempt import Attempt, Interceptor
+from ._running import RunningAttempt
+from .attempt import CURRENT, Attempt, Interceptor
 from .errors import PayloadError
 from .outcomes import Suspended
 

@@ -13,11 +13,11 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from ._lease import LeaseState, Stop
 from ._meaning import drop_tracebacks
 from ._outcome import Failed, Restarted, StepRecord, Suspension
 from ._payload import Codec
 from ._proto import task_pb2, workers_pb2
-from ._running import RunningAttempt, Stop
 from ._running_steps import RunningSteps
 from .errors import UnsupportedError
 from .outcomes import Permanent, Retryable, Suspended
@@ -39,7 +39,7 @@ Key = tuple[Literal["step", "wait"], str]
 _STEP_KINDS = (task_pb2.ENTRY_KIND_STEP, task_pb2.ENTRY_KIND_COMPENSATION)
 _WAIT_KINDS = (task_pb2.ENTRY_KIND_SLEEP, task_pb2.ENTRY_KIND_RECEIVE, task_pb2.ENTRY_KIND_SUBTASK)
 _NO_OUTCOME = (task_pb2.ENTRY_STATE_OPEN, task_pb2.ENTRY_STATE_LOST)
-_ENDED = RunningAttempt(workers_pb2.Lease(), 0.0, 0.0, stop=Stop.LOST)
+_ENDED = LeaseState(workers_pb2.Lease(), 0.0, 0.0, stop=Stop.LOST)
 
 
 class JournalLimits(NamedTuple):
@@ -70,8 +70,11 @@ class JournalHost(Protocol):
     def max_output_bytes(self) -> int:
         """The most that one report may carry."""
 
-    def record(self, run: RunningAttempt, record: StepRecord) -> None:
-        """Reports a step, and calls its `on_durable` at the receipt; callable from any thread."""
+    def record(self, run: Any, record: StepRecord) -> None:
+        """Reports a step, and calls its `on_durable` at the receipt; callable from any thread.
+
+        `run` is the object that the host made the journal with.
+        """
 
 
 class StepCancelled(Retryable):
@@ -89,9 +92,7 @@ class Journal:
         confirmed: Records of this attempt whose receipt has come.
     """
 
-    def __init__(
-        self, run: RunningAttempt, host: JournalHost, entries: Iterable[Entry] = ()
-    ) -> None:
+    def __init__(self, run: LeaseState, host: JournalHost, entries: Iterable[Entry] = ()) -> None:
         self.run = run
         self.host = host
         self.codec = host.codec

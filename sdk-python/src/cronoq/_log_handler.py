@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import ClassVar
 
-from ._running import CURRENT
+from .attempt import CURRENT
 
 
 class LogHandler(logging.Handler):

@@ -25,10 +25,11 @@ from ._cuts import (
 )
 from ._feed_writer import FeedSender
 from ._journal import WORKFLOWS_SINCE, JournalLimits
+from ._lease import PROGRESS_BYTES_MAX, Stop
 from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord, needs_workflows
 from ._proto import workers_pb2
 from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, size_of, split
-from ._running import PROGRESS_BYTES_MAX, RunningAttempt, Stop, from_columns
+from ._running import RunningAttempt, from_columns
 from .options import MESSAGE_ROOM
 
 logger = logging.getLogger("cronoq.worker")

@@ -6,11 +6,12 @@ from msgspec.structs import replace
 
 from ._convert import read_spec
 from ._journal import Entry, Journal
+from ._lease import Stop
 from ._local_host import LocalHost
 from ._outcome import Failed, StepRecord
 from ._payload import Codec
 from ._proto import task_pb2, workers_pb2
-from ._running import RunningAttempt, Stop
+from ._running import RunningAttempt
 from .spec import NO_PAYLOAD, TaskSpec
 
 WAITS_MAX = 1000

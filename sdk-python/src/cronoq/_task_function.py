@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Coroutine
 from typing import (
-    TYPE_CHECKING,
     Any,
     Concatenate,
     Generic,
@@ -24,20 +23,30 @@ from ._app_handles import AppHandle
 from ._arguments import Arguments
 from ._handlers import is_async
 from ._hints import warn_if_untyped
+from ._payload import Codec
 from ._schedules import Cron
 from .attempt import Attempt, Permanent
 from .client import TaskOptions
 from .errors import PayloadError
 from .spec import TaskCall, TaskSpec
 
-if TYPE_CHECKING:
-    from .app import App
-
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T", covariant=True)
 Ts = TypeVarTuple("Ts")
 Async: TypeAlias = Coroutine[Any, Any, R]
+
+
+class Submitter(Protocol):
+    """What a task function needs of its `App`."""
+
+    codec: Codec
+    check_arguments: bool
+
+    async def submit(
+        self, task: TaskFunction[..., Any], /, *args: Any, **kwargs: Any
+    ) -> AppHandle[Any]:
+        """Submits a call."""
 
 
 class TaskFunction(Generic[P, T]):
@@ -53,7 +62,7 @@ class TaskFunction(Generic[P, T]):
 
     def __init__(
         self,
-        app: App,
+        app: Submitter,
         function: Callable[P, T],
         kind: str,
         options: dict[str, Any],

@@ -20,6 +20,7 @@ import grpc
 from ._calls import GET_OUTPUT
 from ._cuts import CutWarning
 from ._endpoint import Endpoint
+from ._lease import Stop
 from ._outcome import StepRecord
 from ._proto import workers_pb2
 from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
@@ -38,7 +39,7 @@ from ._reconnect import (
     Stay,
     Wait,
 )
-from ._running import RunningAttempt, Stop
+from ._running import RunningAttempt
 from ._session import Session
 from ._status import call_error
 from ._transport import SHARD_ENDPOINT_KEY, Channel, Dialer, Method

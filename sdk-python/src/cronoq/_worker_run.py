@@ -26,10 +26,11 @@ from ._feed_writer import AttemptFeeds, BufferedFeeds
 from ._handlers import Handler, Handlers
 from ._journal import Journal, JournalLimits
 from ._journal_fetcher import Fetched, JournalFetcher
+from ._lease import Stop
 from ._outcome import Failed, Nacked, Outcome, StepRecord
 from ._proto import workers_pb2
 from ._reconnect import ReconnectPolicy, ReconnectSettings
-from ._running import RunningAttempt, Stop
+from ._running import RunningAttempt
 from ._session import PROTOCOL_VERSION, REPORT_HOLD_MAX_S, Reported, Session
 from ._threads import HandlerThreads
 from ._transport import Dialer, post

@@ -7,7 +7,9 @@ A handler ends an attempt by returning a value or by raising: `Retryable`, `Perm
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -16,8 +18,9 @@ from typing import Any, Protocol
 from ._convert import instant_of, read_progress, read_status
 from ._feed_writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_WAIT_S, AttemptFeeds
 from ._journal import WORKFLOWS_SINCE, JournalHost
+from ._lease import FIRST_USE, PROGRESS_BYTES_MAX
 from ._proto import workers_pb2
-from ._running import FIRST_USE, PROGRESS_BYTES_MAX, RunningAttempt
+from ._running import RunningAttempt
 from ._running_steps import RunningStep
 from .errors import TooLargeError
 from .options import Seconds, seconds
@@ -301,3 +304,10 @@ class Attempt(JournalCalls):
 
 Interceptor = Callable[[Attempt], Any]
 """Makes a context manager that is entered around the handler."""
+
+CURRENT: contextvars.ContextVar[Attempt | None] = contextvars.ContextVar(
+    "cronoq_attempt", default=None
+)
+if hasattr(os, "register_at_fork"):
+    # A forked child has no connection, and may have inherited a held lock.
+    os.register_at_fork(after_in_child=lambda: CURRENT.set(None))

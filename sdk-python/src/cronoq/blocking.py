@@ -144,7 +144,7 @@ class Client:
     ) -> None:
         self.close()
 
-    def _told(self, handle: _client.TaskHandle) -> TaskHandle:
+    def _wrap(self, handle: _client.TaskHandle) -> TaskHandle:
         return TaskHandle(self._thread, handle)
 
     def close(self) -> None:
@@ -176,7 +176,7 @@ class Client:
             QueueFullError: The queue stayed full until the deadline.
             InvalidRequestError: The task is refused.
         """
-        return self._told(
+        return self._wrap(
             self._thread.run(
                 self._client.submit(task, payload, call_deadline=call_deadline, **options)
             )
@@ -194,7 +194,7 @@ class Client:
             Per task, in order, its handle or the error that refused it.
         """
         return [
-            h if isinstance(h, CronoqError) else self._told(h)
+            h if isinstance(h, CronoqError) else self._wrap(h)
             for h in self._thread.run(self._client.submit_many(tasks, call_deadline=call_deadline))
         ]
 
@@ -206,7 +206,7 @@ class Client:
         Tasks may depend on each other's keys in any order.
         """
         return [
-            self._told(handle)
+            self._wrap(handle)
             for handle in self._thread.run(
                 self._client.submit_batch(tasks, call_deadline=call_deadline)
             )

@@ -7,44 +7,21 @@ internally.
 
 from __future__ import annotations
 
-import math
 import numbers
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from ._durations import FOREVER_S as FOREVER_S
+from ._durations import Seconds as Seconds
+from ._durations import checked_seconds as checked_seconds
+from ._durations import seconds as seconds
 from ._payload import Codec, JsonCodec
+from .spec import TaskSpec
 
-if TYPE_CHECKING:  # which itself needs this module
-    from .spec import TaskSpec
-
-Seconds = float | timedelta
-
-FOREVER_S = 365 * 86_400.0
-"""Stands for no deadline; gRPC treats a much later one as already expired."""
 KEEPALIVE_MIN_S = 10.0
 MESSAGE_ROOM = 64 * 1024
 """Bytes of a message that are kept free around one payload or output."""
-
-
-def seconds(value: Seconds) -> float:
-    """Returns a duration as float seconds."""
-    return value.total_seconds() if isinstance(value, timedelta) else float(value)
-
-
-def checked_seconds(name: str, value: Seconds, *, minimum: float = -math.inf) -> float:
-    """Returns a duration as seconds, at most `FOREVER_S`; raises ValueError that names it."""
-    try:
-        length = seconds(value)
-    except (TypeError, ValueError, OverflowError):
-        length = math.nan
-    if math.isnan(length):
-        raise ValueError(f"{name}: expected seconds or a timedelta, got {value!r}")
-    if length < minimum:
-        raise ValueError(f"{name}: at least {minimum:g} s, got {length:g}")
-    return min(length, FOREVER_S)
 
 
 def _check_count(name: str, value: object) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar
 
 import msgspec
 
-from .options import Seconds
+from ._durations import Seconds
 
 R_co = TypeVar("R_co", covariant=True)
 

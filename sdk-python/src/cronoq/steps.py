@@ -16,10 +16,11 @@ from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, overload
 from ._convert import fill_spec, make_spec, unix_ns
 from ._journal import NAME_RULE, WORKFLOWS_SINCE, Journal, JournalHost, is_name
 from ._journal_waits import AllWaits, FirstWait, Wait, WaitError, Winner
+from ._lease import FIRST_USE
 from ._outcome import Restarted
 from ._payload import require_decodable
 from ._proto import task_pb2, workers_pb2
-from ._running import FIRST_USE, RunningAttempt
+from ._running import RunningAttempt
 from ._step_execution import CALL_ERRORS, ChangedExecution, CompensationExecution, StepExecution
 from ._step_options import INFER, Inferred, Step
 from .errors import CronoqError
