@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -167,5 +168,31 @@ func TestReceive_NamesAnUndecodableSignal(t *testing.T) {
 	})
 	if !result.IsPermanent || !strings.HasPrefix(result.Failure, `the signal for 'it's "ok"' is not decodable: `) {
 		t.Error(result)
+	}
+}
+
+func TestWorker_FreesTheVariablesOfASuspendedHandler(t *testing.T) {
+	server, ctx := newScriptedServer(t), within(t)
+	worker, _ := NewWorker(WorkerOptions{Endpoint: server.endpoint, Logger: quiet})
+	freed := make(chan struct{})
+	Handle(worker, "k", func(ctx context.Context, _ struct{}) (struct{}, error) {
+		large := new([1 << 20]byte)
+		runtime.AddCleanup(large, func(struct{}) { close(freed) }, struct{}{})
+		return Sleep(context.WithValue(ctx, large, true), "nap", time.Hour).Get()
+	})
+	_ = worker.Start()
+	defer worker.Stop(ctx)
+	stream, _ := server.register(t, &pb.Registered{})
+	stream.lease(lease(1, "k", ""))
+	defer stream.receipt(stream.nextReports().Number)
+	for {
+		runtime.GC()
+		select {
+		case <-freed:
+			return
+		case <-ctx.Done():
+			t.Fatal("the variable is still held")
+		default:
+		}
 	}
 }
