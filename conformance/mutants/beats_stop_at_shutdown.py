@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cronoq._running import RunningAttempt
-from cronoq._session import Session
+from cronoq.steps._running import RunningAttempt
+from cronoq.worker._session import Session
 
 
 def apply() -> None:

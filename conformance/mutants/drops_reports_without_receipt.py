@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cronoq._session import Session
+from cronoq.worker._session import Session
 
 
 def apply() -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cronoq import _reconnect
-from cronoq._endpoint import Endpoint
+from cronoq.transport._endpoint import Endpoint
+from cronoq.worker import _reconnect
 
 
 def apply() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cronoq import _reconnect
+from cronoq.worker import _reconnect
 
 
 def apply() -> None:

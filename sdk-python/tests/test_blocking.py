@@ -15,8 +15,8 @@ from scripted_server import PATIENCE_S, ScriptedServer, result
 
 import cronoq
 from cronoq import TaskSpec, TaskStatus, blocking
-from cronoq._blocking import LoopThread
 from cronoq._proto import task_pb2, tasks_pb2
+from cronoq.client._loop_thread import LoopThread
 from cronoq.errors import ClosedError, TaskUnknownError
 
 GENERATOR = Path(__file__).parents[1] / "tools" / "gen_blocking.py"

@@ -25,7 +25,6 @@ from cronoq import (
     TaskFilter,
     TaskStatus,
 )
-from cronoq._calls import BackoffSeries
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import (
     ClosedError,
@@ -38,6 +37,7 @@ from cronoq.errors import (
     WatchTooSlowError,
 )
 from cronoq.options import ClientOptions
+from cronoq.transport._calls import BackoffSeries
 
 # --- other calls ----------------------------------------------------------------------------------
 

@@ -28,11 +28,11 @@ from cronoq import (
     RetryPolicy,
     TaskHandle,
     TaskSpec,
-    _coalesce,
     new_key,
 )
-from cronoq._coalesce import BATCHERS_KEPT, Member
 from cronoq._proto import task_pb2, tasks_pb2
+from cronoq.client import _coalesce
+from cronoq.client._coalesce import BATCHERS_KEPT, Member
 from cronoq.errors import (
     DeadlineError,
     InvalidFieldError,

@@ -11,20 +11,14 @@ import sys
 import pytest
 from scripted_server import PATIENCE_S, make_lease
 
-from cronoq import (
-    Backoff,
-    Client,
-    GaveUpError,
-    WaitTimeoutError,
-    Worker,
-    _frozen_clock,
-    _transport,
-    _worker_connection,
-    _worker_run,
-)
+from cronoq import Backoff, Client, GaveUpError, WaitTimeoutError, Worker
 from cronoq._proto import tasks_pb2
-from cronoq._session import Session
-from cronoq._shutdown import run_with_signals
+from cronoq.client import _frozen_clock
+from cronoq.transport import _connection as _transport
+from cronoq.worker import _connection as _worker_connection
+from cronoq.worker import _run as _worker_run
+from cronoq.worker._session import Session
+from cronoq.worker._shutdown import run_with_signals
 
 pytest_plugins = ["pytest_cronoq"]
 

@@ -8,8 +8,8 @@ from scripted_server import make_status
 
 from cronoq import ErrorReason, errors
 from cronoq._proto import errors_pb2
-from cronoq._status import read_error_info, status_error
 from cronoq.errors import CronoqError, UnavailableError, error_for
+from cronoq.transport._status import read_error_info, status_error
 
 
 def _tree() -> list[type[CronoqError]]:

@@ -10,8 +10,8 @@ from scripted_server import make_lease
 
 import cronoq.attempt
 from cronoq import Attempt, LogHandler, Worker
-from cronoq._feed_writer import BufferedFeeds, FeedSender
 from cronoq._proto import task_pb2
+from cronoq.feeds._writer import BufferedFeeds, FeedSender
 from cronoq.testing import run_handler
 
 

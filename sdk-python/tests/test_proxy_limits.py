@@ -5,12 +5,12 @@ import logging
 import pytest
 from scripted_server import make_lease
 
-from cronoq._cuts import CutWarning
-from cronoq._feed_writer import BufferedFeeds
-from cronoq._lease import Stop
-from cronoq._outcome import Completed, StepRecord
 from cronoq._proto import workers_pb2
-from cronoq._session import Session
+from cronoq.feeds._writer import BufferedFeeds
+from cronoq.steps._lease import Stop
+from cronoq.transport._reported import Completed, StepRecord
+from cronoq.worker._cuts import CutWarning
+from cronoq.worker._session import Session
 
 LIMIT = 1024 * 1024
 

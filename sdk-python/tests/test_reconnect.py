@@ -10,10 +10,19 @@ from typing import Any
 
 import pytest
 
-from cronoq import _reconnect, _reports, _session
-from cronoq._coalesce import IN_FLIGHT_MAX
-from cronoq._endpoint import EndpointError, parse_configured
-from cronoq._reconnect import (
+from cronoq.client._coalesce import IN_FLIGHT_MAX
+from cronoq.options import (
+    KEEPALIVE_MIN_S,
+    MESSAGE_ROOM,
+    Backoff,
+    ClientOptions,
+    ConnectOptions,
+    Keepalive,
+    WorkerOptions,
+)
+from cronoq.transport._endpoint import EndpointError, parse_configured
+from cronoq.worker import _reconnect, _reports, _session
+from cronoq.worker._reconnect import (
     Connect,
     Decision,
     Elapsed,
@@ -27,15 +36,6 @@ from cronoq._reconnect import (
     Started,
     Stay,
     Wait,
-)
-from cronoq.options import (
-    KEEPALIVE_MIN_S,
-    MESSAGE_ROOM,
-    Backoff,
-    ClientOptions,
-    ConnectOptions,
-    Keepalive,
-    WorkerOptions,
 )
 
 CONFORMANCE = Path(__file__).parents[2] / "conformance"

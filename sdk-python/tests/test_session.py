@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from scripted_server import make_lease
 
-from cronoq._outcome import (
+from cronoq._proto import workers_pb2
+from cronoq.transport._reported import (
     MESSAGE_BYTES_MAX,
     Cancelled,
     Completed,
@@ -17,8 +18,7 @@ from cronoq._outcome import (
     Suspension,
     clean_message,
 )
-from cronoq._proto import workers_pb2
-from cronoq._session import Received, RunningAttempt, Session, Stop
+from cronoq.worker._session import Received, RunningAttempt, Session, Stop
 
 TTL = 30.0
 MESSAGE_BYTES = 4 * 1024 * 1024

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
 from cronoq import NO_PAYLOAD, JsonCodec, Priority, TaskSpec
-from cronoq._columns import NAMES_KEPT, EncodedTask, SpecEncoder, as_columns, as_rows
-from cronoq._convert import fill_spec
 from cronoq._proto import tasks_pb2
+from cronoq.client._columns import NAMES_KEPT, EncodedTask, SpecEncoder, as_columns, as_rows
+from cronoq.transport._convert import fill_spec
 
 
 def test_templates_survive_mutated_options_and_repeated_hours():

@@ -23,11 +23,11 @@ from cronoq import (
     SubtaskFailedError,
     TaskStatus,
     Worker,
-    _journal_fetcher,
     blocking,
 )
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.testing import OpenWait, run_handler, run_handler_blocking
+from cronoq.worker import _journal_fetcher
 
 pytest_plugins = ["pytest_cronoq"]
 

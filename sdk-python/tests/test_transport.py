@@ -17,11 +17,11 @@ import pytest
 from scripted_server import PATIENCE_S, Refusal, ScriptedServer
 
 from cronoq import Backoff, Client, ClientOptions, Keepalive, TlsOptions, Worker
-from cronoq._calls import GET
-from cronoq._endpoint import parse_configured
 from cronoq._proto import task_pb2, tasks_pb2
-from cronoq._transport import STREAM_BUFFER, Connection, ServerStream
 from cronoq.errors import NotLeaderError, StoppingError, UnavailableError
+from cronoq.transport._calls import GET
+from cronoq.transport._connection import STREAM_BUFFER, Connection, ServerStream
+from cronoq.transport._endpoint import parse_configured
 
 CERTS = Path(__file__).parent / "certs"
 QUICK = Backoff(initial=0.001, maximum=0.01)

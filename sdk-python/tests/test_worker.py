@@ -26,8 +26,8 @@ from cronoq import (
     Worker,
 )
 from cronoq._proto import task_pb2, workers_pb2
-from cronoq._session import Session
 from cronoq.errors import ClosedError
+from cronoq.worker._session import Session
 
 QUICK = Backoff(initial=0.001, maximum=0.01)
 # Outlasts any stall of the machine, while a short TTL of the session paces the heartbeats.

@@ -30,8 +30,8 @@ from typing import Any, NamedTuple
 import grpc
 
 import cronoq
-from cronoq._feed_writer import BLOCK_ROOM, MESSAGE_BYTES_MAX
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
+from cronoq.feeds._writer import BLOCK_ROOM, MESSAGE_BYTES_MAX
 from tests.bench.environment import describe, print_result, save
 from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from cronoq._endpoint import Endpoint, EndpointError, parse_configured, parse_redirect
+from cronoq.transport._endpoint import Endpoint, EndpointError, parse_configured, parse_redirect
 from tests.campaigns._parser_cases import CORPUS, damaged, read_corpus
 
 PATH: Final = Path(__file__).resolve().parents[2] / "conformance" / "vectors" / "endpoints.json"

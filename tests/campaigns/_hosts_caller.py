@@ -19,8 +19,8 @@ from typing import Any
 
 import grpc
 
-from cronoq._status import read_error_info
 from cronoq.errors import NOT_EXECUTED_REASONS, ErrorReason
+from cronoq.transport._status import read_error_info
 from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
 from tests.campaigns._hosts_record import KEEPALIVE, STATUSES, Record, now
 

@@ -15,8 +15,9 @@ import msgspec
 from google.protobuf.message import DecodeError
 from msgspec import UNSET, UnsetType
 
-from cronoq import _endpoint, _payload
+from cronoq._codec import payload as _payload
 from cronoq.errors import PayloadError
+from cronoq.transport import _endpoint
 from cronoq_server._proto import tasks_pb2, workers_pb2
 from cronoq_server.api.http import names, parse, payload, requests, streams
 from cronoq_server.api.http.middleware import HEADERS, HOLDING, WHO

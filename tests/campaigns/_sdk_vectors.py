@@ -15,8 +15,9 @@ from typing import Any, Final
 
 from google.rpc import error_details_pb2, status_pb2
 
-from cronoq import _payload, errors
-from cronoq._status import error_info_of, status_error
+from cronoq import errors
+from cronoq._codec import payload as _payload
+from cronoq.transport._status import error_info_of, status_error
 
 FOLDER: Final = Path(__file__).resolve().parents[2] / "conformance" / "vectors"
 PAYLOADS: Final = FOLDER / "payloads.json"

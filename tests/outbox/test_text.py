@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from cronoq import Dep, EdgeCond, JsonCodec, MissPolicy, Priority, RetryPolicy, TaskSpec
-from cronoq._convert import fill_spec, instant_of
-from cronoq._outbox import outbox_text
 from cronoq._proto import task_pb2 as sdk_pb2
+from cronoq.client._outbox import outbox_text
 from cronoq.errors import InvalidFieldError
+from cronoq.transport._convert import fill_spec, instant_of
 from cronoq_server._proto import task_pb2
 from cronoq_server.api.http import parse
 from cronoq_server.api.http.requests import NewTask

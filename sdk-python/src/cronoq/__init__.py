@@ -8,16 +8,20 @@ cronoq.errors                          every error, as a tree
 cronoq.testing                         run a handler without a server
 """
 
-from ._endpoint import EndpointError
-from ._feed_reader import Chunk, LogLine
-from ._log_handler import LogHandler
-from ._outbox import outbox_text
-from ._pages import TaskPages
-from ._payload import Codec, JsonCodec, MsgpackCodec, Transform, TransformingCodec, ZlibTransform
+from ._codec.payload import (
+    Codec,
+    JsonCodec,
+    MsgpackCodec,
+    Transform,
+    TransformingCodec,
+    ZlibTransform,
+)
 from ._version import __version__
 from .app import App, AppHandle, BlockingApp, Cron, TaskFunction
 from .attempt import Attempt, Cancel, Interceptor, Permanent, Reject, Retryable
 from .client import Client, TaskHandle, TaskOptions
+from .client._outbox import outbox_text
+from .client._pages import TaskPages
 from .errors import (
     CronoqError,
     ErrorReason,
@@ -27,6 +31,7 @@ from .errors import (
     TaskUnknownError,
     WaitTimeoutError,
 )
+from .feeds._reader import Chunk, LogLine
 from .insight import FailureGroup, ServerInfo, TenantLoad
 from .options import (
     Backoff,
@@ -59,6 +64,7 @@ from .spec import (
     new_key,
 )
 from .steps import Step, Wait, Winner
+from .transport._endpoint import EndpointError
 from .views import (
     AttemptRecord,
     BulkOutcome,
@@ -77,6 +83,7 @@ from .views import (
     TaskResult,
 )
 from .worker import Worker
+from .worker._log_handler import LogHandler
 
 __all__ = [
     "FailureGroup",

@@ -3,16 +3,24 @@
 Another package imports these names: keep them working.
 """
 
-from ._convert import fill_ref, fill_spec, read_redrive
-from ._handlers import Handler, type_hints
-from ._journal import Journal, JournalLimits
-from ._lease import Stop
-from ._outcome import Cancelled, Completed, Failed, Nacked, Outcome, StepRecord, Suspension
 from ._proto import task_pb2, workers_pb2
-from ._reports import fill_report
-from ._running import RunningAttempt
-from ._threads import HandlerThreads
 from .options import seconds
+from .steps._journal import Journal, JournalLimits
+from .steps._lease import Stop
+from .steps._running import RunningAttempt
+from .steps._threads import HandlerThreads
+from .transport._convert import fill_ref, fill_spec, read_redrive
+from .transport._reported import (
+    Cancelled,
+    Completed,
+    Failed,
+    Nacked,
+    Outcome,
+    StepRecord,
+    Suspension,
+)
+from .worker._handlers import Handler, type_hints
+from .worker._reports import fill_report
 
 __all__ = [
     "Cancelled",

@@ -15,18 +15,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Protocol
 
-from ._convert import instant_of, read_progress, read_status
-from ._feed_writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_WAIT_S, AttemptFeeds
-from ._journal import WORKFLOWS_SINCE, JournalHost
-from ._lease import FIRST_USE, PROGRESS_BYTES_MAX
 from ._proto import workers_pb2
-from ._running import RunningAttempt
-from ._running_steps import RunningStep
 from .errors import TooLargeError
+from .feeds._writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_WAIT_S, AttemptFeeds
 from .options import Seconds, seconds
 from .outcomes import Cancel, Permanent, Reject, Retryable
 from .spec import Priority, TaskStatus
 from .steps import JournalCalls
+from .steps._journal import WORKFLOWS_SINCE, JournalHost
+from .steps._lease import FIRST_USE, PROGRESS_BYTES_MAX
+from .steps._running import RunningAttempt
+from .steps._running_steps import RunningStep
+from .transport._convert import instant_of, read_progress, read_status
 from .views import ParentResult, Progress
 
 __all__ = ["Attempt", "Cancel", "Host", "Interceptor", "Permanent", "Reject", "Retryable"]

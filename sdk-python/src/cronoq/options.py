@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ._codec.payload import Codec, JsonCodec
 from ._durations import FOREVER_S as FOREVER_S
 from ._durations import Seconds as Seconds
 from ._durations import checked_seconds as checked_seconds
 from ._durations import seconds as seconds
-from ._payload import Codec, JsonCodec
 from .spec import TaskSpec
 
 KEEPALIVE_MIN_S = 10.0

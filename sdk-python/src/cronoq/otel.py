@@ -18,11 +18,11 @@ from opentelemetry.propagate import extract, inject
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, Tracer
 from opentelemetry.util.types import AttributeValue
 
-from ._step_execution import AROUND_STEP
 from ._version import __version__
 from .attempt import Attempt, Interceptor
 from .errors import CronoqError
 from .options import OnSubmit, Submission
+from .steps._execution import AROUND_STEP
 
 __all__ = ["current_trace_context", "submitting", "tracing"]
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from cronoq._payload import BYTES_TYPE, JSON_TYPE
+from cronoq._codec.payload import BYTES_TYPE, JSON_TYPE
 from cronoq.spec import NO_PAYLOAD
 
 Encoding = Annotated[

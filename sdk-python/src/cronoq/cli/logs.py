@@ -11,12 +11,12 @@ import msgspec
 import typer
 from rich.text import Text
 
-from cronoq._calls import Caller
-from cronoq._feed_reader import Chunk, LogLine, read_chunks
-from cronoq._payload import JsonCodec
+from cronoq._codec.payload import JsonCodec
 from cronoq.client import Client
 from cronoq.errors import PayloadError
+from cronoq.feeds._reader import Chunk, LogLine, read_chunks
 from cronoq.spec import TaskStatus
+from cronoq.transport._calls import Caller
 
 from .app import FAILED, app, session
 from .inputs import target, words

@@ -19,12 +19,12 @@ import msgspec
 import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from cronoq._convert import fill_spec
-from cronoq._payload import JSON_TYPE, JsonCodec
+from cronoq._codec.payload import JSON_TYPE, JsonCodec
 from cronoq._proto import task_pb2
 from cronoq.client import Client, TaskHandle
 from cronoq.errors import CronoqError
 from cronoq.spec import Dep, EdgeCond, MissPolicy, Priority, RetryPolicy, TaskSpec, TaskStatus
+from cronoq.transport._convert import fill_spec
 
 from .inputs import ENCODING_HINT, compact, encoding_of, instant, target, words
 from .show import Output

@@ -9,7 +9,7 @@ import itertools
 import logging
 
 from cronoq import Attempt, TaskDetail
-from cronoq._journal import JOURNALS_SINCE
+from cronoq.steps._journal import JOURNALS_SINCE
 
 log = logging.getLogger("cronoq.worker")
 

@@ -13,9 +13,9 @@ from django import db
 from django.utils import timezone
 
 from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Retryable, Seconds, Worker
-from cronoq._meaning import meaning_of
-from cronoq._shutdown import run_with_signals
 from cronoq.errors import CronoqError, TooLargeError
+from cronoq.steps._meaning import meaning_of
+from cronoq.worker._shutdown import run_with_signals
 
 from . import _imports as imports
 from . import _results as results

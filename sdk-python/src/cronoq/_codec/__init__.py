@@ -1,0 +1,1 @@
+"""Encodes and decodes payloads, arguments and results."""

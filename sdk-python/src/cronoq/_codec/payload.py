@@ -1,0 +1,278 @@
+"""Codecs and transforms for payloads and outputs.
+
+A codec names the content type of what it makes and reads content types it knows. Bytes stay bytes
+(`application/octet-stream`), everything else goes through the codec of the client or worker.
+Transforms (compression, encryption) wrap the bytes and add `;transform=NAME` to the content type,
+so that the reader undoes what the writer did. Bytes that do not match their content type raise
+PayloadError; a worker fails such an attempt permanently, since no retry can change the bytes.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import sys
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+import msgspec
+
+from cronoq.errors import PayloadError
+
+from .pydantic import dump_model, model_base
+from .readers import DECODE_ERRORS, allows_bytes, reader, require_readable
+from .subclasses import base_of, to_base
+
+BYTES_TYPE = "application/octet-stream"
+JSON_TYPE = "application/json"
+MSGPACK_TYPE = "application/msgpack"
+_TRANSFORM_MARK = ";transform="
+# Built once: an inline union would be rebuilt for each payload.
+_BYTES = (bytes, bytearray, memoryview)
+
+
+class Codec(Protocol):
+    """Turns values into bytes and back. Used from several threads at once."""
+
+    def encode(self, value: Any) -> tuple[bytes, str]:
+        """Returns the bytes and their content type; raises PayloadError if there are none."""
+
+    def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:
+        """Returns the value of type `wanted` (`Any` for whatever is there) or raises PayloadError.
+
+        An empty `content_type` means that the sender did not say; the codec's own is meant.
+        """
+
+
+class Transform(Protocol):
+    """Wraps bytes on their way out and unwraps them on their way in: compression, encryption."""
+
+    @property
+    def name(self) -> str:
+        """What the content type calls it; the reader finds its transform by this name."""
+
+    def wrap(self, payload: bytes) -> bytes | None:
+        """Returns the wrapped bytes, or None to leave this payload alone."""
+
+    def unwrap(self, payload: bytes) -> bytes:
+        """Returns the original bytes; raises PayloadError when they cannot be had."""
+
+
+class _ValueCodec:
+    """Values as the subclass's encoder writes them, bytes as they are."""
+
+    content_type: str
+
+    def __init__(self, encode: Callable[[Any], bytes]) -> None:
+        self._encode = encode
+
+    def encode(self, value: Any) -> tuple[bytes, str]:
+        """Returns `value` in the codec's format, bytes as they are, and the content type."""
+        if type(value) is bytes:
+            return value, BYTES_TYPE
+        if isinstance(value, _BYTES):
+            return bytes(value), BYTES_TYPE
+        try:
+            return self._encode(value), self.content_type
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise PayloadError(f"cannot encode {type(value).__name__}: {error}") from error
+
+    def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:
+        """Returns the value in `payload`, checked against the type `wanted`."""
+        if wanted is bytes and content_type == BYTES_TYPE:
+            return payload
+        return _decode(payload, content_type, wanted, self.content_type)
+
+
+class JsonCodec(_ValueCodec):
+    """JSON for values, bytes as they are.
+
+    Reads and writes what msgspec knows (numbers, strings, lists, dicts, dates, enums, dataclasses,
+    `msgspec.Struct`) and pydantic models; writes NumPy numbers and arrays.
+    Refuses NaN and infinity.
+    """
+
+    content_type = JSON_TYPE
+
+    def __init__(self) -> None:
+        super().__init__(_encode_json)
+
+
+class MsgpackCodec(_ValueCodec):
+    """MessagePack for values, bytes as they are. Same types as JSON."""
+
+    content_type = MSGPACK_TYPE
+
+    def __init__(self) -> None:
+        super().__init__(_encode_msgpack)
+
+
+class TransformingCodec:
+    """A codec whose bytes go through transforms: the first in the list is the innermost."""
+
+    def __init__(self, inner: Codec, transforms: Sequence[Transform]) -> None:
+        self._inner = inner
+        self._transforms = tuple(transforms)
+        self._by_name = {transform.name: transform for transform in transforms}
+
+    def encode(self, value: Any) -> tuple[bytes, str]:
+        """Encodes with the inner codec, then wraps."""
+        payload, content_type = self._inner.encode(value)
+        for transform in self._transforms:
+            wrapped = transform.wrap(payload)
+            if wrapped is not None:
+                payload, content_type = wrapped, content_type + _TRANSFORM_MARK + transform.name
+        return payload, content_type
+
+    def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:
+        """Unwraps what the content type names, outermost first, then decodes."""
+        plain_type, *names = content_type.split(_TRANSFORM_MARK)
+        for name in reversed(names):
+            transform = self._by_name.get(name)
+            if transform is None:
+                raise PayloadError(f"payload needs transform {name!r}, which is not configured")
+            payload = transform.unwrap(payload)
+        return self._inner.decode(payload, plain_type, wanted)
+
+
+class ZlibTransform:
+    """Compresses payloads that are long enough to gain from it."""
+
+    name = "zlib"
+
+    def __init__(self, *, min_bytes: int = 1024, max_bytes: int = 64 * 1024 * 1024) -> None:
+        """Makes the transform.
+
+        Args:
+            min_bytes: Shorter payloads stay as they are.
+            max_bytes: What a payload may unpack to; more is refused.
+        """
+        self._min_bytes = min_bytes
+        self._max_bytes = max_bytes
+
+    def wrap(self, payload: bytes) -> bytes | None:
+        """Returns the compressed bytes, or None if they are not shorter."""
+        if len(payload) < self._min_bytes:
+            return None
+        packed = zlib.compress(payload)
+        return packed if len(packed) < len(payload) else None
+
+    def unwrap(self, payload: bytes) -> bytes:
+        """Returns the original bytes."""
+        unpacker = zlib.decompressobj()
+        try:
+            # One byte more than is allowed tells what is too long from what just fits.
+            plain = unpacker.decompress(payload, min(self._max_bytes + 1, sys.maxsize))
+        except zlib.error as error:
+            raise PayloadError(f"payload is not zlib: {error}") from error
+        if len(plain) > self._max_bytes:
+            raise PayloadError(f"payload unpacks to more than {self._max_bytes} bytes")
+        if not unpacker.eof:
+            raise PayloadError("payload is cut off: its zlib stream has no end")
+        return plain
+
+
+def require_decodable(codec: Codec, wanted: Any) -> bool:
+    """Raises TypeError if a built-in codec cannot decode a type; returns False for other codecs."""
+    while isinstance(codec, TransformingCodec):
+        codec = codec._inner
+    # By package, since the embedded scheduler derives a codec of its own.
+    if type(codec).decode.__module__.partition(".")[0] not in ("cronoq", "cronoq_server"):
+        return False
+    try:
+        require_readable(wanted)
+    except Exception as error:  # pydantic and unresolved hints raise other classes
+        raise TypeError(f"{_name(wanted)} cannot be decoded: {error}") from error
+    return True
+
+
+def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str) -> Any:
+    if _TRANSFORM_MARK in content_type:
+        name = content_type.partition(_TRANSFORM_MARK)[2]
+        raise PayloadError(f"payload needs transform {name!r}, which is not configured")
+    if wanted is bytes:
+        return payload
+    if not payload and not content_type:
+        return _nothing(wanted)
+    media = JSON_TYPE if content_type == JSON_TYPE else plain_type(content_type or own_type)
+    if media == BYTES_TYPE:
+        if wanted in (Any, object) or allows_bytes(wanted):
+            return payload
+        if wanted is memoryview or base_of(wanted) in (bytes, bytearray):
+            return wanted(payload)
+        raise PayloadError(f"payload is bytes, but {_name(wanted)} is wanted")
+    if media not in (JSON_TYPE, MSGPACK_TYPE):
+        raise PayloadError(f"unknown content type {content_type!r}")
+    try:
+        return reader(media, wanted)(payload)
+    except DECODE_ERRORS as error:
+        raise PayloadError(f"payload is no {_name(wanted)} in {media}: {error}") from error
+
+
+def _nothing(wanted: Any) -> Any:
+    """A task without payload: None where that is allowed, else an empty value of the type."""
+    try:
+        return reader(JSON_TYPE, wanted)(b"null")
+    except DECODE_ERRORS as error:
+        raise PayloadError(f"the task has no payload, but {_name(wanted)} is wanted") from error
+
+
+def _name(wanted: Any) -> str:
+    return getattr(wanted, "__name__", None) or str(wanted)
+
+
+def plain_type(content_type: str) -> str:
+    """Returns a content type without its parameters and transforms, in lower case.
+
+    Only ASCII is folded and only spaces and tabs are cut off, as in all SDKs: a Kelvin sign is
+    no k.
+    """
+    media = content_type.partition(";")[0].strip(" \t")
+    return media.lower() if media.isascii() else media
+
+
+def _to_plain(value: Any) -> Any:
+    """Converts what msgspec does not know: pydantic models, NumPy values, subclasses."""
+    base = model_base()
+    if base is not None and isinstance(value, base):
+        return dump_model(value)
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and isinstance(value, numpy.generic | numpy.ndarray):
+        # Times would become bare integers, and a long double has no Python type.
+        if value.dtype.kind not in "biufUSTO" or value.dtype.char == "g":
+            raise TypeError(f"NumPy's {value.dtype} has no JSON form")
+        return value.tolist()
+    return to_base(value)
+
+
+_write_json = msgspec.json.Encoder(enc_hook=_to_plain).encode
+_encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
+# A MessagePack float64 with all exponent bits set; other bytes may match by chance.
+_NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+
+
+def _encode_json(value: Any) -> bytes:
+    """Refuses NaN and the infinities, which msgspec writes as null."""
+    encoded = _write_json(value)
+    if value is None or encoded.find(b"null") < 0:
+        return encoded
+    # A second pass in C is much cheaper than a walk in Python.
+    try:
+        if not _NON_FINITE.search(_encode_msgpack(value)):
+            return encoded
+    except OverflowError:
+        pass  # An integer beyond 64 bits, which only JSON holds.
+    _require_finite(msgspec.to_builtins(value, builtin_types=[msgspec.Raw], enc_hook=_to_plain), [])
+    return encoded
+
+
+def _require_finite(value: Any, path: list[object]) -> None:
+    if isinstance(value, float) and not math.isfinite(value):
+        where = "".join(f"[{key!r}]" for key in path)
+        raise ValueError(f"value{where} is {value}, which JSON cannot hold; MsgpackCodec can")
+    if isinstance(value, dict | list | tuple):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            path.append(key)
+            _require_finite(item, path)
+            path.pop()

@@ -1,0 +1,319 @@
+"""Builds the decoder for a type hint, and covers what msgspec's own decoders lack."""
+
+from __future__ import annotations
+
+import collections.abc
+import dataclasses
+import functools
+import types
+import typing
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Literal
+
+import msgspec
+
+from .pydantic import model_base, validator
+from .subclasses import base_of, from_base
+
+_JSON = "application/json"
+DECODE_ERRORS = (msgspec.MsgspecError, ValueError, TypeError, RecursionError)
+
+Reader = Callable[[Any], Any]
+
+_SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+_NESTING_CHECKED = 3
+_UNTYPED_VALUES: tuple[object, ...] = ({}, [], "", 0, 0.0, b"")
+_COLLECTIONS: dict[object, type] = {
+    list: list,
+    collections.abc.Sequence: list,
+    collections.abc.Collection: list,
+    set: set,
+    frozenset: frozenset,
+}
+
+
+@functools.lru_cache(maxsize=1024)
+def reader(media: str, wanted: Any) -> Reader:
+    """Returns the decoder for one type; cached, since building it is expensive.
+
+    Raises:
+        TypeError: There is none.
+    """
+    if _mentions_model(wanted):
+        validate = validator(wanted, from_json=media == _JSON)
+        if media == _JSON:
+            return validate
+        return lambda payload: validate(msgspec.msgpack.decode(payload))
+    try:
+        decode = _decoder(media, wanted)
+    except TypeError:
+        if not any(len(_dataclasses_of(part)) > 1 for part in _parts(wanted)):
+            raise
+        decode = _piecewise(media, _unwrap(wanted))
+    if any(_class_defaults(cls) for cls in record_types(wanted)):
+        return lambda payload: _with_defaults(decode(payload))
+    return decode
+
+
+@functools.lru_cache(maxsize=1024)
+def require_readable(wanted: Any) -> None:
+    """Raises TypeError if values of a type cannot be decoded."""
+    reader(_JSON, wanted)
+    if _mentions_model(wanted):
+        return
+    for part in _parts(wanted):
+        if len(members := _dataclasses_of(part)) > 1:
+            _require_distinct(members)
+            reader(_JSON, part)
+        elif not is_union(part):
+            cls = typing.get_origin(part) or part
+            if isinstance(cls, type) and not _is_record(cls) and _is_opaque(cls):
+                raise TypeError(f"{cls.__name__} is no dataclass, Struct, model or built-in type")
+        elif not any(len(_dataclasses_of(one)) > 1 for one in _parts(part)):
+            _decoder(_JSON, part)
+
+
+def _is_opaque(cls: type) -> bool:
+    if base_of(cls) or not isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType):
+        return False
+    try:
+        return not any(isinstance(value, cls) for value in _UNTYPED_VALUES)
+    except TypeError:  # A protocol that cannot be checked at run time.
+        return True
+
+
+def _decoder(media: str, wanted: Any) -> Reader:
+    module = msgspec.json if media == _JSON else msgspec.msgpack
+    decode: Reader = module.Decoder(wanted, dec_hook=from_base).decode
+    return decode
+
+
+# --- type hints ---------------------------------------------------------------------------------
+
+
+def _unwrap(hint: Any) -> Any:
+    """Looks through `Annotated`, `NewType` and `type` statements."""
+    while True:
+        if typing.get_origin(hint) is typing.Annotated:
+            hint = hint.__origin__
+        elif isinstance(hint, typing.NewType):
+            hint = hint.__supertype__
+        elif type(hint).__name__ == "TypeAliasType":
+            hint = hint.__value__
+        else:
+            return hint
+
+
+def is_union(hint: Any) -> bool:
+    """Whether a hint is a union, in either notation."""
+    return typing.get_origin(hint) in (typing.Union, types.UnionType)
+
+
+def allows_bytes(hint: Any) -> bool:
+    """Whether raw bytes are a value of a type."""
+    hint = _unwrap(hint)
+    return hint is bytes or (is_union(hint) and any(map(allows_bytes, typing.get_args(hint))))
+
+
+def _parts(hint: Any, seen: set[type] | None = None) -> Iterator[Any]:
+    """A hint and all hints inside it, those of fields included."""
+    seen = set() if seen is None else seen
+    if type(hint).__name__ == "TypeAliasType":
+        if hint in seen:
+            return
+        seen.add(hint)
+    yield (hint := _unwrap(hint))
+    origin = typing.get_origin(hint)
+    inner = [] if origin is Literal else list(typing.get_args(hint))
+    cls = origin or hint
+    has_fields = dataclasses.is_dataclass(cls) or typing.is_typeddict(cls)
+    if isinstance(cls, type) and cls not in seen and (has_fields or _is_struct(cls)):
+        seen.add(cls)
+        if origin is not None:
+            yield cls
+        inner += [
+            field
+            for field in typing.get_type_hints(cls).values()
+            if typing.get_origin(field) is not typing.ClassVar
+        ]
+    for part in inner:
+        yield from _parts(part, seen)
+
+
+def _is_struct(cls: type) -> bool:
+    return issubclass(cls, msgspec.Struct)
+
+
+def _is_model(hint: Any) -> bool:
+    model = model_base()
+    return model is not None and isinstance(hint, type) and issubclass(hint, model)
+
+
+def _mentions_model(wanted: Any) -> bool:
+    return model_base() is not None and any(map(_is_model, _parts(wanted)))
+
+
+def _is_record(hint: Any) -> bool:
+    return isinstance(hint, type) and (
+        dataclasses.is_dataclass(hint) or _is_struct(hint) or _is_model(hint)
+    )
+
+
+@functools.lru_cache(maxsize=1024)
+def record_types(wanted: Any) -> frozenset[type]:
+    """The dataclasses, structs and models in a type."""
+    return frozenset(filter(_is_record, _parts(wanted)))
+
+
+# --- unions of dataclasses ----------------------------------------------------------------------
+
+
+def _dataclasses_of(hint: Any) -> list[Any]:
+    members = map(_unwrap, typing.get_args(hint)) if is_union(hint) else ()
+    return [member for member in members if dataclasses.is_dataclass(member)]
+
+
+def _require_distinct(members: Sequence[type]) -> None:
+    for index, member in enumerate(members):
+        for other in members[:index]:
+            if typing.get_type_hints(member) == typing.get_type_hints(other):
+                raise TypeError(f"{other.__name__} and {member.__name__} have the same fields")
+
+
+def _piecewise(media: str, wanted: Any) -> Reader:
+    """Decodes one level of a type that holds a union of dataclasses, which msgspec refuses."""
+
+    def read(hint: Any, raw: msgspec.Raw) -> Any:
+        return reader(media, hint)(bytes(raw))
+
+    origin, arguments = typing.get_origin(wanted), typing.get_args(wanted)
+    items, fields = _decoder(media, list[msgspec.Raw]), _decoder(media, dict[str, msgspec.Raw])
+    if is_union(wanted):
+        return _union_reader(media, wanted, fields)
+    if origin in _COLLECTIONS or (origin is tuple and arguments[-1] is ...):
+        collect = _COLLECTIONS.get(origin, tuple)
+        return lambda payload: collect(read(arguments[0], raw) for raw in items(payload))
+    if origin is tuple:
+        return lambda payload: tuple(
+            read(hint, raw) for hint, raw in zip(arguments, items(payload), strict=True)
+        )
+    if origin in (dict, collections.abc.Mapping):
+        pairs = _decoder(media, types.GenericAlias(dict, (arguments[0], msgspec.Raw)))
+        return lambda payload: {key: read(arguments[1], raw) for key, raw in pairs(payload).items()}
+    if not (isinstance(wanted, type) and dataclasses.is_dataclass(wanted)):
+        raise TypeError(f"a union of dataclasses is not supported inside {wanted}")
+    hints = typing.get_type_hints(wanted, include_extras=True)
+
+    def read_dataclass(payload: bytes) -> Any:
+        found = fields(payload)
+        given = [field for field in dataclasses.fields(wanted) if field.name in found]
+        values = {field.name: read(hints[field.name], found[field.name]) for field in given}
+        made = wanted(**{field.name: values.pop(field.name) for field in given if field.init})
+        for name, value in values.items():
+            object.__setattr__(made, name, value)
+        return made
+
+    return read_dataclass
+
+
+def _union_reader(media: str, union: Any, fields: Reader) -> Reader:
+    """Tries the members, beginning with the dataclass whose fields match best."""
+    records = _dataclasses_of(union)
+    _require_distinct(records)
+    others = [member for member in typing.get_args(union) if _unwrap(member) not in records]
+
+    def read_union(payload: bytes) -> Any:
+        try:
+            keys = fields(payload).keys()
+        except msgspec.ValidationError:
+            candidates = others
+        else:
+            names = {record: set(_field_names(record)) for record in records}
+            ranked = sorted(records, key=lambda one: (len(keys - names[one]), len(names[one])))
+            # Dropping unknown fields is the last resort.
+            whole = [record for record in ranked if keys <= names[record]]
+            candidates = [*whole, *others, *ranked[len(whole) :]]
+        for candidate in candidates:
+            try:
+                return reader(media, candidate)(payload)
+            except DECODE_ERRORS:
+                continue
+        raise ValueError(f"the value matches no member of {union}")
+
+    return read_union
+
+
+# --- values -------------------------------------------------------------------------------------
+
+
+@functools.lru_cache(maxsize=1024)
+def _field_names(cls: Any) -> tuple[str, ...]:
+    if dataclasses.is_dataclass(cls):
+        return tuple(field.name for field in dataclasses.fields(cls))
+    if _is_model(cls):
+        return tuple(cls.model_fields)
+    return tuple(getattr(cls, "__struct_fields__", ()))
+
+
+@functools.lru_cache(maxsize=1024)
+def _class_defaults(cls: Any) -> tuple[tuple[str, Any], ...]:
+    """The defaults that msgspec leaves on the class when it decodes, and omits when it encodes."""
+    if not dataclasses.is_dataclass(cls) or not cls.__dictoffset__:  # type: ignore[union-attr]
+        return ()
+    return tuple(
+        (field.name, field.default)
+        for field in dataclasses.fields(cls)
+        if field.default is not dataclasses.MISSING
+        and getattr(cls, field.name, dataclasses.MISSING) is field.default
+    )
+
+
+def _children(value: Any) -> Sequence[Any]:
+    if isinstance(value, dict):
+        return list(value.values())
+    if isinstance(value, list | tuple | set | frozenset):
+        return list(value)
+    return [getattr(value, name, None) for name in _field_names(value.__class__)]
+
+
+def _with_defaults(value: Any) -> Any:
+    children = _children(value)
+    if not _SCALARS.issuperset(map(type, children)):
+        for child in children:
+            if type(child) not in _SCALARS:
+                _with_defaults(child)
+    for name, default in _class_defaults(value.__class__):
+        value.__dict__.setdefault(name, default)
+    return value
+
+
+def first_record(value: Any) -> type | None:
+    """The class of a record that is a value, or the first member of its collections."""
+    for _ in range(_NESTING_CHECKED):
+        if not isinstance(value, dict | list | tuple):
+            break
+        value = next(iter(value.values() if isinstance(value, dict) else value), None)
+    return value.__class__ if _field_names(value.__class__) else None
+
+
+def require_same_fields(original: Any, decoded: Any, records: frozenset[type]) -> None:
+    """Raises TypeError if decoding turned a record into one of a class that lacks its fields."""
+    was, now = original.__class__, decoded.__class__
+    if _is_record(now):
+        names = _field_names(now)
+        if was is not now:
+            lost = [name for name in _field_names(was) if name not in names]
+            if issubclass(was, now) and lost:
+                raise TypeError(
+                    f"{was.__name__} would be read as {now.__name__}, without {', '.join(lost)}"
+                )
+            if was in records and not issubclass(was, now):
+                raise TypeError(f"{was.__name__} would be read as {now.__name__}")
+        before = [getattr(original, name, None) for name in names]
+    elif isinstance(original, dict | list | tuple):
+        before = list(_children(original))
+    else:
+        return
+    if not _SCALARS.issuperset(map(type, before)):
+        for one, other in zip(before, _children(decoded), strict=False):
+            require_same_fields(one, other, records)

@@ -1,0 +1,215 @@
+"""`TaskFunction`: the wrapper that `@app.task` returns."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    TypeVarTuple,
+    Unpack,
+    overload,
+)
+
+import msgspec
+
+from cronoq._codec.hints import warn_if_untyped
+from cronoq._codec.payload import Codec
+from cronoq.attempt import Attempt, Permanent
+from cronoq.client import TaskOptions
+from cronoq.errors import PayloadError
+from cronoq.spec import TaskCall, TaskSpec
+from cronoq.worker._handlers import is_async
+
+from ._arguments import Arguments
+from ._handles import AppHandle
+from ._schedules import Cron
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T", covariant=True)
+Ts = TypeVarTuple("Ts")
+Async: TypeAlias = Coroutine[Any, Any, R]
+
+
+class Submitter(Protocol):
+    """What a task function needs of its `App`."""
+
+    codec: Codec
+    check_arguments: bool
+
+    async def submit(
+        self, task: TaskFunction[..., Any], /, *args: Any, **kwargs: Any
+    ) -> AppHandle[Any]:
+        """Submits a call."""
+
+
+class TaskFunction(Generic[P, T]):
+    """A function that can be submitted as a task, or called directly.
+
+    Attributes:
+        function: What was decorated.
+        kind: The task kind.
+        schedule: Its cron schedule, if any.
+    """
+
+    __name__: str
+
+    def __init__(
+        self,
+        app: Submitter,
+        function: Callable[P, T],
+        kind: str,
+        options: dict[str, Any],
+        schedule: Cron | None,
+    ) -> None:
+        """Reads the signature; `App.task` is what makes these.
+
+        Raises:
+            TypeError: It is a method, or there is no such option.
+        """
+        functools.update_wrapper(self, function)
+        self.function = function
+        self.kind = kind
+        self.schedule = schedule
+        self._app = app
+        self._options = options
+        self._arguments = Arguments(function, kind)
+        self._spec = _spec(kind, options)
+
+    def __repr__(self) -> str:
+        return f"TaskFunction({self.kind!r})"
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Calls the function directly, without submitting a task."""
+        return self.function(*args, **kwargs)
+
+    @property
+    def pool(self) -> str:
+        """The pool of its tasks; empty is the server's default."""
+        return self._spec.pool
+
+    @property
+    def returns(self) -> Any:
+        """The type that results are decoded into."""
+        hint = self._arguments.hints.get("return", Any)
+        return None if hint is type(None) else hint
+
+    def options(self, **options: Unpack[TaskOptions]) -> TaskFunction[P, T]:
+        """Returns the same function with other options for its tasks; see `TaskSpec`.
+
+        Raises:
+            TypeError: There is no such option.
+        """
+        whole: dict[str, Any] = {**self._options, **options}
+        return TaskFunction(self._app, self.function, self.kind, whole, self.schedule)
+
+    def spec(self, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:
+        """Returns a call as a task spec, for batches, dependencies and blocking clients.
+
+        Raises:
+            TypeError: The arguments do not bind; names the one that does not.
+            PayloadError: An argument cannot be encoded, or does not fit its hint; names it.
+        """
+        values = self._arguments.bind(args, kwargs)
+        payload, content_type = self._arguments.encode(
+            values, self._app.codec, check=self._app.check_arguments
+        )
+        return _spec(self.kind, self._options, payload, content_type)
+
+    @overload
+    def call(self: TaskFunction[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]: ...
+    @overload
+    def call(self: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]: ...
+    def call(self, *args: Any, **kwargs: Any) -> TaskCall[Any]:
+        """`spec` with the type of the result, into which `Attempt.subtask` then decodes it."""
+        return TaskCall(**msgspec.structs.asdict(self.spec(*args, **kwargs)), returns=self.returns)
+
+    @overload
+    async def submit(
+        self: TaskFunction[P, Async[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> AppHandle[R]: ...
+    @overload
+    async def submit(
+        self: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs
+    ) -> AppHandle[R]: ...
+    async def submit(self, *args: Any, **kwargs: Any) -> AppHandle[Any]:
+        """Submits a call; see `App.submit`."""
+        return await self._app.submit(self, *args, **kwargs)
+
+    def handler(self) -> Callable[..., Any]:
+        """Returns what a worker calls for a task of this kind.
+
+        Raises:
+            TypeError: A type hint cannot be resolved.
+        """
+        self._arguments.attempt_names  # noqa: B018 - resolves the hints, now rather than later
+        function: Callable[..., Any] = self.function
+        read, checked = self._read, self._checked
+        if is_async(function):
+
+            async def run_async(attempt: Attempt) -> Any:
+                bound = read(attempt)
+                return checked(await function(*bound.args, **bound.kwargs))
+
+            return run_async
+
+        def run(attempt: Attempt) -> Any:
+            bound = read(attempt)
+            return checked(function(*bound.args, **bound.kwargs))
+
+        return run
+
+    def _checked(self, value: Any) -> Any:
+        if "return" not in self._arguments.hints:
+            warn_if_untyped(self.function, value)
+        return value
+
+    def _read(self, attempt: Attempt) -> Any:
+        """The arguments of an attempt. Those that cannot be read will be no better next time."""
+        try:
+            values = self._arguments.decode(attempt.payload, attempt.content_type, self._app.codec)
+            return self._arguments.call_with(values, attempt)
+        except PayloadError as error:
+            raise Permanent(str(error)) from error
+
+
+class TaskDecorator(Protocol):
+    """What `@app.task(…)` returns.
+
+    Callers leave out a function's `Attempt`. Types cannot say that without losing the names of the
+    other parameters, so the arguments of such a function are checked only at run time.
+    """
+
+    @overload
+    def __call__(self, function: Callable[[*Ts, Attempt], R], /) -> TaskFunction[..., R]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Attempt, P], R], /
+    ) -> TaskFunction[..., R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
+
+
+def task_function(task: Any) -> TaskFunction[..., Any]:
+    """Returns a task function as it is; raises TypeError for anything else."""
+    if isinstance(task, TaskFunction):
+        return task
+    name = getattr(task, "__name__", repr(task))
+    raise TypeError(f"submit: {name} is no task function: decorate it with @app.task")
+
+
+def _spec(
+    kind: str, options: dict[str, Any], payload: bytes = b"", content_type: str = ""
+) -> TaskSpec:
+    whole = {**options, "content_type": content_type}
+    try:
+        return TaskSpec(kind, payload, **whole)
+    except TypeError as error:
+        raise TypeError(f"task {kind!r}: {error}; options are those of TaskSpec") from None

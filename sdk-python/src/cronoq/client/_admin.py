@@ -1,0 +1,140 @@
+"""The methods that operators call, and the conversion of their messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from cronoq._proto import admin_pb2, task_pb2, tasks_pb2
+from cronoq.insight import FailureGroup, ServerInfo
+from cronoq.operations import OutboxInfo, PoolSnapshot, RefusedRow, ScheduleInfo, WorkerGroup
+from cronoq.spec import CatchUp, Fold, Gap, Overlap, ScheduleSpec
+from cronoq.transport._connection import Method
+from cronoq.transport._convert import instant_of, one_or_many, read_spec
+
+SNAPSHOT = Method("Admin", "Snapshot", admin_pb2.SnapshotResponse)
+ADD_RECURRING = Method("Admin", "AddRecurring", task_pb2.Empty)
+REMOVE_RECURRING = Method("Admin", "RemoveRecurring", admin_pb2.RemoveRecurringResponse)
+LIST_WORKERS = Method("Admin", "ListWorkers", admin_pb2.ListWorkersResponse)
+LIST_RECURRING = Method("Admin", "ListRecurring", admin_pb2.ListRecurringResponse)
+LIST_WORKERS_PAGE = Method("Admin", "ListWorkersPage", admin_pb2.ListWorkersResponse)
+LIST_RECURRING_PAGE = Method("Admin", "ListRecurringPage", admin_pb2.ListRecurringResponse)
+GET_LOAD = Method("Admin", "GetLoad", admin_pb2.GetLoadResponse)
+GET_RECURRING = Method("Admin", "GetRecurring", admin_pb2.RecurringDetail)
+PAUSE_RECURRING = Method("Admin", "PauseRecurring", task_pb2.Empty)
+TRIGGER_RECURRING = Method("Admin", "TriggerRecurring", admin_pb2.TriggerRecurringResponse)
+BACKFILL_RECURRING = Method("Admin", "BackfillRecurring", admin_pb2.BackfillRecurringResponse)
+PREVIEW_RECURRING = Method("Admin", "PreviewRecurring", admin_pb2.PreviewRecurringResponse)
+LIST_POOLS = Method("Admin", "ListPools", admin_pb2.ListPoolsResponse)
+PAUSE_POOL = Method("Admin", "PausePool", task_pb2.Empty)
+RESUME_POOL = Method("Admin", "ResumePool", task_pb2.Empty)
+LIST_RESOURCES = Method("Admin", "ListResources", admin_pb2.ListResourcesResponse)
+SET_RESOURCE = Method("Admin", "SetResource", admin_pb2.Resource)
+LIST_OUTBOXES = Method("Admin", "ListOutboxes", admin_pb2.ListOutboxesResponse)
+RETRY_OUTBOX = Method("Admin", "RetryOutbox", admin_pb2.RefusedRowsResponse)
+DROP_OUTBOX = Method("Admin", "DropOutbox", admin_pb2.RefusedRowsResponse)
+LIST_FAILURES = Method("Tasks", "ListFailures", tasks_pb2.ListFailuresResponse)
+LIST_SERVERS = Method("Admin", "ListServers", admin_pb2.ListServersResponse)
+
+TENANTS_MAX = 1000
+LOAD_ENTRIES_MAX = 1000
+
+S = TypeVar("S", bound=msgspec.Struct)
+Page = TypeVar("Page", admin_pb2.ListWorkersResponse, admin_pb2.ListRecurringResponse)
+
+
+def refused_rows(name: str, keys: Sequence[str] | None) -> admin_pb2.RefusedRowsRequest:
+    return admin_pb2.RefusedRowsRequest(name=name, keys=one_or_many(keys or ()), all=keys is None)
+
+
+def read_outbox(message: admin_pb2.OutboxInfo) -> OutboxInfo:
+    rows = [copied(RefusedRow, row) for row in message.refused_rows]
+    return msgspec.structs.replace(copied(OutboxInfo, message), refused_rows=rows)
+
+
+def copied(kind: type[S], message: Any) -> S:
+    """A value whose fields are the message's, name by name."""
+    return kind(**{name: getattr(message, name) for name in kind.__struct_fields__})
+
+
+def read_pool(message: admin_pb2.PoolSnapshot) -> PoolSnapshot:
+    plain = {name: getattr(message, name) for name in PoolSnapshot.__struct_fields__}
+    plain["pending_by_class"] = tuple(message.pending_by_class)
+    plain["waiting_for"] = tuple(message.waiting_for)
+    plain["groups"] = [
+        WorkerGroup(labels=dict(group.labels), capacity=group.capacity, busy=group.busy)
+        for group in message.groups
+    ]
+    return PoolSnapshot(**plain)
+
+
+def read_schedule(message: admin_pb2.RecurringInfo) -> ScheduleInfo:
+    has_next = message.HasField("next_unix_ns")
+    return ScheduleInfo(
+        name=message.name,
+        cron=message.cron,
+        tz=message.tz,
+        pool=message.pool,
+        kind=message.kind,
+        overlap=Overlap(message.overlap or Overlap.SKIP),
+        next_at=instant_of(message.next_unix_ns) if has_next else None,
+        last_task_id=message.last_task_id if message.HasField("last_task_id") else None,
+        paused=message.paused,
+        gap=Gap(message.gap or Gap.RUN_AFTER),
+        fold=Fold(message.fold or Fold.FIRST),
+        catch_up=CatchUp(message.catch_up or CatchUp.LATEST),
+        skipped_at=instant_of(message.skipped_unix_ns) if message.skipped_unix_ns else None,
+        skip_reason=message.skip_reason,
+        quarantined=message.quarantined,
+    )
+
+
+def read_schedule_spec(message: admin_pb2.RecurringRequest) -> ScheduleSpec:
+    return ScheduleSpec(
+        name=message.name,
+        cron=message.cron,
+        template=read_spec(message.template),
+        tz=message.tz,
+        overlap=Overlap(message.overlap) if message.overlap else None,
+        gap=Gap(message.gap) if message.gap else None,
+        fold=Fold(message.fold) if message.fold else None,
+        catch_up=CatchUp(message.catch_up) if message.catch_up else None,
+        paused=message.paused,
+    )
+
+
+def add_group(total: tasks_pb2.FailureGroup, part: tasks_pb2.FailureGroup) -> None:
+    total.count += part.count
+    total.first_unix_ns = min(total.first_unix_ns, part.first_unix_ns)
+    if part.last_unix_ns > total.last_unix_ns:
+        total.last_unix_ns, total.example = part.last_unix_ns, part.example
+    for tenant, count in part.tenants.items():
+        total.tenants[tenant] += count
+
+
+def read_failure_group(group: tasks_pb2.FailureGroup) -> FailureGroup:
+    return FailureGroup(
+        kind=group.kind,
+        signature=group.signature,
+        example=group.example,
+        count=group.count,
+        first_at=instant_of(group.first_unix_ns),
+        last_at=instant_of(group.last_unix_ns),
+        tenants=dict(group.tenants),
+    )
+
+
+def read_server(server: admin_pb2.ServerInfo) -> ServerInfo:
+    return ServerInfo(
+        name=server.name,
+        shard=server.shard,
+        version=server.version,
+        leader=server.leader,
+        blocker=server.blocker,
+        age_s=server.age_s,
+        restart_required=tuple(server.restart_required),
+        differing=tuple(server.differing),
+        reload_failed=server.reload_failed,
+    )

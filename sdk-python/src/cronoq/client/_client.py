@@ -1,0 +1,1166 @@
+"""The async client.
+
+Every call has a deadline (60 s by default) that includes its retries; waits have none by default. A
+client can be used from any event loop and in a forked child: it detects both and sets up what it
+needs there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from types import TracebackType
+from typing import Any, Self, TypeVar, Unpack, overload
+
+import msgspec
+
+from cronoq._codec.payload import Codec
+from cronoq._proto import admin_pb2, task_pb2, tasks_pb2
+from cronoq.errors import (
+    ClosedError,
+    CronoqError,
+    InvalidFieldError,
+    OutputUnavailableError,
+    TaskFailedError,
+    WaitTimeoutError,
+)
+from cronoq.feeds._reader import Chunk, LogLine, read_chunks, read_logs
+from cronoq.insight import FailureGroup, ServerInfo, TenantLoad
+from cronoq.operations import (
+    Backfill,
+    Gathered,
+    OutboxInfo,
+    PoolSnapshot,
+    ResourceInfo,
+    ScheduleDetail,
+    ScheduleInfo,
+    Snapshot,
+    Totals,
+    WorkerInfo,
+)
+from cronoq.options import (
+    FOREVER_S,
+    Backoff,
+    ClientOptions,
+    Keepalive,
+    OnSubmit,
+    Seconds,
+    Submission,
+    TlsOptions,
+    checked_seconds,
+)
+from cronoq.spec import (
+    NO_PAYLOAD,
+    BulkAction,
+    HasId,
+    ScheduleSpec,
+    Target,
+    TaskFilter,
+    TaskOptions,
+    TaskSpec,
+    TaskStatus,
+    new_key,
+)
+from cronoq.transport import _calls
+from cronoq.transport._calls import Caller
+from cronoq.transport._connection import Connection, Method
+from cronoq.transport._convert import (
+    enum_values,
+    fill_filter,
+    fill_ref,
+    fill_spec,
+    instant_of,
+    make_spec,
+    one_or_many,
+    read_detail,
+    read_info,
+    read_redrive,
+    task_id_of,
+    unix_ns,
+)
+from cronoq.transport._endpoint import parse_configured
+from cronoq.views import (
+    BulkOutcome,
+    CancelOutcome,
+    RedriveOutcome,
+    StatusEvent,
+    TaskDetail,
+    TaskInfo,
+    TaskResult,
+)
+
+from . import _admin
+from ._coalesce import Member, SubmitCoalescer
+from ._pages import TaskPages, run_bulk
+from ._waits import SharedWaits
+from ._watch import watch_events
+
+__all__ = ["Client", "TaskHandle", "TaskOptions"]
+
+T = TypeVar("T")
+_OUTBOX_POLL_S = 0.1
+# Keys that wait_many looks up at a time.
+_LOOKUPS_MAX = 32
+
+
+class TaskHandle:
+    """A submitted task.
+
+    Attributes:
+        id: The task's id.
+        key: Its key, empty if it has none.
+        duplicate: True if the key was known and this submission changed nothing.
+    """
+
+    __slots__ = ("_client", "duplicate", "id", "key")
+
+    def __init__(self, client: Client, task_id: int, key: str, duplicate: bool) -> None:
+        self._client = client
+        self.id = task_id
+        self.key = key
+        self.duplicate = duplicate
+
+    def __repr__(self) -> str:
+        return f"TaskHandle(id={self.id}, key={self.key!r}, duplicate={self.duplicate})"
+
+    @overload
+    async def result(self, *, timeout: Seconds | None = None) -> Any: ...
+    @overload
+    async def result(self, as_type: type[T], *, timeout: Seconds | None = None) -> T: ...
+    async def result(self, as_type: Any = Any, *, timeout: Seconds | None = None) -> Any:
+        """Waits for success and returns the decoded output; see `Client.result`."""
+        return await self._client.result(self.id, as_type, timeout=timeout)
+
+    async def wait(self, *, timeout: Seconds | None = None) -> TaskResult:
+        """Waits until the task has ended with any status; see `Client.wait`."""
+        return await self._client.wait(self.id, timeout=timeout)
+
+    async def cancel(self, *, force: bool = False) -> bool:
+        """Cancels the task; see `Client.cancel`."""
+        return await self._client.cancel(self.id, force=force)
+
+    async def signal(self, name: str, payload: Any = NO_PAYLOAD, *, id: str = "") -> bool:  # noqa: A002
+        """Sends the task a signal; see `Client.signal`."""
+        return await self._client.signal(self.id, name, payload, id=id)
+
+
+def _time_limit(timeout: Seconds | None) -> asyncio.Timeout:
+    return asyncio.timeout(None if timeout is None else checked_seconds("timeout", timeout))
+
+
+class _Shared:
+    """What the callers of one event loop share."""
+
+    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.pid = os.getpid()
+        self.submits = SubmitCoalescer(caller, loop)
+        self.waits = SharedWaits(caller, loop)
+
+    async def close(self) -> None:
+        await self.submits.close()
+        await self.waits.close()
+
+
+class Client:
+    """A client of one cronoq server (or of the balancer in front of several).
+
+    Use it as an async context manager, or call `close` at the end. All methods raise `CronoqError`
+    subclasses; see `cronoq.errors`.
+    """
+
+    def __init__(
+        self,
+        endpoint: str = "127.0.0.1:7070",
+        *,
+        token: str | None = None,
+        tls: TlsOptions | None = None,
+        backoff: Backoff | None = None,
+        connect_timeout: Seconds = 5.0,
+        keepalive: Keepalive | None = None,
+        codec: Codec | None = None,
+        max_message_bytes: int = 4 * 1024 * 1024,
+        deadline: Seconds = 60.0,
+        max_wait: Seconds = 60.0,
+        max_tasks_per_batch: int = 1000,
+        trace_context: Callable[[], Mapping[str, str]] | None = None,
+        on_submit: OnSubmit | None = None,
+    ) -> None:
+        """Makes a client; nothing is sent before its first call. See `ClientOptions`.
+
+        Raises:
+            EndpointError: The endpoint is malformed.
+            ValueError: An option is out of its range.
+        """
+        defaults = ClientOptions()
+        self.options = ClientOptions(
+            endpoint=endpoint,
+            token=token,
+            tls=tls,
+            backoff=backoff or defaults.backoff,
+            connect_timeout=connect_timeout,
+            keepalive=keepalive or defaults.keepalive,
+            codec=codec or defaults.codec,
+            max_message_bytes=max_message_bytes,
+            deadline=deadline,
+            max_wait=max_wait,
+            max_tasks_per_batch=max_tasks_per_batch,
+            trace_context=trace_context,
+            on_submit=on_submit,
+        )
+        parsed = parse_configured(endpoint, tls=tls is not None)
+        self._caller = Caller(self.options, Connection(self.options, parsed))
+        self._deadline = checked_seconds("deadline", deadline)
+        self._is_closed = False
+        self._shared: dict[asyncio.AbstractEventLoop, _Shared] = {}
+
+    def __repr__(self) -> str:
+        return f"Client({self.options.endpoint!r})"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Cancels calls in flight and closes the connection; idempotent."""
+        self._is_closed = True
+        shared = self._shared.pop(asyncio.get_running_loop(), None)
+        if shared is not None and shared.pid == os.getpid():
+            await shared.close()
+        self._caller.connection.close()
+
+    def _here(self) -> _Shared:
+        """What is shared on this loop of this process, made on first use."""
+        loop = asyncio.get_running_loop()
+        shared = self._shared.get(loop)
+        if shared is None or shared.pid != os.getpid():
+            if self._is_closed:
+                raise ClosedError("the client is closed")
+            for gone in [other for other in self._shared if other.is_closed()]:
+                del self._shared[gone]
+            shared = self._shared[loop] = _Shared(self._caller, loop)
+        return shared
+
+    def _ends_at(self, deadline: Seconds | None) -> float:
+        if self._is_closed:
+            raise ClosedError("the client is closed")
+        length = self._deadline if deadline is None else checked_seconds("call_deadline", deadline)
+        return asyncio.get_running_loop().time() + length
+
+    # --- submitting -------------------------------------------------------------------------------
+
+    async def submit(
+        self,
+        task: str | TaskSpec,
+        payload: Any = NO_PAYLOAD,
+        *,
+        call_deadline: Seconds | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> TaskHandle:
+        """Submits one task; concurrent submits share requests.
+
+        Args:
+            task: Kind of the task, or a whole spec (payload and options then replace its own).
+            payload: Value for the handler.
+            call_deadline: Deadline for this call, seconds; the client's deadline when None.
+            options: Task options, see `TaskSpec`.
+
+        Returns:
+            The handle, once the task is acknowledged durably.
+
+        Raises:
+            UnavailableError: No server answered; without a key the outcome may be unknown.
+            QueueFullError: The queue stayed full until the deadline.
+            InvalidRequestError: The task is refused.
+        """
+        spec = make_spec(task, payload, options)
+        ends_at = self._ends_at(call_deadline)
+        if self.options.on_submit is None:
+            return await self._submit(self._traced(spec), ends_at)
+        with self._watched("submit", (spec,)) as submission:
+            handle = await self._submit(self._traced(spec, submission), ends_at)
+            submission.task_ids = (handle.id,)
+        return handle
+
+    async def _submit(self, spec: TaskSpec, ends_at: float) -> TaskHandle:
+        (place,) = await self._here().submits.submit_all((spec,), ends_at)
+        handle = self._handle(place)
+        if isinstance(handle, CronoqError):
+            raise handle
+        return handle
+
+    async def submit_many(
+        self, tasks: Iterable[TaskSpec], *, call_deadline: Seconds | None = None
+    ) -> list[TaskHandle | CronoqError]:
+        """Submits many tasks, independently: some may be refused while others are admitted.
+
+        The deadline covers the whole list. If `tasks` raises or the call is cancelled, what was
+        sent stays admitted, so give the tasks keys.
+
+        Returns:
+            Per task, in order, its handle or the error that refused it.
+        """
+        ends_at = self._ends_at(call_deadline)
+        specs: list[TaskSpec] = []
+        with self._watched("submit_many", specs) as submission:
+            is_traced = self.options.on_submit or self.options.trace_context
+            if is_traced:
+                tasks = self._traced_each(tasks, specs, submission)
+            places = await self._here().submits.submit_all(tasks, ends_at)
+            handles = [self._handle(place) for place in places]
+            if is_traced:
+                submission.task_ids = [getattr(handle, "id", 0) for handle in handles]
+        return handles
+
+    def _traced_each(
+        self, tasks: Iterable[TaskSpec], seen: list[TaskSpec], submission: Submission
+    ) -> Iterator[TaskSpec]:
+        for spec in tasks:
+            seen.append(spec)
+            yield self._traced(spec, submission)
+
+    @contextlib.contextmanager
+    def _watched(self, operation: str, tasks: Sequence[TaskSpec]) -> Iterator[Submission]:
+        """Calls the `on_submit` hook when a submission begins and ends."""
+        submission = Submission(operation, tasks)
+        hook = self.options.on_submit
+        if hook is None:
+            yield submission
+            return
+        ended = hook(submission)
+        try:
+            yield submission
+        except BaseException as error:
+            ended(error)
+            raise
+        ended(None)
+
+    def _traced(self, spec: TaskSpec, submission: Submission | None = None) -> TaskSpec:
+        """The spec with the present trace context, if it names none and the program wants it."""
+        # What is no spec is refused when it is encoded.
+        if getattr(spec, "trace_context", ()) is not None:
+            return spec
+        if submission is not None and submission.trace_context is not None:
+            return msgspec.structs.replace(spec, trace_context=submission.trace_context)
+        ask = self.options.trace_context
+        return spec if ask is None else msgspec.structs.replace(spec, trace_context=ask())
+
+    def _handle(self, place: Member | CronoqError) -> TaskHandle | CronoqError:
+        if not isinstance(place, Member):
+            return place
+        if isinstance(place.outcome, int):
+            return TaskHandle(self, place.outcome, place.key, place.duplicate)
+        assert place.outcome is not None
+        if isinstance(place.outcome, CronoqError):
+            return place.outcome
+        raise place.outcome
+
+    async def submit_batch(
+        self, tasks: Sequence[TaskSpec], *, call_deadline: Seconds | None = None
+    ) -> list[TaskHandle]:
+        """Submits tasks atomically: all are admitted, or none and the error names the index.
+
+        Tasks may depend on each other's keys in any order.
+        """
+        ends_at = self._ends_at(call_deadline)
+        tasks = list(tasks)  # A generator would be empty when it is read again.
+        with self._watched("submit_batch", tasks) as submission:
+            handles = await self._submit_batch(tasks, ends_at, submission)
+            submission.task_ids = [handle.id for handle in handles]
+        return handles
+
+    async def _submit_batch(
+        self, tasks: Sequence[TaskSpec], ends_at: float, submission: Submission
+    ) -> list[TaskHandle]:
+        request = tasks_pb2.SubmitBatchRequest()
+        for index, spec in enumerate(tasks):
+            try:
+                fill_spec(request.tasks.add(), self._traced(spec, submission), self.options.codec)
+            except CronoqError as error:
+                error.details = {**error.details, "index": str(index)}
+                error.add_note(f"in tasks[{index}]")
+                raise
+        response = await self._caller.call(
+            _calls.SUBMIT_BATCH,
+            request,
+            # With a key on each, a repetition finds the tasks of the first try.
+            idempotent=all(spec.key for spec in tasks),
+            ends_at=ends_at,
+        )
+        return [
+            TaskHandle(self, answer.id, spec.key, answer.duplicate)
+            for spec, answer in zip(tasks, response.tasks, strict=True)
+        ]
+
+    # --- waiting ----------------------------------------------------------------------------------
+
+    async def wait(self, target: Target, *, timeout: Seconds | None = None) -> TaskResult:
+        """Waits until a task has ended with any status; concurrent waits share streams.
+
+        Args:
+            target: Id, key or handle.
+            timeout: Longest wait, seconds; forever when None.
+
+        Raises:
+            WaitTimeoutError: The task had not ended by then.
+            TaskUnknownError: There is no such task.
+        """
+        target = enum_values(target)
+        if timeout is None and not isinstance(target, str):
+            return (await self._here().waits.wait((task_id_of(target),)))[0]
+        try:
+            async with _time_limit(timeout):
+                if isinstance(target, str):
+                    # Shared streams answer by id.
+                    target = await self._id_of(target)
+                return (await self._here().waits.wait((task_id_of(target),)))[0]
+        except TimeoutError as error:
+            if isinstance(error, CronoqError):
+                raise
+            raise self._wait_timeout(f"task {target} has not ended") from error
+
+    async def _id_of(self, key: str) -> int:
+        while True:
+            # A task whose row still waits in an outbox has no id yet.
+            if task_id := (await self.get(key, call_deadline=FOREVER_S)).id:
+                return task_id
+            await asyncio.sleep(_OUTBOX_POLL_S)
+
+    def _wait_timeout(self, text: str) -> WaitTimeoutError:
+        outage = self._caller.connection.reachability.outage
+        return WaitTimeoutError(f"{text} as far as is known: {outage}" if outage else text)
+
+    async def _ids_of(self, targets: Sequence[Target]) -> list[int]:
+        keys = list({one for one in targets if isinstance(one, str)})
+        found: dict[Any, int] = {}
+
+        async def look_up() -> None:
+            while keys:
+                key = keys.pop()
+                found[key] = await self._id_of(key)
+
+        lookups = [asyncio.ensure_future(look_up()) for _ in keys[:_LOOKUPS_MAX]]
+        try:
+            await asyncio.gather(*lookups)
+        finally:
+            for lookup in lookups:
+                lookup.cancel()
+        if found:
+            targets = [found[one] if isinstance(one, str) else one for one in targets]
+        return [one.id if type(one) is TaskHandle else task_id_of(one) for one in targets]
+
+    async def wait_many(
+        self, targets: Iterable[Target], *, timeout: Seconds | None = None
+    ) -> list[TaskResult]:
+        """Waits until all of the tasks have ended and returns their results in order.
+
+        Raises:
+            WaitTimeoutError: Some had not ended by then.
+            TaskUnknownError: One of them does not exist.
+        """
+        try:
+            async with _time_limit(timeout):
+                ids = await self._ids_of([*map(enum_values, one_or_many(targets))])
+                return await self._here().waits.wait(ids)
+        except TimeoutError as error:
+            if isinstance(error, CronoqError):
+                raise
+            raise self._wait_timeout("some tasks have not ended") from error
+
+    @overload
+    async def result(self, target: Target, *, timeout: Seconds | None = None) -> Any: ...
+    @overload
+    async def result(
+        self, target: Target, as_type: type[T], *, timeout: Seconds | None = None
+    ) -> T: ...
+    async def result(
+        self, target: Target, as_type: Any = Any, *, timeout: Seconds | None = None
+    ) -> Any:
+        """Waits for a task to succeed and returns its output.
+
+        Args:
+            target: Id, key or handle.
+            as_type: Type to decode into; untyped by default.
+            timeout: Longest wait, seconds; forever when None.
+
+        Raises:
+            TaskFailedError: The task ended otherwise.
+            OutputUnavailableError: It succeeded, but the output is no longer kept.
+            PayloadError: The output is not of that type.
+            WaitTimeoutError: The task had not ended by then.
+        """
+        return self.decode(await self.wait(target, timeout=timeout), as_type)
+
+    def decode(self, result: TaskResult, as_type: Any = Any) -> Any:
+        """Returns the output in a result, as `result` does."""
+        if result.status is not TaskStatus.SUCCEEDED:
+            raise TaskFailedError(result.id, result.status.name.lower(), result.message)
+        if result.output is None:
+            if not result.output_available:
+                raise OutputUnavailableError(f"the output of task {result.id} is no longer kept")
+            return self.options.codec.decode(b"", "", as_type)
+        return self.options.codec.decode(result.output, result.content_type, as_type)
+
+    # --- existing tasks ---------------------------------------------------------------------------
+
+    async def get(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskInfo:
+        """Returns a task's current state, by id or key."""
+        request = tasks_pb2.GetRequest()
+        fill_ref(request.task, target)
+        ends_at = self._ends_at(call_deadline)
+        return read_info(
+            await self._caller.call(_calls.GET, request, idempotent=True, ends_at=ends_at)
+        )
+
+    async def detail(self, target: Target, *, call_deadline: Seconds | None = None) -> TaskDetail:
+        """Returns all that is known about a task: spec, payload, attempts, parents, children.
+
+        Raises:
+            UnsupportedError: The server is too old for it.
+        """
+        request = tasks_pb2.GetRequest()
+        fill_ref(request.task, target)
+        ends_at = self._ends_at(call_deadline)
+        return read_detail(
+            await self._caller.call(_calls.DESCRIBE, request, idempotent=True, ends_at=ends_at)
+        )
+
+    async def cancel(
+        self, target: Target, *, force: bool = False, call_deadline: Seconds | None = None
+    ) -> bool:
+        """Cancels a task; True if it is cancelled, by whichever call. See `request_cancel`."""
+        outcome = await self.request_cancel(target, force=force, call_deadline=call_deadline)
+        return outcome.cancelled
+
+    async def request_cancel(
+        self, target: Target, *, force: bool = False, call_deadline: Seconds | None = None
+    ) -> CancelOutcome:
+        """Cancels a task, and says whether its compensations are still pending.
+
+        Args:
+            target: Id, key or handle.
+            force: End it at once, skipping its compensations and those of its subtasks.
+            call_deadline: Deadline for this call, seconds.
+        """
+        request = tasks_pb2.CancelRequest(force=force)
+        fill_ref(request.task, target)
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(_calls.CANCEL, request, idempotent=True, ends_at=ends_at)
+        return CancelOutcome(cancelled=answer.cancelled, compensating=answer.compensating)
+
+    async def signal(
+        self,
+        target: Target,
+        name: str,
+        payload: Any = NO_PAYLOAD,
+        *,
+        id: str = "",  # noqa: A002
+        content_type: str = "",
+        call_deadline: Seconds | None = None,
+    ) -> bool:
+        """Sends a task a signal, which is kept until an `Attempt.receive` takes it.
+
+        Args:
+            target: Id, key or handle.
+            name: What the handler waits for.
+            payload: Value for the handler.
+            id: Idempotency id; the task remembers its last 100 ids.
+            content_type: Overrides the codec's, for payloads that are bytes already.
+            call_deadline: Deadline for this call, seconds.
+
+        Returns:
+            True if the signal is new, False if the task already had one with this `id`.
+
+        Raises:
+            TaskEndedError: The task has ended.
+            MailboxFullError: It has too many unread signals.
+        """
+        try:
+            # With an id of our own, a call whose answer was lost can be repeated.
+            request = tasks_pb2.SignalRequest(name=name, id=id or new_key())
+        except (TypeError, ValueError) as error:
+            raise InvalidFieldError("signal: name and id must be Unicode text") from error
+        fill_ref(request.task, target)
+        if payload is not NO_PAYLOAD:
+            request.payload, encoded_as = self._caller.options.codec.encode(payload)
+            request.content_type = content_type or encoded_as
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(_calls.SIGNAL, request, idempotent=True, ends_at=ends_at)
+        return not (id and answer.duplicate)
+
+    async def retry(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
+        """Requeues a task that ended without success, with a fresh attempt budget.
+
+        Raises:
+            KeyInUseError: Another live task has its key.
+            DependencyImpossibleError: A dependency cannot be met any more.
+            NotTerminalError: The task has not ended.
+            NotRedrivableError: It was compensated, or a subtask that it needs is gone.
+        """
+        request = tasks_pb2.RetryRequest()
+        fill_ref(request.task, target)
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(_calls.RETRY, request, idempotent=False, ends_at=ends_at)
+        return answer.retried
+
+    async def redrive(
+        self,
+        target: Target,
+        *,
+        from_entry: str = "",
+        from_start: bool = False,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> RedriveOutcome:
+        """`retry`, with a choice of where the handler continues and a list of what is forgotten.
+
+        Args:
+            target: Id, key or handle.
+            from_entry: Also forget this step or wait, and all that began after it. Their effects
+                are not undone.
+            from_start: Forget every entry since the last restart.
+            dry_run: Answer, but change nothing.
+            call_deadline: Deadline for this call, seconds.
+
+        Raises:
+            ConflictError: As `retry`.
+            UnsupportedError: The server is too old for it.
+        """
+        request = tasks_pb2.RedriveRequest(
+            from_entry=from_entry, from_start=from_start, dry_run=dry_run
+        )
+        fill_ref(request.task, target)
+        ends_at = self._ends_at(call_deadline)
+        return read_redrive(
+            await self._caller.call(_calls.REDRIVE, request, idempotent=dry_run, ends_at=ends_at)
+        )
+
+    async def redrive_many(
+        self,
+        wanted: TaskFilter,
+        *,
+        from_entry: str = "",
+        from_start: bool = False,
+        limit: int = 0,
+        after: int = 0,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> BulkOutcome:
+        """Redrives all tasks that a filter finds, except subtasks; see `redrive` and `bulk`."""
+        request = tasks_pb2.RedriveManyRequest(
+            from_entry=from_entry, from_start=from_start, limit=limit, after=after, dry_run=dry_run
+        )
+        fill_filter(request.filter, wanted)
+        return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
+
+    async def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
+        """Deletes a finished task; True if it existed.
+
+        Raises:
+            ConflictError: The task has not finished.
+        """
+        request = tasks_pb2.DeleteRequest()
+        fill_ref(request.task, target)
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(_calls.DELETE, request, idempotent=True, ends_at=ends_at)
+        return answer.deleted
+
+    async def bulk(
+        self,
+        action: BulkAction,
+        wanted: TaskFilter,
+        *,
+        limit: int = 0,
+        after: int = 0,
+        dry_run: bool = False,
+        force: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> BulkOutcome:
+        """Cancels, retries or deletes all tasks that a filter finds.
+
+        Args:
+            action: What to do.
+            wanted: Which tasks.
+            limit: 0 is all. Otherwise one request changes at most so many, within the server's
+                limit, and `next_after` says where to continue.
+            after: Only tasks with a higher id.
+            dry_run: Count, but change nothing.
+            force: A cancel skips compensations.
+            call_deadline: Time for each request, seconds.
+        """
+        request = tasks_pb2.BulkRequest(limit=limit, after=after, dry_run=dry_run, force=force)
+        request.action = action  # type: ignore[assignment]
+        fill_filter(request.filter, wanted)
+        return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
+
+    def list(
+        self,
+        wanted: TaskFilter | None = None,
+        *,
+        after: int = 0,
+        page_size: int = 0,
+        newest_first: bool = False,
+        starter: int | HasId = 0,
+    ) -> TaskPages:
+        """Lists tasks in id order; iterate over it with `async for`.
+
+        Args:
+            wanted: Which tasks; all when None.
+            after: Only tasks beyond this id.
+            page_size: Tasks per request; 0 is the server's choice.
+            newest_first: Highest ids first.
+            starter: Only the subtasks and compensations of this task.
+        """
+        request = tasks_pb2.ListTasksRequest(
+            after=after, limit=page_size, newest_first=newest_first
+        )
+        if starter:
+            request.starter = task_id_of(starter)
+        fill_filter(request, wanted or TaskFilter())
+        return TaskPages(self._caller, request, self._deadline)
+
+    def follow(
+        self, target: Target, as_type: Any = Any, *, after: str = ""
+    ) -> AsyncIterator[Chunk]:
+        """Yields a task's live output until it has ended, through retries and reconnects.
+
+        Args:
+            target: Id, key or handle.
+            as_type: Type to decode each chunk into; untyped by default.
+            after: The position of a chunk seen before; from the beginning when empty.
+
+        Raises:
+            TaskUnknownError: There is no such task.
+            UnsupportedError: The server is too old for it, or has feeds disabled.
+        """
+        return read_chunks(self._caller, target, as_type, after)
+
+    def logs(
+        self,
+        target: Target,
+        *,
+        follow: bool = False,
+        after: str = "",
+        attempt: int = 0,
+        last: int = 0,
+    ) -> AsyncIterator[LogLine]:
+        """Yields the log lines of a task's attempts, oldest first.
+
+        Args:
+            target: Id, key or handle.
+            follow: Continue until the task has ended, through retries and reconnects.
+            after: The position of a line seen before; from the beginning when empty.
+            attempt: Only this attempt; all when 0.
+            last: Start with the last N lines; with all when 0.
+
+        Raises:
+            TaskUnknownError: There is no such task.
+            UnsupportedError: The server is too old for it, or has feeds disabled.
+        """
+        return read_logs(
+            self._caller, target, follow=follow, after=after, attempt=attempt, last=last
+        )
+
+    def watch(
+        self,
+        *,
+        pools: Sequence[str] = (),
+        ids: Sequence[int] = (),
+        keys: Sequence[str] = (),
+        all_transitions: bool = False,
+        after_cursor: bytes = b"",
+    ) -> AsyncIterator[StatusEvent]:
+        """Streams status changes indefinitely, reconnecting and resuming automatically.
+
+        Terminal events are delivered at least once; other transitions may be missed across a
+        reconnection. With an older server that has no cursors, the watch restarts instead of
+        resuming.
+
+        Args:
+            pools: Tasks of these pools; with neither pools, ids nor keys: all.
+            ids: These tasks.
+            keys: Tasks with these keys.
+            all_transitions: Every change; else only terminal ones.
+            after_cursor: Resume after an event seen before.
+
+        Raises:
+            CursorUnknownError: The server cannot resume from that cursor.
+        """
+        request = tasks_pb2.WatchRequest(
+            pools=one_or_many(pools or ()),
+            ids=map(task_id_of, one_or_many(ids or ())),
+            keys=one_or_many(keys or ()),
+            all_transitions=all_transitions,
+            after_cursor=after_cursor,
+            bookmarks=True,
+        )
+        return watch_events(self._caller, request)
+
+    # --- operating --------------------------------------------------------------------------------
+
+    async def _all_pages(
+        self,
+        first: Method[_admin.Page],
+        further: Method[_admin.Page],
+        call_deadline: Seconds | None,
+    ) -> _admin.Page:
+        """Merges the pages of a listing; the deadline applies to each."""
+        whole = await self._caller.call(
+            first, task_pb2.Empty(), idempotent=True, ends_at=self._ends_at(call_deadline)
+        )
+        while whole.next_after:
+            request, whole.next_after = admin_pb2.PageRequest(after=whole.next_after), ""
+            ends_at = self._ends_at(call_deadline)
+            whole.MergeFrom(
+                await self._caller.call(further, request, idempotent=True, ends_at=ends_at)
+            )
+        whole.unavailable_shards[:] = dict.fromkeys(whole.unavailable_shards)
+        return whole
+
+    async def snapshot(self, *, call_deadline: Seconds | None = None) -> Snapshot:
+        """Returns pools, totals and resources at a point in time."""
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.SNAPSHOT, task_pb2.Empty(), idempotent=True, ends_at=ends_at
+        )
+        return Snapshot(
+            pools=[_admin.read_pool(pool) for pool in answer.pools],
+            live_tasks=answer.live_tasks,
+            running=answer.running,
+            pending=answer.pending,
+            totals=_admin.copied(Totals, answer.totals),
+            workers_connected=answer.workers_connected,
+            unavailable_shards=tuple(answer.unavailable_shards),
+            resources=[_admin.copied(ResourceInfo, resource) for resource in answer.resources],
+            values_omitted=answer.values_omitted,
+        )
+
+    async def workers(self, *, call_deadline: Seconds | None = None) -> Gathered[WorkerInfo]:
+        """Returns the connected workers."""
+        answer = await self._all_pages(_admin.LIST_WORKERS, _admin.LIST_WORKERS_PAGE, call_deadline)
+        workers = [
+            WorkerInfo(
+                id=worker.id,
+                name=worker.name,
+                pool=worker.pool,
+                labels=dict(worker.labels),
+                slots=worker.slots,
+                busy=worker.busy,
+                connected_at=instant_of(worker.connected_unix_ns),
+                sdk=worker.sdk,
+                kinds=tuple(worker.kinds),
+                unresponsive=worker.unresponsive,
+            )
+            for worker in answer.workers
+        ]
+        return Gathered(workers, answer.unavailable_shards)
+
+    async def put_schedule(
+        self, spec: ScheduleSpec, *, call_deadline: Seconds | None = None
+    ) -> None:
+        """Creates a schedule, or replaces the one of its name.
+
+        Raises:
+            CronInvalidError: The expression is malformed.
+            CronNeverFiresError: It has no occurrences.
+            ZoneUnknownError: The time zone is not known.
+        """
+        request = self._schedule_request(spec)
+        ends_at = self._ends_at(call_deadline)
+        await self._caller.call(_admin.ADD_RECURRING, request, idempotent=True, ends_at=ends_at)
+
+    def _schedule_request(self, spec: ScheduleSpec) -> admin_pb2.RecurringRequest:
+        request = admin_pb2.RecurringRequest(
+            name=spec.name, cron=spec.cron, tz=spec.tz, paused=spec.paused
+        )
+        fill_spec(request.template, spec.template, self._caller.options.codec)
+        for field in ("overlap", "gap", "fold", "catch_up"):
+            value = getattr(spec, field)
+            if value is not None:
+                setattr(request, field, value)
+        return request
+
+    async def remove_schedule(
+        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
+    ) -> bool:
+        """Removes a schedule and keeps its tasks. True if it existed."""
+        request = admin_pb2.RemoveRecurringRequest(name=name, pool=pool)
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.REMOVE_RECURRING, request, idempotent=True, ends_at=ends_at
+        )
+        return answer.removed
+
+    async def schedules(self, *, call_deadline: Seconds | None = None) -> Gathered[ScheduleInfo]:
+        """Returns all schedules."""
+        answer = await self._all_pages(
+            _admin.LIST_RECURRING, _admin.LIST_RECURRING_PAGE, call_deadline
+        )
+        return Gathered(map(_admin.read_schedule, answer.schedules), answer.unavailable_shards)
+
+    async def schedule(
+        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
+    ) -> ScheduleDetail:
+        """Returns all that is known about one schedule.
+
+        Raises:
+            ScheduleUnknownError: There is none of that name.
+        """
+        request = admin_pb2.GetRecurringRequest(name=name, pool=pool)
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.GET_RECURRING, request, idempotent=True, ends_at=ends_at
+        )
+        return ScheduleDetail(
+            schedule=_admin.read_schedule(answer.info),
+            spec=_admin.read_schedule_spec(answer.spec),
+            skipped=answer.skipped,
+            chain_broken=answer.chain_broken,
+        )
+
+    async def pause_schedule(
+        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
+    ) -> None:
+        """Pauses a schedule; idempotent."""
+        await self._set_paused(name, pool, True, call_deadline)
+
+    async def resume_schedule(
+        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
+    ) -> None:
+        """Resumes a paused schedule."""
+        await self._set_paused(name, pool, False, call_deadline)
+
+    async def _set_paused(
+        self, name: str, pool: str | None, paused: bool, call_deadline: Seconds | None
+    ) -> None:
+        request = admin_pb2.PauseRecurringRequest(name=name, paused=paused, pool=pool)
+        ends_at = self._ends_at(call_deadline)
+        await self._caller.call(_admin.PAUSE_RECURRING, request, idempotent=True, ends_at=ends_at)
+
+    async def trigger_schedule(
+        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
+    ) -> int:
+        """Creates an occurrence now and returns its task's id.
+
+        Not retried if its outcome is unknown.
+        """
+        request = admin_pb2.TriggerRecurringRequest(name=name, pool=pool)
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.TRIGGER_RECURRING, request, idempotent=False, ends_at=ends_at
+        )
+        return answer.task_id
+
+    async def backfill_schedule(
+        self,
+        name: str,
+        start: datetime,
+        end: datetime,
+        *,
+        pool: str | None = None,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> Backfill:
+        """Creates the missing occurrences of a past range.
+
+        Not retried if its outcome is unknown.
+        """
+        request = admin_pb2.BackfillRecurringRequest(
+            name=name,
+            from_unix_ns=unix_ns(start),
+            to_unix_ns=unix_ns(end),
+            pool=pool,
+            dry_run=dry_run,
+        )
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.BACKFILL_RECURRING, request, idempotent=dry_run, ends_at=ends_at
+        )
+        has_more = answer.HasField("next_unix_ns")
+        next_at = instant_of(answer.next_unix_ns) if has_more else None
+        return Backfill(created=answer.created, next_at=next_at)
+
+    async def preview_schedule(
+        self,
+        schedule: str | ScheduleSpec,
+        *,
+        count: int = 10,
+        pool: str | None = None,
+        call_deadline: Seconds | None = None,
+    ) -> Sequence[datetime]:
+        """Returns the next occurrences of a stored or proposed schedule.
+
+        Args:
+            schedule: Name of a stored schedule, or a spec.
+            count: How many, at most 100.
+            pool: Disambiguates schedules with the same name.
+            call_deadline: Deadline for this call, seconds.
+        """
+        request = admin_pb2.PreviewRecurringRequest(count=count, pool=pool)
+        if isinstance(schedule, str):
+            request.name = schedule
+        else:
+            request.spec.CopyFrom(self._schedule_request(schedule))
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.PREVIEW_RECURRING, request, idempotent=True, ends_at=ends_at
+        )
+        return [instant_of(at) for at in answer.at_unix_ns]
+
+    async def pools(self, *, call_deadline: Seconds | None = None) -> Gathered[PoolSnapshot]:
+        """Returns the pools at a point in time."""
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.LIST_POOLS, task_pb2.Empty(), idempotent=True, ends_at=ends_at
+        )
+        return Gathered(map(_admin.read_pool, answer.pools), answer.unavailable_shards)
+
+    async def pause_pool(self, pool: str, *, call_deadline: Seconds | None = None) -> None:
+        """Stops a pool from starting attempts; running ones continue."""
+        request = admin_pb2.PausePoolRequest(pool=pool)
+        ends_at = self._ends_at(call_deadline)
+        await self._caller.call(_admin.PAUSE_POOL, request, idempotent=True, ends_at=ends_at)
+
+    async def resume_pool(self, pool: str, *, call_deadline: Seconds | None = None) -> None:
+        """Starts attempts in a pool again."""
+        request = admin_pb2.ResumePoolRequest(pool=pool)
+        ends_at = self._ends_at(call_deadline)
+        await self._caller.call(_admin.RESUME_POOL, request, idempotent=True, ends_at=ends_at)
+
+    async def resources(
+        self, text: str = "", *, call_deadline: Seconds | None = None
+    ) -> Gathered[ResourceInfo]:
+        """Returns the resources with their busiest values; `text` finds others by their name."""
+        ends_at = self._ends_at(call_deadline)
+        if text:
+            request = admin_pb2.GetLoadRequest(text=text, limit=_admin.LOAD_ENTRIES_MAX)
+            load = await self._caller.call(
+                _admin.GET_LOAD, request, idempotent=True, ends_at=ends_at
+            )
+            found = [_admin.copied(ResourceInfo, resource) for resource in load.resources]
+            return Gathered(found, load.unavailable_shards)
+        answer = await self._caller.call(
+            _admin.LIST_RESOURCES, task_pb2.Empty(), idempotent=True, ends_at=ends_at
+        )
+        resources = [_admin.copied(ResourceInfo, resource) for resource in answer.resources]
+        return Gathered(resources, answer.unavailable_shards, answer.values_omitted)
+
+    async def set_resource(
+        self,
+        name: str,
+        *,
+        permits: int | None = None,
+        rate: float | None = None,
+        burst: int | None = None,
+        restore: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> ResourceInfo:
+        """Changes the size of a resource until its configured size changes.
+
+        Args:
+            name: Which one; `name:value` is one value of it.
+            permits: Of a semaphore.
+            rate: Of a token bucket, per second.
+            burst: Of a token bucket.
+            restore: Go back to the configured size instead.
+            call_deadline: Deadline for this call, seconds.
+        """
+        request = admin_pb2.SetResourceRequest(
+            name=name, permits=permits, rate=rate, burst=burst, restore=restore
+        )
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.SET_RESOURCE, request, idempotent=True, ends_at=ends_at
+        )
+        return _admin.copied(ResourceInfo, answer)
+
+    async def outboxes(self, *, call_deadline: Seconds | None = None) -> Sequence[OutboxInfo]:
+        """Returns the configured outboxes with their waiting and refused rows."""
+        answer = await self._caller.call(
+            _admin.LIST_OUTBOXES,
+            task_pb2.Empty(),
+            idempotent=True,
+            ends_at=self._ends_at(call_deadline),
+        )
+        return [_admin.read_outbox(outbox) for outbox in answer.outboxes]
+
+    async def retry_outbox(
+        self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
+    ) -> int:
+        """Requeues an outbox's refused rows with these keys (None = all); returns how many."""
+        request, ends_at = _admin.refused_rows(name, keys), self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.RETRY_OUTBOX, request, idempotent=False, ends_at=ends_at
+        )
+        return answer.changed
+
+    async def drop_outbox(
+        self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
+    ) -> int:
+        """Deletes an outbox's refused rows with these keys (None = all); returns how many."""
+        request, ends_at = _admin.refused_rows(name, keys), self._ends_at(call_deadline)
+        answer = await self._caller.call(
+            _admin.DROP_OUTBOX, request, idempotent=False, ends_at=ends_at
+        )
+        return answer.changed
+
+    async def failures(
+        self, wanted: TaskFilter | None = None, *, call_deadline: Seconds | None = None
+    ) -> Gathered[FailureGroup]:
+        """Groups the tasks of a filter by kind and error, the largest group first.
+
+        Without statuses these are the failed, dead-lettered, missed and shed ones. The deadline
+        applies to each page that is read.
+        """
+        request = tasks_pb2.ListTasksRequest()
+        fill_filter(request, wanted or TaskFilter())
+        groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}
+        missing: set[str] = set()
+        while True:
+            ends_at = self._ends_at(call_deadline)
+            page = await self._caller.call(
+                _admin.LIST_FAILURES, request, idempotent=True, ends_at=ends_at
+            )
+            for group in page.groups:
+                known = groups.setdefault((group.kind, group.signature), group)
+                if known is not group:
+                    _admin.add_group(known, group)
+            missing.update(page.unavailable_shards)
+            request.after = page.next_after
+            if not page.next_after:
+                largest = sorted(groups.values(), key=lambda group: -group.count)
+                return Gathered(map(_admin.read_failure_group, largest), sorted(missing))
+
+    async def tenants(
+        self, text: str = "", *, limit: int = 50, call_deadline: Seconds | None = None
+    ) -> Gathered[TenantLoad]:
+        """Returns the tenants with the most live tasks among those whose name contains `text`."""
+        if not 1 <= limit <= _admin.TENANTS_MAX:
+            message = f"limit: must be from 1 to {_admin.TENANTS_MAX}"
+            raise InvalidFieldError(message, details={"field": "limit"})
+        request = admin_pb2.GetLoadRequest(text=text, limit=limit)
+        ends_at = self._ends_at(call_deadline)
+        answer = await self._caller.call(_admin.GET_LOAD, request, idempotent=True, ends_at=ends_at)
+        found = [_admin.copied(TenantLoad, one) for one in answer.tenants]
+        found.sort(key=lambda one: (-one.pending - one.running, -one.recent_s))
+        return Gathered(found[:limit], answer.unavailable_shards)
+
+    async def servers(self, *, call_deadline: Seconds | None = None) -> Gathered[ServerInfo]:
+        """Returns the leaders and their standbys."""
+        answer = await self._caller.call(
+            _admin.LIST_SERVERS,
+            task_pb2.Empty(),
+            idempotent=True,
+            ends_at=self._ends_at(call_deadline),
+        )
+        return Gathered(map(_admin.read_server, answer.servers), answer.unavailable_shards)

@@ -1,0 +1,483 @@
+"""Coalesces concurrent submits into batched requests.
+
+A submit goes out at the next turn of the event loop, together with all that arrived by then. Two
+requests of a pool may be in flight, more if they are full; what arrives meanwhile forms the next
+ones, each bounded by count and by half a message. Every caller keeps its own deadline, cancellation
+and outcome.
+
+Rules a change must keep: tasks of different pools share no request and do not wait for each other,
+since they may be of different shards, one of which is slow or gone; a caller that gave up before
+its request went out is not submitted; a lost request is sent again only for tasks with a key,
+unless nothing was executed; a task for a full pool is sent again alone, as a call that waits for
+capacity.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+from collections.abc import Coroutine, Iterable
+from typing import Any
+
+from google.rpc import status_pb2
+
+from cronoq._proto import task_pb2, tasks_pb2
+from cronoq.errors import (
+    BatchTooLargeError,
+    CronoqError,
+    DeadlineError,
+    QueueFullError,
+    TooLargeError,
+    UnavailableError,
+    UnsupportedError,
+)
+from cronoq.options import MESSAGE_ROOM
+from cronoq.spec import TaskSpec
+from cronoq.transport._calls import (
+    SUBMIT,
+    SUBMIT_COLUMNS,
+    SUBMIT_MANY,
+    BackoffSeries,
+    Caller,
+    may_repeat,
+    no_answer,
+)
+from cronoq.transport._connection import client_closed
+from cronoq.transport._status import status_error
+
+from ._columns import EncodedTask, SpecEncoder, as_columns, as_rows
+
+IN_FLIGHT_MAX = 2
+# Full requests gain nothing from waiting, and more of them keep a server busy during its commits.
+FULL_IN_FLIGHT_MAX = 5
+# Calls that park for a full pool occupy the server each; the rest wait here in order.
+PARKED_MAX = 64
+# While more payload bytes than this wait for a full pool, `submit_all` takes no further tasks.
+PARKED_BYTES_MAX = 32 * 1024 * 1024
+# With less time left, another try would only turn "queue full" into "outcome unknown".
+PARK_MIN_S = 0.1
+# Pools beyond which those are forgotten for which nothing is under way.
+BATCHERS_KEPT = 64
+# How many requests of a pool `submit_all` fills ahead of those in flight.
+FILL_AHEAD = 2
+# Bytes around a task's payload and key in a request.
+TASK_ROOM = 12
+
+
+class _Call(asyncio.Future[None]):
+    """One caller's submit of any number of tasks: done when all have their outcomes."""
+
+    __slots__ = ("ends_at", "open")
+
+    ends_at: float
+    open: int
+
+
+class Member(EncodedTask, eq=False):
+    """One task's place in a request; its `outcome` becomes its id or the error that refused it."""
+
+    call: _Call
+    outcome: int | Exception | None = None
+    duplicate: bool = False
+    queue_full: QueueFullError | None = None  # Set while that refusal is the last word on the task.
+    may_exist: bool = False  # A request with the task is unanswered, or was lost.
+
+    def settle(self, outcome: int | Exception) -> None:
+        if self.outcome is None:
+            self.outcome = outcome
+            if type(outcome) is int:
+                self.payload = b""  # Members stay until the whole list is through.
+            call = self.call
+            call.open -= 1
+            if not call.open and not call.done():
+                call.set_result(None)
+
+
+class _Batch:
+    """The tasks of one request, in order."""
+
+    __slots__ = ("members", "size")
+
+    def __init__(self) -> None:
+        self.members: list[Member] = []
+        self.size = 0
+
+    def keep_open(self) -> None:
+        """Drops the members that have an outcome, or whose caller gave up."""
+        self.members = [m for m in self.members if m.outcome is None and not m.call.done()]
+
+
+class _PoolBatcher:
+    """Joins the submits of one event loop to one pool into requests."""
+
+    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
+        options = caller.options
+        self._caller = caller
+        self._loop = loop
+        self._count_max = options.max_tasks_per_batch
+        self._size_max = options.max_message_bytes // 2
+        self._task_size_max = options.max_message_bytes - MESSAGE_ROOM
+        self._queue: collections.deque[_Batch] = collections.deque()
+        self._open: _Batch | None = None
+        self._is_scheduled = False
+        self._in_flight: set[_Batch] = set()
+        self._parked: collections.deque[Member] = collections.deque()
+        self._parked_count = self._parked_bytes = 0
+        self._was_unparked = asyncio.Event()
+        self._knows_many = self._knows_columns = True
+        self._has_left = asyncio.Event()
+        self._last_error: CronoqError | None = None
+        self._running: set[asyncio.Task[None]] = set()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is under way."""
+        return not (self._queue or self._running or self._is_scheduled)
+
+    def enqueue(self, member: Member) -> bool:
+        """Puts a task into the next request; True if its caller should `wait_for_room`."""
+        size = member.template.size + len(member.payload) + TASK_ROOM
+        if member.key:
+            size += len(member.key.encode())
+        if size > self._task_size_max:
+            message = task_pb2.TaskSpec()
+            member.fill(message)
+            if (exact := message.ByteSize()) > self._task_size_max:
+                raise TooLargeError(f"task too large ({exact} > {self._task_size_max} bytes)")
+        batch = self._open
+        is_ahead = False
+        if (
+            batch is None
+            or len(batch.members) >= self._count_max
+            or batch.size + size > self._size_max
+        ):
+            batch = self._open = _Batch()
+            self._queue.append(batch)
+            self._schedule()
+            is_ahead = len(self._queue) > FILL_AHEAD or self._parked_bytes > PARKED_BYTES_MAX
+        batch.members.append(member)
+        batch.size += size
+        if len(batch.members) == self._count_max:
+            self._schedule()  # A full request may leave where another had to wait.
+        return is_ahead
+
+    async def wait_for_room(self, ends_at: float) -> None:
+        """Waits for requests and parked tasks to leave, at most until `ends_at`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(ends_at):
+                if len(self._queue) > FILL_AHEAD:
+                    self._has_left.clear()
+                    await self._has_left.wait()
+                while self._parked_bytes > PARKED_BYTES_MAX:
+                    self._was_unparked.clear()
+                    await self._was_unparked.wait()
+
+    def expire(self, member: Member) -> None:
+        """Ends the wait for a task whose deadline has passed."""
+        member.settle(member.queue_full or self.out_of_time(may_exist=member.may_exist))
+
+    def out_of_time(self, *, may_exist: bool) -> CronoqError:
+        """The error of a task whose deadline has passed, with what held it up."""
+        error: CronoqError
+        if self._last_error is not None:
+            error = no_answer("submit", self._last_error)
+        elif may_exist:
+            error = DeadlineError("submit: the deadline passed, outcome unknown")
+        else:
+            error = DeadlineError("submit: the deadline passed before the task was sent")
+        error.executed = None if may_exist else False
+        return error
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled and self._may_send():
+            self._is_scheduled = True
+            self._loop.call_soon(self._pump)
+
+    def _may_send(self) -> bool:
+        if not self._queue:
+            return False
+        is_full = len(self._queue[0].members) >= self._count_max
+        return len(self._in_flight) < (FULL_IN_FLIGHT_MAX if is_full else IN_FLIGHT_MAX)
+
+    def _pump(self) -> None:
+        self._is_scheduled = False
+        while self._may_send():
+            batch = self._queue.popleft()
+            if batch is self._open:
+                self._open = None
+            self._has_left.set()
+            self._in_flight.add(batch)
+            self._spawn(self._send(batch))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(work)
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+
+    async def _send(self, batch: _Batch) -> None:
+        try:
+            backoff = BackoffSeries(self._caller.options)
+            while batch.members:
+                if not self._knows_many:
+                    self._park_all(batch)
+                    return
+                await self._try(batch)
+                if batch.members:
+                    await asyncio.sleep(backoff.next_delay(self._last_error))
+        except Exception as error:  # noqa: BLE001 - nobody else would answer these callers
+            for member in batch.members:
+                member.settle(error)
+        finally:
+            self._in_flight.discard(batch)
+            if not self._in_flight and not self._queue:
+                self._last_error = None  # It says nothing about later submits.
+            self._schedule()
+
+    async def _try(self, batch: _Batch) -> None:
+        """Sends once and leaves in the batch what has to be sent again."""
+        now = self._loop.time()
+        calls = {member.call for member in batch.members}
+        ends = [call.ends_at for call in calls if call.ends_at > now and not call.done()]
+        if len(ends) < len(calls):
+            for member in batch.members:
+                if member.call.ends_at <= now:
+                    self.expire(member)
+            batch.keep_open()
+        if not ends:
+            return
+        left = max(ends) - now
+        for member in batch.members:
+            member.may_exist = True
+        try:
+            refused = await self._submit(batch.members, left)
+        except UnsupportedError:
+            self._knows_many = False
+        except DeadlineError:
+            # What stood in the way, if anything did, says more than that the time is up.
+            for member in batch.members:
+                self.expire(member)
+            batch.members = []
+        except CronoqError as error:
+            self._failed(batch, error)
+        else:
+            if refused is None:
+                await self._try(batch)
+            else:
+                self._last_error = None
+                self._refused(batch, refused)
+
+    async def _submit(
+        self, members: list[Member], timeout: float
+    ) -> dict[int, status_pb2.Status] | None:
+        """Settles the admitted, and returns the refusals by index; None if columns are unknown."""
+        channel = self._caller.connection.channel()
+        columns = as_columns(members) if self._knows_columns else None
+        if columns is None:
+            response = await channel.unary(SUBMIT_MANY, as_rows(members), timeout)
+            return _settle_rows(members, response)
+        try:
+            return _settle_columns(members, await channel.unary(SUBMIT_COLUMNS, columns, timeout))
+        except UnsupportedError:
+            self._knows_columns = False
+            return None
+
+    def _failed(self, batch: _Batch, error: CronoqError) -> None:
+        if isinstance(error, TooLargeError | BatchTooLargeError) and len(batch.members) > 1:
+            # The server's limits are below this client's; each task may fit alone.
+            self._park_all(batch)
+            return
+        final = _with_advice(error)
+        for member in batch.members:
+            if may_repeat(error, idempotent=bool(member.key)):
+                member.may_exist = bool(member.key)  # Without one, only the unexecuted is repeated.
+            else:
+                member.settle(final)
+        batch.keep_open()
+        # Any other answer came from a server that is there.
+        self._last_error = error if isinstance(error, UnavailableError) else None
+
+    def _refused(self, batch: _Batch, refused: dict[int, status_pb2.Status]) -> None:
+        again = []
+        for index, status in refused.items():
+            member, error = batch.members[index], status_error(status, f"tasks[{index}].")
+            if isinstance(error, QueueFullError):
+                member.queue_full = error
+                self._park(member)
+            elif may_repeat(error, idempotent=bool(member.key)):
+                again.append(member)
+            else:
+                member.settle(error)
+        batch.members = again
+
+    def _park_all(self, batch: _Batch) -> None:
+        for member in batch.members:
+            self._park(member)
+        batch.members = []
+
+    def _park(self, member: Member) -> None:
+        self._parked.append(member)
+        self._parked_bytes += len(member.payload)
+        if self._parked_count < PARKED_MAX:
+            self._parked_count += 1
+            self._spawn(self._submit_parked())
+
+    async def _submit_parked(self) -> None:
+        """Sends parked tasks one after the other until none is left."""
+        try:
+            while self._parked:
+                member = self._parked.popleft()
+                self._parked_bytes -= len(member.payload)
+                self._was_unparked.set()
+                if member.outcome is not None or member.call.done():
+                    continue
+                if member.queue_full and member.call.ends_at - self._loop.time() < PARK_MIN_S:
+                    self.expire(member)
+                    continue
+                member.queue_full, member.may_exist = None, True
+                await self._submit_one(member)
+        finally:
+            self._parked_count -= 1
+
+    async def _submit_one(self, member: Member) -> None:
+        request = tasks_pb2.SubmitRequest()
+        member.fill(request.task)
+        call = member.call
+        sending = self._loop.create_task(
+            self._caller.call(SUBMIT, request, idempotent=bool(member.key), ends_at=call.ends_at)
+        )
+        # A caller that gives up takes its parked call with it.
+        call.add_done_callback(sending.cancel)
+        try:
+            response = await sending
+        except Exception as error:  # noqa: BLE001 - nobody else would answer this caller
+            member.settle(error)
+        except asyncio.CancelledError:
+            if not call.done():
+                member.settle(client_closed())
+                raise
+        else:
+            member.duplicate = response.duplicate
+            member.settle(response.id)
+        finally:
+            call.remove_done_callback(sending.cancel)
+
+    async def close(self) -> None:
+        """Cancels everything in flight; waiting callers get `ClosedError`."""
+        batches = (*self._in_flight, *self._queue)
+        self._queue.clear()
+        self._open = None
+        self._has_left.set()
+        parked = list(self._parked)
+        self._parked.clear()
+        self._parked_bytes = 0
+        self._was_unparked.set()
+        for member in (*(m for batch in batches for m in batch.members), *parked):
+            member.settle(client_closed())
+        for task in tuple(self._running):
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+
+def _with_advice(error: CronoqError) -> CronoqError:
+    """The error of a task that is not sent again; a transport's text does not say what to do."""
+    if not isinstance(error, UnavailableError):
+        return error
+    text = f"{error.message}; the task may exist: only a submit with a key is safe to repeat"
+    advised = type(error)(text, reason=error.reason, details=error.details)
+    advised.__cause__ = error.__cause__
+    return advised
+
+
+def _settle_rows(
+    members: list[Member], response: tasks_pb2.SubmitManyResponse
+) -> dict[int, status_pb2.Status]:
+    refused = {}
+    for index, (member, outcome) in enumerate(zip(members, response.outcomes, strict=True)):
+        if outcome.HasField("response"):
+            admitted = outcome.response
+            member.duplicate = admitted.duplicate
+            member.settle(admitted.id)
+        else:
+            refused[index] = outcome.error
+    return refused
+
+
+def _settle_columns(
+    members: list[Member], response: tasks_pb2.SubmitColumnsResponse
+) -> dict[int, status_pb2.Status]:
+    for index in response.duplicates:
+        members[index].duplicate = True
+    for member, task_id in zip(members, response.ids[:], strict=True):
+        if task_id:
+            member.settle(task_id)
+    return {error.index: error.status for error in response.errors}
+
+
+class SubmitCoalescer:
+    """Joins the submits of one event loop into requests, those to each pool by themselves."""
+
+    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
+        self._caller = caller
+        self._loop = loop
+        self._batchers: dict[str, _PoolBatcher] = {}
+        self._encoder = SpecEncoder(caller.options.codec)
+
+    async def submit_all(
+        self, specs: Iterable[TaskSpec], ends_at: float
+    ) -> list[Member | CronoqError]:
+        """Takes specs as fast as requests leave, and returns when each has its outcome.
+
+        A spec that does not fit the wire has its error in its place.
+        """
+        call = _Call(loop=self._loop)
+        call.ends_at, call.open = ends_at, 1  # One more, until all are queued.
+        places: list[Member | CronoqError] = []
+        encode = self._encoder.encode
+        timer, unread = None, iter(specs)
+        crowded: _PoolBatcher | None = None
+        try:
+            for spec in unread:
+                if crowded is not None:
+                    await crowded.wait_for_room(ends_at)
+                    if self._loop.time() >= ends_at:
+                        late = crowded.out_of_time(may_exist=False)
+                        places += [late, *(late for _ in unread)]
+                        break
+                    crowded = None
+                try:
+                    template, payload, key = encode(spec)
+                    member = Member(template, payload, key, call)
+                    batcher = self._batchers.get(template.pool) or self._add_batcher(template.pool)
+                    is_ahead = batcher.enqueue(member)
+                except CronoqError as error:
+                    places.append(error)
+                    continue
+                call.open += 1
+                places.append(member)
+                crowded = batcher if is_ahead else None
+            call.open -= 1
+            if call.open:
+                timer = self._loop.call_at(ends_at, self._expire, places)
+                await call
+        finally:
+            call.cancel()
+            if timer is not None:
+                timer.cancel()
+        return places
+
+    def _add_batcher(self, pool: str) -> _PoolBatcher:
+        if len(self._batchers) >= BATCHERS_KEPT:
+            self._batchers = {name: one for name, one in self._batchers.items() if not one.is_idle}
+        batcher = self._batchers[pool] = _PoolBatcher(self._caller, self._loop)
+        return batcher
+
+    def _expire(self, places: list[Member | CronoqError]) -> None:
+        for member in places:
+            if isinstance(member, Member) and member.outcome is None:
+                pool = member.template.pool
+                (self._batchers.get(pool) or self._add_batcher(pool)).expire(member)
+
+    async def close(self) -> None:
+        """Ends all that is under way."""
+        await asyncio.gather(*(batcher.close() for batcher in self._batchers.values()))

@@ -1,0 +1,106 @@
+"""Pagination of listings and bulk calls."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+
+from cronoq._proto import tasks_pb2
+from cronoq.errors import CronoqError, UnsupportedError
+from cronoq.transport._calls import BULK, LIST_TASKS, REDRIVE_MANY, Caller
+from cronoq.transport._convert import is_search, read_info
+from cronoq.views import BulkOutcome, TaskInfo
+
+_CANNOT_SEARCH = "this server cannot filter by text, time, signature or resource"
+_ID_JUMP = 1 << 32
+"""Ids are consecutive, except for larger jumps between leaders and between shards."""
+
+
+class TaskPages:
+    """Tasks of a listing, fetched page by page while they are read.
+
+    Attributes:
+        unavailable_shards: Shards that the pages read so far lack.
+        scanned: About how many tasks the iteration has passed, matching or not; for progress.
+    """
+
+    def __init__(
+        self, caller: Caller, request: tasks_pb2.ListTasksRequest, deadline: float
+    ) -> None:
+        self._caller = caller
+        self._request = request
+        self._deadline = deadline
+        self.unavailable_shards: set[str] = set()
+        self.scanned = 0
+
+    async def first(self) -> list[TaskInfo]:
+        """Reads the first page alone.
+
+        It may be short or empty although there are more tasks further on: a server looks at a
+        bounded number of tasks for one page. Whoever asks again and again should ask for no more.
+        """
+        return [read_info(message) for message in (await self._page(self._request)).tasks]
+
+    async def _page(self, request: tasks_pb2.ListTasksRequest) -> tasks_pb2.ListTasksResponse:
+        ends_at = asyncio.get_running_loop().time() + self._deadline
+        page = await self._caller.call(LIST_TASKS, request, idempotent=True, ends_at=ends_at)
+        if is_search(request) and not page.searched:
+            raise UnsupportedError(_CANNOT_SEARCH)
+        if request.starter:  # Older servers ignore it.
+            page.tasks.sort(key=lambda task: task.starter != request.starter)
+            del page.tasks[sum(task.starter == request.starter for task in page.tasks) :]
+        self.unavailable_shards.update(page.unavailable_shards)
+        return page
+
+    async def __aiter__(self) -> AsyncIterator[TaskInfo]:
+        request = tasks_pb2.ListTasksRequest()
+        request.CopyFrom(self._request)
+        while True:
+            page = await self._page(request)
+            for message in page.tasks:
+                yield read_info(message)
+            # Pages may be short or empty; only 0 is the end.
+            if not page.next_after:
+                return
+            step = abs(page.next_after - request.after)
+            self.scanned += step if step < _ID_JUMP else len(page.tasks)
+            request.after = page.next_after
+
+
+async def run_bulk(
+    caller: Caller,
+    request: tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest,
+    ends_at: Callable[[], float],
+) -> BulkOutcome:
+    """Makes one request if it has a limit, else as many as it takes, each with its own deadline."""
+    method = BULK if isinstance(request, tasks_pb2.BulkRequest) else REDRIVE_MANY
+    if isinstance(request, tasks_pb2.BulkRequest) and is_search(request.filter):
+        # An older server then refuses the call, instead of changing too many tasks.
+        request.search_action, request.action = request.action, tasks_pb2.BULK_ACTION_UNSPECIFIED
+    matched = changed = skipped = refused = 0
+    unavailable: set[str] = set()
+    while True:
+        try:
+            page = await caller.call(method, request, idempotent=request.dry_run, ends_at=ends_at())
+        except CronoqError as error:
+            if is_search(request.filter) and not changed and "action: has no value 0" in str(error):
+                raise UnsupportedError(_CANNOT_SEARCH) from error
+            if changed:
+                error.executed = None
+                error.add_note(f"{changed} tasks were changed; continue with after={request.after}")
+            raise
+        matched += page.matched
+        changed += page.changed
+        skipped += page.skipped_subtasks
+        refused += page.refused
+        unavailable.update(page.unavailable_shards)
+        if request.limit or not page.next_after:
+            return BulkOutcome(
+                matched=matched,
+                changed=changed,
+                next_after=page.next_after,
+                unavailable_shards=tuple(sorted(unavailable)),
+                skipped_subtasks=skipped,
+                refused=refused,
+            )
+        request.after = page.next_after

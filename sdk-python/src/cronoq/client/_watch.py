@@ -1,0 +1,81 @@
+"""Resumes a watch after a disconnect, from the cursor of the last event or bookmark."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+from cronoq._proto import tasks_pb2
+from cronoq.errors import CronoqError, UnsupportedError, WatchTooSlowError
+from cronoq.transport._calls import WATCH, WATCH_BATCHES, BackoffSeries, Caller
+from cronoq.transport._connection import is_unavailable
+from cronoq.transport._convert import read_event
+from cronoq.views import StatusEvent
+
+
+async def watch_events(
+    caller: Caller, request: tasks_pb2.WatchRequest
+) -> AsyncIterator[StatusEvent]:
+    """Yields events forever, over as many streams as it takes.
+
+    Raises:
+        CronoqError: The watch was refused, or cannot go on.
+    """
+    backoff = BackoffSeries(caller.options)
+    read = _read_batches
+    while True:
+        last_error: CronoqError | None = None
+        try:
+            async for event in read(caller, request):
+                backoff.reset()
+                yield event
+        except UnsupportedError:
+            if read is _read_singles:
+                raise
+            read = _read_singles
+            continue
+        except CronoqError as error:
+            # Too slow: the stream is gone, but the cursor says where this reader stands.
+            is_resumable = isinstance(error, WatchTooSlowError) and bool(request.after_cursor)
+            if not is_unavailable(error) and not is_resumable:
+                raise
+            last_error = error
+        # A stream that ends without an error ends for its server's reasons: go on likewise.
+        await asyncio.sleep(backoff.next_delay(last_error))
+
+
+async def _read_batches(
+    caller: Caller, request: tasks_pb2.WatchRequest
+) -> AsyncIterator[StatusEvent]:
+    stream = caller.connection.channel().stream(WATCH_BATCHES, request, None)
+    try:
+        async for message in stream:
+            for number, item in enumerate(message.events, start=1):
+                if not item.cursor:
+                    # Older servers send one cursor per message, which lies after its last event.
+                    is_last = number == len(message.events)
+                    item.cursor = (is_last and message.cursor) or request.after_cursor
+                event = read_event(item)
+                yield event
+                # Moved only after the reader took the event: a break resumes before it.
+                if event.cursor:
+                    request.after_cursor = event.cursor
+            if message.cursor:
+                request.after_cursor = message.cursor
+    finally:
+        stream.cancel()
+
+
+async def _read_singles(
+    caller: Caller, request: tasks_pb2.WatchRequest
+) -> AsyncIterator[StatusEvent]:
+    stream: Any = caller.connection.channel().stream(WATCH, request, None)
+    try:
+        async for item in stream:
+            if item.id:  # Otherwise it is only a bookmark.
+                yield read_event(item)
+            if item.cursor:
+                request.after_cursor = item.cursor
+    finally:
+        stream.cancel()

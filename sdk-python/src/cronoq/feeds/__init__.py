@@ -1,0 +1,1 @@
+"""Internal: reads and writes the logs and live output of tasks."""

@@ -1,0 +1,180 @@
+"""Reads a task's log or live output by long polling, from the position of the last entry."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Iterator
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from cronoq._proto import task_pb2, tasks_pb2
+from cronoq.errors import CronoqError, DeadlineError, ErrorReason, InvalidFieldError
+from cronoq.options import seconds
+from cronoq.spec import Target
+from cronoq.transport._calls import BackoffSeries, Caller
+from cronoq.transport._connection import Method, is_unavailable
+from cronoq.transport._convert import fill_ref, instant_of
+
+from ._poller import Part, Poller, following
+
+READ_FEED = Method("Tasks", "ReadFeed", tasks_pb2.FeedPart)
+
+WAIT_S = 25.0
+"""How long one read waits; below the idle timeouts of common proxies."""
+
+MARGIN_S = 15.0
+LEVELS = {1: "debug", 2: "info", 3: "warning", 4: "error"}
+
+_POSITION = re.compile(r"([0-9]{1,9})-([0-9]{1,19})")
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    position: str
+    attempt: int
+    number: int
+    at: datetime
+    missed: int
+
+
+class LogLine(_Entry, frozen=True):
+    """One line of an attempt's log.
+
+    Attributes:
+        position: Such as `2-17`; pass it as `after` to go on from here.
+        attempt: The attempt that wrote it.
+        number: Its number in that attempt's log, from 1.
+        at: When it was written, by the worker's clock.
+        missed: How many lines just before it were dropped.
+        level: `debug`, `info`, `warning` or `error`.
+        text: May have several lines.
+    """
+
+    level: str
+    text: str
+
+
+class Chunk(_Entry, frozen=True):
+    """One piece of an attempt's live output; positioned like a `LogLine`.
+
+    Attributes:
+        missed: How many chunks just before it were dropped.
+        first: The output starts again here: discard earlier chunks.
+        value: What the handler emitted, decoded.
+    """
+
+    first: bool
+    value: Any
+
+
+async def read_logs(
+    caller: Caller, target: Target, *, follow: bool, after: str, attempt: int, last: int
+) -> AsyncIterator[LogLine]:
+    """See `Client.logs`."""
+    request = _request(target, task_pb2.FEED_LOG, after, attempt, last)
+    async for part in _parts(caller, request, attempt, follow=follow):
+        of, missed = part.attempt, part.missed
+        for number, entry in _numbered(part):
+            at, text = instant_of(entry.at_unix_ns), entry.content.decode(errors="replace")
+            level = LEVELS.get(entry.level, "info")
+            yield LogLine(f"{of}-{number}", of, number, at, missed, level, text)
+            missed = 0
+
+
+async def read_chunks(
+    caller: Caller,
+    target: Target,
+    as_type: Any,
+    after: str = "",
+    *,
+    follow: bool = True,
+    attempt: int = 0,
+    last: int = 0,
+) -> AsyncIterator[Chunk]:
+    """See `Client.follow`."""
+    request = _request(target, task_pb2.FEED_LIVE, after, attempt, last)
+    decode = caller.options.codec.decode
+    with following(caller) as poller:
+        parts = _parts(caller, request, attempt, poller if follow else None, follow=follow)
+        async for part in parts:
+            of, missed, first = part.attempt, part.missed, part.restarts
+            for number, entry in _numbered(part):
+                at = instant_of(entry.at_unix_ns)
+                value = decode(entry.content, entry.content_type, as_type)
+                yield Chunk(f"{of}-{number}", of, number, at, missed, first, value)
+                missed, first = 0, False
+
+
+def _request(
+    target: Target, feed: task_pb2.Feed.ValueType, after: str, attempt: int, last: int
+) -> tasks_pb2.ReadFeedRequest:
+    found = _POSITION.fullmatch(after or "0-0")
+    if found is None:
+        raise InvalidFieldError(f"after: must be a position such as 2-17, not {after!r}")
+    if after and last:
+        raise InvalidFieldError("after: can't be combined with last")
+    for name, value in (("attempt", attempt), ("last", last)):
+        if not 0 <= value < 1 << 32:
+            raise InvalidFieldError(f"{name}: must be from 0 to {(1 << 32) - 1}, not {value}")
+    request = tasks_pb2.ReadFeedRequest(feed=feed, last=last)
+    request.attempt, request.after = max((attempt, 0), (int(found[1]), int(found[2])))
+    fill_ref(request.task, target)
+    return request
+
+
+def _numbered(part: Part) -> Iterator[tuple[int, task_pb2.FeedEntry]]:
+    entries = task_pb2.FeedEntries.FromString(part.entries).entries[:]  # a list iterates faster
+    return enumerate(entries, part.first)
+
+
+async def _parts(
+    caller: Caller,
+    request: tasks_pb2.ReadFeedRequest,
+    only_attempt: int,
+    poller: Poller | None = None,
+    *,
+    follow: bool,
+) -> AsyncIterator[Part]:
+    """Each part that has entries, and perhaps an empty one at the end."""
+    while True:
+        read = await (_wait_for_part if follow else _read_part)(caller, request)
+        task_id = request.task.id = read.task_id
+        request.last = 0
+        if not read.count:
+            if read.ended or not follow:
+                return
+            continue
+        attempt = read.attempt
+        if 0 < only_attempt < attempt:
+            return
+        restarts = not read.continues and (attempt != request.attempt or not request.after)
+        is_last = bool(read.ended)
+        part = Part(attempt, read.first, read.count, read.entries, is_last, read.missed, restarts)
+        yield part
+        while poller and not part.is_last and (polled := await poller.next(task_id, part)):
+            part = polled
+            yield part
+        if part.is_last:
+            return
+        request.attempt, request.after = attempt, part.first + part.count - 1
+
+
+async def _read_part(caller: Caller, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:
+    request.wait_s = 0
+    ends_at = asyncio.get_running_loop().time() + seconds(caller.options.deadline)
+    return await caller.call(READ_FEED, request, idempotent=True, ends_at=ends_at)
+
+
+async def _wait_for_part(caller: Caller, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:
+    request.wait_s = WAIT_S
+    backoff = BackoffSeries(caller.options)
+    while True:
+        try:
+            return await caller.connection.channel().unary(READ_FEED, request, WAIT_S + MARGIN_S)
+        except CronoqError as error:
+            is_busy = error.reason == ErrorReason.TOO_MANY_REQUESTS
+            if not (is_unavailable(error) or is_busy or isinstance(error, DeadlineError)):
+                raise
+            await asyncio.sleep(backoff.next_delay(error))

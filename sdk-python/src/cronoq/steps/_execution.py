@@ -1,0 +1,352 @@
+"""Replays a step, or runs its function and records the outcome: on a loop or in a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import inspect
+import logging
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+from cronoq._codec.hints import NO_HINT, return_type, warn_if_untyped
+from cronoq._codec.payload import JSON_TYPE, require_decodable
+from cronoq._codec.readers import record_types, require_same_fields
+from cronoq._proto import task_pb2, workers_pb2
+from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, StepFailedError, Suspended
+from cronoq.transport._reported import StepRecord, clean_message
+
+from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
+from ._journal import JOURNALS_SINCE, WORKFLOWS_SINCE, Entry, Journal, Key
+from ._meaning import describe, meaning_of
+from ._options import INFER, Step
+from ._running_steps import INSIDE, RunningStep, Wake, waker
+
+logger = logging.getLogger("cronoq.worker")
+
+ERROR_TYPE_MAX = 128
+# What a call raises other than a cancellation.
+CALL_ERRORS = (Exception, SystemExit, Suspended, BaseExceptionGroup)
+
+# Makes a context manager around the function of a step; tracing sets it.
+AROUND_STEP: contextvars.ContextVar[Callable[[str], contextlib.AbstractContextManager[Any]]] = (
+    contextvars.ContextVar("cronoq_around_step", default=contextlib.nullcontext)
+)
+# Returns what is called instead of a step's function; the test driver sets it.
+REPLACE_CALL: contextvars.ContextVar[
+    Callable[[str, functools.partial[Any]], Callable[[], Any]] | None
+] = contextvars.ContextVar("cronoq_replace_call", default=None)
+
+
+class StepExecution:
+    """One call of `step`."""
+
+    kind = task_pb2.ENTRY_KIND_STEP
+
+    def __init__(self, journal: Journal, options: Step[Any], call: functools.partial[Any]) -> None:
+        self._journal = journal
+        self._options = options
+        self._name = options.name
+        self._key: Key = ("step", options.name)
+        self._call = call
+        self._function = call.args[0] if call.func is asyncio.to_thread and call.args else call.func
+        self._as_type = options.as_type
+        self._is_untyped = False
+        self._records: frozenset[type] = frozenset()
+        self._running: RunningStep
+        self._value: Any = None
+        self._error: BaseException | None = None
+
+    async def run(self) -> Any:
+        """Returns the step's result."""
+        try:
+            if self._begin():
+                try:
+                    if self._journal.running.is_failure_propagating:
+                        await self._execute_shielded()
+                    else:
+                        await self._execute()
+                finally:
+                    self._journal.running.end(self._running)
+            return self._result()
+        except asyncio.CancelledError:
+            self._journal.deliver([self._key])
+            raise
+        except CALL_ERRORS as error:
+            await self._journal.hold_back(error, [self._key])
+            raise
+
+    def run_blocking(self) -> Any:
+        """See `run`."""
+        if asyncio._get_running_loop() is not None:
+            text = "the blocking form would block the event loop; await the other"
+            raise self._journal.fail(f"step {self._name!r}: {text}")
+        try:
+            if self._begin():
+                try:
+                    self._execute_blocking()
+                finally:
+                    self._journal.running.end(self._running)
+            return self._result()
+        except CALL_ERRORS as error:
+            self._journal.hold_back_blocking(error, [self._key])
+            raise
+
+    # --- beginning ------------------------------------------------------------------------------
+
+    def _begin(self) -> bool:
+        """Replays the step's entry, or returns True if the function has to run."""
+        journal, policy = self._journal, self._options.policy
+        with journal.lock:
+            is_new_feature = policy is not None or self.kind != task_pb2.ENTRY_KIND_STEP
+            journal.claim(self._key, WORKFLOWS_SINCE if is_new_feature else JOURNALS_SINCE)
+            self._infer_type()
+            entry = journal.steps.get(self._name)
+            if entry is not None and entry.kind != self.kind:
+                raise journal.fail(
+                    f"{self._name!r} is recorded as another kind; give it a new name"
+                )
+            if entry is not None and self._has_outcome(entry):
+                journal.note_replayed(self._key)
+                self._replay(entry)
+                return False
+            journal.end_replay()
+            self._check_type()
+            if journal.host.is_stopping:
+                raise journal.decide(Suspended())
+            running = RunningStep(journal.running, self._name, self._options.timeout_s)
+            running.confirmed_before = journal.confirmed
+            if policy is not None:
+                running.tries = 1 if entry is None else entry.tries + 1
+                running.is_last_try = running.tries >= policy.max_attempts
+            self._running = journal.running.by_name[self._name] = running
+            if journal.run.stop is not None:
+                running.cancel()
+            return True
+
+    def _has_outcome(self, entry: Entry) -> bool:
+        return entry.state != task_pb2.ENTRY_STATE_OPEN
+
+    def _infer_type(self) -> None:
+        if self._as_type is INFER:
+            try:
+                hint = return_type(self._function)
+            except NameError as error:
+                text = f"step {self._name!r}: return hint: {error}; pass as_type"
+                raise self._journal.fail(text) from error
+            self._is_untyped = hint is NO_HINT
+            self._as_type = Any if self._is_untyped else hint
+
+    def _check_type(self) -> None:
+        """Before the function runs: its effect could not be recorded."""
+        try:
+            if self._as_type is not Any and require_decodable(self._journal.codec, self._as_type):
+                self._records = record_types(self._as_type)
+        except TypeError as error:
+            text = f"step {self._name!r}: {error}; change the return hint, or pass as_type"
+            raise self._journal.fail(text) from error
+
+    def _replay(self, entry: Entry) -> None:
+        if entry.state == task_pb2.ENTRY_STATE_FAILED:
+            self._journal.withhold([self._key])
+            raise StepFailedError(entry.message, entry.name, entry.error_type)
+        self._value = self._journal.decode(self._key, entry, self._as_type)
+
+    # --- running --------------------------------------------------------------------------------
+
+    async def _execute(self) -> None:
+        running = self._running
+        running.task = asyncio.current_task()
+        try:
+            with self._inside():
+                self._value = self._invoke()
+                if inspect.isawaitable(self._value):
+                    self._value = await self._finish_call(self._value)
+            durable, wake = waker()
+            if self._record(wake):
+                await durable
+        except asyncio.CancelledError:
+            running.cancel()
+            self._journal.note_cancelled(self._name)
+            raise
+
+    async def _execute_shielded(self) -> None:
+        """Lets the step finish if it is cancelled because a sibling has failed."""
+        steps, inner = self._journal.running, asyncio.create_task(self._execute())
+        cancellation = None
+        while not inner.done():
+            try:
+                await asyncio.wait([inner])
+            except asyncio.CancelledError as error:
+                cancellation = error
+                if self._journal.run.stop is not None or not steps.is_failure_propagating:
+                    inner.cancel()
+        if cancellation is not None:
+            if not inner.cancelled():
+                inner.exception()  # It is the journal's verdict already.
+            raise cancellation
+        inner.result()
+
+    def _execute_blocking(self) -> None:
+        with self._inside():
+            self._value = self._invoke()
+            if inspect.iscoroutine(self._value):
+                self._value = asyncio.run(self._finish_call(self._value))
+        durable = threading.Event()
+        if self._record(durable.set):
+            durable.wait()
+
+    def _invoke(self) -> Any:
+        replace = REPLACE_CALL.get()
+        return (self._call if replace is None else replace(self._name, self._call))()
+
+    async def _finish_call(self, awaitable: Awaitable[Any]) -> Any:
+        run, running = self._journal.run, self._running
+        if (call := thread_call_of(awaitable)) is not None:
+            # A thread learns of the timeout from `is_cancelled`, and its late value counts.
+            return await asyncio.wrap_future(start_in_thread(run, call))
+        if running.timeout_s is None:
+            return await awaitable
+        try:
+            async with asyncio.timeout(running.timeout_s) as limit:
+                return await awaitable
+        except Exception:
+            if limit.expired():
+                running.has_expired = True
+                await threads_ended(run, running)
+            raise
+
+    @contextlib.contextmanager
+    def _inside(self) -> Iterator[None]:
+        """Surrounds the function, and keeps its error."""
+        token = INSIDE.set(self._running)
+        try:
+            with AROUND_STEP.get()(self._name):
+                yield
+        except CALL_ERRORS as error:
+            self._error = error
+        finally:
+            INSIDE.reset(token)
+
+    # --- recording ------------------------------------------------------------------------------
+
+    def _record(self, wake: Wake) -> bool:
+        """Sends the record, if there is one; returns whether `wake` has to be waited for."""
+        journal, running = self._journal, self._running
+        fields = self._success() if self._error is None else self._failure(self._error)
+        if fields is None:
+            return False
+        is_outcome = not fields.get("will_retry")
+
+        def on_durable() -> None:
+            journal.note_receipt(is_outcome=is_outcome)
+            wake()
+
+        record = StepRecord(
+            name=self._name,
+            on_durable=on_durable,
+            tries=running.tries,
+            duration_s=time.monotonic() - running.began_at,
+            **({"output": b"", "content_type": "", "failure": ""} | fields),
+        )
+        running.wake = wake
+        journal.send(record, running.confirmed_before)
+        return journal.run.stop is None
+
+    def _success(self) -> dict[str, Any]:
+        """Encodes the value, and replaces it by what later attempts will see."""
+        journal, value = self._journal, self._value
+        output, content_type = journal.encode(f"step {self._name!r}: result", value)
+        try:
+            self._value = journal.codec.decode(output, content_type, self._as_type)
+            if self._records:
+                require_same_fields(value, self._value, self._records)
+        except Exception as error:
+            raise journal.fail(f"the result of {self._name!r} is not decodable: {error}") from error
+        if self._is_untyped:
+            warn_if_untyped(self._function, value)
+        return {"output": output, "content_type": content_type}
+
+    def _failure(self, error: BaseException) -> dict[str, Any] | None:
+        """Decides whether an error is the step's outcome, a failed try, or ends the attempt."""
+        journal, running, policy = self._journal, self._running, self._options.policy
+        meaning = meaning_of(error)
+        if meaning is journal.verdict:
+            return None  # A misuse inside the step is not the step's result.
+        fields = {"error_type": clean_message(type(meaning).__name__[:ERROR_TYPE_MAX])}
+        if running.has_timed_out and not isinstance(meaning, Permanent | Cancel | Reject):
+            fields["error_type"] = "TimeoutError"
+            meaning = Retryable(
+                f"step {self._name!r} exceeded its timeout of {running.timeout_s} s"
+            )
+            meaning.__cause__, error = error, meaning
+            self._error = error
+        is_own = isinstance(meaning, Permanent | Retryable)
+        message = str(getattr(meaning, "message", "")) if is_own else describe(error)
+        fields["failure"] = clean_message(message) or "failed"
+        is_try = journal.run.stop is None and not isinstance(meaning, Cancel | Reject)
+        if isinstance(meaning, Permanent) or (is_try and running.is_last_try):
+            if not isinstance(meaning, Permanent):
+                task_id = journal.run.task_id
+                logger.warning(
+                    "task %d: step %r has no try left", task_id, self._name, exc_info=error
+                )
+            if journal.host.protocol_version < WORKFLOWS_SINCE:
+                fields["error_type"] = ""  # A replay would not have it.
+            self._error = StepFailedError(fields["failure"], self._name, fields["error_type"])
+            self._error.__cause__ = error
+            return fields
+        if not is_try or policy is None:
+            journal.fail_attempt(self._name, error)
+            return None
+        retry = workers_pb2.StepRetry(policy=policy, tries=running.tries)
+        journal.fail_attempt(self._name, error, retry)
+        return {**fields, "will_retry": True}
+
+    def _result(self) -> Any:
+        # WP-52: after an abort, a receipt does not mean that the record was taken.
+        is_unrecorded = self._error is not None and self._error is self._journal.verdict
+        if self._journal.run.stop is not None and not is_unrecorded:
+            raise asyncio.CancelledError
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+
+class ChangedExecution(StepExecution):
+    """A step whose result is a JSON boolean, whatever the codec (WP-89)."""
+
+    def _replay(self, entry: Entry) -> None:
+        if entry.content not in (b"true", b"false"):
+            raise self._journal.fail(f"{self._name!r} is recorded as a step; give it a new name")
+        self._value = entry.content == b"true"
+
+    def _success(self) -> dict[str, Any]:
+        return {"output": b"true" if self._value else b"false", "content_type": JSON_TYPE}
+
+
+class CompensationExecution(StepExecution):
+    """A step without a function, whose record is a subtask (WP-86)."""
+
+    kind = task_pb2.ENTRY_KIND_COMPENSATION
+
+    def __init__(self, journal: Journal, name: str, spec: task_pb2.TaskSpec) -> None:
+        super().__init__(journal, Step(name, as_type=Any), functools.partial(int))
+        self._spec = spec
+
+    def _has_outcome(self, entry: Entry) -> bool:  # noqa: ARG002
+        return True
+
+    def _replay(self, entry: Entry) -> None:
+        pass
+
+    def _invoke(self) -> None:
+        pass
+
+    def _success(self) -> dict[str, Any]:
+        self._journal.require_size(f"compensation {self._name!r}", self._spec.ByteSize())
+        return {"compensation": self._spec}

@@ -1,0 +1,397 @@
+"""One attempt's view of its task's journal: its entries, and how the attempt has to end.
+
+The first failed step, misuse or suspension becomes the attempt's `verdict`. Every later call raises
+it again, and it replaces whatever the handler returns. Used from the event loop and from threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable
+from typing import Any, Literal, NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from cronoq._codec.payload import Codec
+from cronoq._proto import task_pb2, workers_pb2
+from cronoq.errors import UnsupportedError
+from cronoq.outcomes import Permanent, Retryable, Suspended
+from cronoq.transport._reported import Failed, Restarted, StepRecord, Suspension
+
+from ._lease import LeaseState, Stop
+from ._meaning import drop_tracebacks
+from ._running_steps import RunningSteps
+
+JOURNALS_SINCE = 5
+WORKFLOWS_SINCE = 6  # Step retries, `first`, compensation and restarts.
+NAME_MAX = 256
+NAME_RULE = f"a name has 1 to {NAME_MAX} characters and no control characters"
+_NAME = re.compile(rf"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{{1,{NAME_MAX}}}")
+CONCURRENCY_HINT = "to wait in concurrent branches, make each branch a subtask"
+# With names of the greatest length, so many still fit into a message.
+UNHANDLED_MAX = 1000
+# Turns of the loop in which steps that were requested together with a failed call can begin.
+BEGINNING_TURNS = 4
+
+Entry = task_pb2.JournalEntry
+Key = tuple[Literal["step", "wait"], str]
+
+_STEP_KINDS = (task_pb2.ENTRY_KIND_STEP, task_pb2.ENTRY_KIND_COMPENSATION)
+_WAIT_KINDS = (task_pb2.ENTRY_KIND_SLEEP, task_pb2.ENTRY_KIND_RECEIVE, task_pb2.ENTRY_KIND_SUBTASK)
+_NO_OUTCOME = (task_pb2.ENTRY_STATE_OPEN, task_pb2.ENTRY_STATE_LOST)
+_ENDED = LeaseState(workers_pb2.Lease(), 0.0, 0.0, stop=Stop.LOST)
+
+
+class JournalLimits(NamedTuple):
+    """What a journal may hold; by default, what a server allows by default."""
+
+    rows: int = 10_000
+    size: int = 16 * 1024 * 1024
+
+
+class JournalHost(Protocol):
+    """What a journal needs of the worker."""
+
+    codec: Codec
+
+    @property
+    def protocol_version(self) -> int:
+        """The version that worker and server speak."""
+
+    @property
+    def journal_limits(self) -> JournalLimits:
+        """The server's limits."""
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether no further step may begin."""
+
+    @property
+    def max_output_bytes(self) -> int:
+        """The most that one report may carry."""
+
+    def record(self, run: Any, record: StepRecord) -> None:
+        """Reports a step, and calls its `on_durable` at the receipt; callable from any thread.
+
+        `run` is the object that the host made the journal with.
+        """
+
+
+class StepCancelled(Retryable):
+    """The verdict after the handler cancelled a step; an error of its own takes precedence."""
+
+
+class Journal:
+    """The journal of one running attempt.
+
+    Attributes:
+        steps: The steps and compensations that the attempt began with, by name.
+        waits: Its waits likewise, except for the parts of a `first`.
+        winners: The winning wait of each `first` that is over, by the name of the `first`.
+        ending: What a `Suspended` verdict reports.
+        confirmed: Records of this attempt whose receipt has come.
+    """
+
+    def __init__(self, run: LeaseState, host: JournalHost, entries: Iterable[Entry] = ()) -> None:
+        self.run = run
+        self.host = host
+        self.codec = host.codec
+        self.running = RunningSteps()
+        self.lock = self.running.lock
+        self.verdict: BaseException | None = None
+        self.ending: Suspension | Restarted = Suspension(())
+        self.version_needed = JOURNALS_SINCE
+        self.steps: dict[str, Entry] = {}
+        self.waits: dict[str, Entry] = {}
+        self.winners: dict[str, Entry] = {}
+        self.used: set[Key] = set()
+        self.calls = self.confirmed = 0
+        self.dropped_wait: str | None = None
+        self._newest: Key | None = None
+        self._withheld: dict[Key, None] = {}
+        self._delivered: dict[Key, None] = {}
+        self._raised: list[BaseException] = []
+        self._sent = self._sent_bytes = 0
+        self._has_new_outcome = self._is_closed = False
+        self._failed_step = self._undecodable_signal = ""
+        self._step_retry: workers_pb2.StepRetry | None = None
+        for entry in entries:
+            self._load(entry)
+
+    def _load(self, entry: Entry) -> None:
+        kind, name = entry.kind, entry.name
+        if kind in _STEP_KINDS:
+            self.steps[name] = entry
+            if kind != task_pb2.ENTRY_KIND_STEP or entry.state != task_pb2.ENTRY_STATE_OPEN:
+                self._newest = ("step", name)
+        elif kind == task_pb2.ENTRY_KIND_RESTART:
+            self.run.payload, self.run.content_type = entry.content, entry.content_type
+        elif kind in _WAIT_KINDS:
+            if not entry.first:
+                self.waits[name] = entry
+                self._newest = ("wait", name)
+            elif entry.state not in _NO_OUTCOME:
+                self.winners[entry.first] = entry
+                self._newest = ("wait", entry.first)
+
+    def has_wait(self, name: str) -> bool:
+        """Whether the attempt began with a wait or a `first` of this name."""
+        return name in self.waits or name in self.winners
+
+    def wait_entry(self, wait: workers_pb2.JournalWait) -> Entry | None:
+        """The entry of a wait outside a `first`."""
+        return self.waits.get(wait.name)
+
+    def winner_entry(self, suspension: Suspension) -> Entry | None:
+        """The entry that won a `first`."""
+        return self.winners.get(suspension.first)
+
+    # --- replay (WP-64) -------------------------------------------------------------------------
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier attempt has been where the handler is."""
+        return self._newest is not None
+
+    def note_replayed(self, key: Key) -> None:
+        """A call was answered by its entry."""
+        if key == self._newest:
+            self._newest = None
+
+    def end_replay(self) -> None:
+        """A call has no entry."""
+        self._newest = None
+
+    # --- calls ----------------------------------------------------------------------------------
+
+    def require(self, what: str, version: int = JOURNALS_SINCE) -> None:
+        """The checks that every call begins with."""
+        self.calls += 1
+        if (verdict := self.check()) is not None:
+            raise verdict
+        if self.run.stop is not None or self._is_closed:
+            raise asyncio.CancelledError
+        if self.host.protocol_version < version:
+            lacks = "keeps no journals" if version == JOURNALS_SINCE else "is too old for it"
+            text = f"{what}: unsupported: this server or its store {lacks}"
+            self.fail(text)
+            raise UnsupportedError(text)
+        self.version_needed = max(self.version_needed, version)
+        if (outer := self.running.current) is not None:
+            raise self.fail(f"{what} is inside step {outer.name!r}: steps do not nest")
+        if isinstance(self.ending, Suspension) and self.ending.waits:
+            raise self.fail(
+                f"{what} began beside wait {self.ending.waits[0].name!r}: one wait at a time, or "
+                f"several in one all() or first(); {CONCURRENCY_HINT}"
+            )
+
+    def claim(self, key: Key, version: int = JOURNALS_SINCE) -> None:
+        """Begins a step or wait."""
+        what, name = key
+        self.require(f"{what} {name!r:.300}", version)
+        if not is_name(name):
+            raise self.fail(f"{what} {name!r:.300}: {NAME_RULE}")
+        if key in self.used:
+            raise self.fail(f"{what} name {name!r} is used twice; in a loop, add the index to it")
+        self.used.add(key)
+        self._delivered.clear()  # WP-80: the handler has acted on them.
+        self.running.note_call()
+
+    def decode(self, key: Key, entry: Entry, as_type: Any) -> Any:
+        """Decodes the content of an entry, or fails the task."""
+        try:
+            return self.codec.decode(entry.content, entry.content_type, as_type)
+        except Exception as error:
+            what = f"the result of {entry.name!r}"
+            if entry.kind == task_pb2.ENTRY_KIND_RECEIVE and self.verdict is None:
+                # WP-54: servers below version 6 recognize this wording.
+                what, self._undecodable_signal = f"the signal for '{entry.name}'", key[1]
+            raise self.fail(f"{what} is not decodable: {error}") from error
+
+    def encode(self, what: str, value: Any) -> tuple[bytes, str]:
+        """Encodes a value for a report, or fails the task."""
+        try:
+            content, media = self.codec.encode(value)
+        except Exception as error:
+            raise self.fail(f"{what} not encodable: {error}") from error
+        if type(content) is not bytes or type(media) is not str or not media.isascii():
+            raise self.fail(f"{what} not encodable: the codec gave no bytes")
+        self.require_size(what, len(content))
+        return content, media
+
+    def require_size(self, what: str, size: int) -> None:
+        """Fails the task if a report cannot carry so many bytes."""
+        if size > (limit := self.host.max_output_bytes):
+            raise self.fail(f"{what} too large ({size} > {limit})")
+
+    def send(self, record: StepRecord, confirmed_before: int) -> None:
+        """Reports a record with its place among the others (WP-81)."""
+        with self.lock:
+            withheld = sum(what == "step" for what, _ in self._withheld)
+            record = replace(record, overlaps=self._sent - confirmed_before, withheld=withheld)
+            if record.failure and not record.will_retry:
+                self._withheld["step", record.name] = None
+            self._sent += 1
+            self._sent_bytes += len(record.output) + len(record.failure)
+            if record.compensation is not None:
+                self._sent_bytes += len(record.compensation.payload)
+            self.host.record(self.run, record)
+
+    def note_receipt(self, *, is_outcome: bool) -> None:
+        """A record is durable."""
+        with self.lock:
+            self.confirmed += 1
+            self._has_new_outcome |= is_outcome
+
+    # --- verdicts -------------------------------------------------------------------------------
+
+    def fail(self, message: str) -> BaseException:
+        """Fails the task for good, unless there is a verdict already; returns what to raise."""
+        return self.decide(Permanent(message))
+
+    def fail_unawaited(self, name: str) -> BaseException:
+        """Fails the task, which would otherwise skip a wait such as an approval."""
+        return self.fail(
+            f"wait {name!r} was never awaited: add await, or in a sync handler use "
+            "sleep_blocking, receive_blocking or subtask_blocking"
+        )
+
+    def check(self) -> BaseException | None:
+        """Returns the verdict that keeps the handler from going on or succeeding, if any."""
+        if self.dropped_wait is not None:
+            return self.fail_unawaited(self.dropped_wait)
+        return self.verdict
+
+    def decide(self, verdict: BaseException) -> BaseException:
+        """Sets the verdict unless there is one; returns what to raise."""
+        with self.lock:
+            if self.verdict is None:
+                self.verdict = verdict
+            return self.verdict
+
+    def fail_attempt(
+        self, step: str, error: BaseException, retry: workers_pb2.StepRetry | None = None
+    ) -> None:
+        """A step ended without an outcome; with `retry`, by a try of its own."""
+        with self.lock:
+            if not self._failed_step:
+                self._failed_step, self._step_retry = step, retry
+            elif retry is None:
+                self._step_retry = None
+            # A stop or restart that waited for this step must not hide its failure.
+            if isinstance(self.verdict, Suspended | StepCancelled):
+                self.verdict = error
+            self.decide(error)
+
+    def note_cancelled(self, step: str) -> None:
+        """A cancellation reached a step, so the handler saw what a replay would not show it."""
+        if self.run.stop is None and self.verdict is None:
+            text = (
+                f"step {step!r} was cancelled; to limit it, use the step timeout: Step(timeout=…)"
+            )
+            self.fail_attempt(step, StepCancelled(text))
+
+    # --- failures on their way to the handler (WP-53, WP-80) ------------------------------------
+
+    def withhold(self, keys: Iterable[Key]) -> None:
+        """These entries have failed, and the handler is about to learn it."""
+        with self.lock:
+            self._withheld.update(dict.fromkeys(keys))
+
+    def deliver(self, keys: Iterable[Key]) -> None:
+        """The handler learns how these entries ended."""
+        with self.lock:
+            for key in keys:
+                if self._withheld.pop(key, True) is None:
+                    self._delivered[key] = None
+
+    async def hold_back(self, error: BaseException, keys: list[Key]) -> None:
+        """Waits until the caller may raise the error of a call: when no step is running."""
+        self._raised.append(error)
+        if self.running.current is not None:
+            return
+        try:
+            for _ in range(BEGINNING_TURNS if self.verdict is None else 0):
+                await asyncio.sleep(0)
+            await self.running.idle()
+            if self.verdict is None:
+                self.running.note_failure_raised()
+        except asyncio.CancelledError:
+            if keys and not self.running.is_failure_propagating:
+                self.note_cancelled(keys[0][1])
+            raise
+        finally:
+            self.deliver(keys)
+
+    def hold_back_blocking(self, error: BaseException, keys: list[Key]) -> None:
+        """See `hold_back`."""
+        self._raised.append(error)
+        if self.running.current is None and asyncio._get_running_loop() is None:
+            self.running.idle_blocking()
+        self.deliver(keys)
+
+    # --- what the handler may ask ---------------------------------------------------------------
+
+    def _place(self, step: str = "") -> str:
+        """WP-82."""
+        if step := self._failed_step or step:
+            return f"step:{step}"
+        return f"call:{len(self.used)}" if self.used else ""
+
+    def is_last(self, message: workers_pb2.Lease) -> bool:
+        """Whether a failure now would end the task (WP-83)."""
+        step = self.running.current
+        if step is not None and step.tries:
+            return step.is_last_try
+        if self._step_retry is not None or not message.HasField("last_attempt"):
+            return False
+        has_moved = self._place(step.name if step else "") != message.last_attempt.place
+        return not (message.last_attempt.renewable and self._has_new_outcome and has_moved)
+
+    def fill(self, message: workers_pb2.Lease) -> float:
+        """The used fraction of the nearer limit (WP-87)."""
+        limits = self.host.journal_limits
+        rows = (message.journal + self._sent) / limits.rows
+        return min(1.0, max(rows, (message.journal_bytes + self._sent_bytes) / limits.size))
+
+    # --- the attempt's end ----------------------------------------------------------------------
+
+    def interrupt(self) -> None:
+        """The attempt was told to stop."""
+        self.running.interrupt()
+
+    def close(self) -> None:
+        """The handler has ended: no further call begins."""
+        with self.lock:
+            self._is_closed = True
+
+    def explain(self, failure: Failed) -> Failed:
+        """Adds what a redrive and the attempt budget need to know of a failure."""
+        if failure.permanent:
+            unhandled = [*self._delivered, *self._withheld][:UNHANDLED_MAX]
+            return replace(
+                failure,
+                unhandled_steps=tuple(name for what, name in unhandled if what == "step"),
+                unhandled_waits=tuple(name for what, name in unhandled if what == "wait"),
+                undecodable_signal=self._undecodable_signal,
+            )
+        if self.run.stop is not None:
+            return failure
+        return replace(failure, place=self._place(), step_retry=self._step_retry)
+
+    def release(self) -> None:
+        """Breaks the cycles that would keep megabytes until the collector runs."""
+        for error in (*self._raised, self.verdict):
+            if error is not None:
+                drop_tracebacks(error)
+        for held in (self._raised, self.steps, self.waits, self.winners):
+            held.clear()
+        self.ending = Suspension(())
+        if not self.running.by_name:
+            self.run, self.verdict = _ENDED, None
+
+
+def is_name(name: object) -> bool:
+    """Whether a server accepts this name."""
+    return isinstance(name, str) and _NAME.fullmatch(name) is not None

@@ -1,0 +1,61 @@
+"""Reads what an exception means for its task, through groups and explicit causes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cronoq.outcomes import Cancel, Permanent, Reject, Retryable
+
+# Exceptions that one failure message names.
+CAUSES_MAX = 8
+# In the order in which they win within a group.
+_OUTCOMES = (Permanent, Cancel, Reject, Retryable)
+
+
+def meaning_of(error: BaseException) -> BaseException:
+    """Returns the outermost of the SDK's exceptions in an error, or else the error itself."""
+    found = [one for one in _related(error, until=_OUTCOMES) if isinstance(one, _OUTCOMES)]
+    return next((one for kind in _OUTCOMES for one in found if isinstance(one, kind)), error)
+
+
+def _related(
+    error: BaseException, *, until: tuple[type, ...] = (), contexts: bool = False
+) -> Iterator[BaseException]:
+    """An exception, the members of its groups and its causes, each once."""
+    pending, seen = [error], set()
+    while pending:
+        current = pending.pop()
+        if id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        if isinstance(current, until):
+            continue
+        if contexts and current.__context__ is not None:
+            pending.append(current.__context__)
+        if current.__cause__ is not None:
+            pending.append(current.__cause__)
+        if isinstance(current, BaseExceptionGroup):
+            pending.extend(reversed(current.exceptions))
+
+
+def describe(error: BaseException) -> str:
+    """An exception with its explicit causes and, for a group, its members."""
+    chain = zip(range(CAUSES_MAX), _related(error), strict=False)
+    return "; caused by ".join(_describe_one(one) for _, one in chain)
+
+
+def _describe_one(error: BaseException) -> str:
+    name = type(error).__name__
+    try:
+        text = str(error)
+    # The text of an exception is made by its own code.
+    except Exception:  # noqa: BLE001
+        return name
+    return f"{name}: {text}" if text else name
+
+
+def drop_tracebacks(error: BaseException) -> None:
+    """Frees the variables of the frames that an error passed, which often refer back to it."""
+    for one in _related(error, contexts=True):
+        BaseException.with_traceback(one, None)

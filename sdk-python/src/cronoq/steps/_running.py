@@ -1,0 +1,39 @@
+"""A running attempt: its lease together with its journal."""
+
+from __future__ import annotations
+
+import itertools
+
+from cronoq._proto import workers_pb2
+
+from ._journal import Journal
+from ._lease import LeaseState, Stop, shared_fields
+
+
+class RunningAttempt(LeaseState, eq=False):
+    """A lease, and its journal once the handler uses one."""
+
+    journal: Journal | None = None
+
+    def tell(self, stop: Stop, reason: str = "") -> None:
+        """Tells the handler to stop."""
+        self.stop_reason = reason
+        self.stop = stop
+        if self.stop_signal is not None:
+            self.stop_signal.set()
+        if self.journal is not None:
+            self.journal.interrupt()
+
+
+def from_columns(columns: workers_pb2.LeaseColumns, now: float, ttl: float) -> list[RunningAttempt]:
+    """Returns the attempts of leases that came in columns."""
+    table = [shared_fields(message, ttl) for message in columns.shared]
+    shared = [table[index] for index in columns.shared_indexes] or itertools.cycle(table[:1])
+    keys = columns.keys or itertools.repeat("")
+    rows = zip(
+        columns.leases[:], columns.task_ids[:], columns.payloads[:], keys, shared, strict=False
+    )
+    return [
+        RunningAttempt(message, now, own_ttl, lease, task_id, payload, key, kind, media, journal)
+        for lease, task_id, payload, key, (message, own_ttl, kind, media, journal) in rows
+    ]

@@ -1,0 +1,174 @@
+"""Tracks the steps that an attempt is running, so that failures can wait for them (WP-53)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import threading
+import time
+from collections.abc import Callable
+
+from cronoq.transport._connection import post
+
+# Turns of the loop in which the failure of an asyncio task passes through nested task groups.
+PROPAGATION_TURNS = 32
+
+Wake = Callable[[], None]
+
+
+class RunningStep:
+    """One call of a step's function, from its start until its record is durable."""
+
+    def __init__(self, steps: RunningSteps, name: str, timeout_s: float | None) -> None:
+        self.steps = steps
+        self.name = name
+        self.timeout_s = timeout_s
+        self.began_at = time.monotonic()
+        self.tries = 0  # Number of this try, if the step has its own retry policy.
+        self.is_last_try = False
+        self.confirmed_before = 0
+        self.task: asyncio.Task[object] | None = None
+        self.wake: Wake | None = None  # Ends the wait for the receipt.
+        self.is_cancelled = self.has_expired = False
+        self._signal: threading.Event | None = None
+
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether its timeout has passed."""
+        if self.timeout_s is not None and not self.has_expired:
+            self.has_expired = time.monotonic() - self.began_at >= self.timeout_s
+        return self.has_expired
+
+    def cancel(self) -> None:
+        """Asks a function in a thread to stop."""
+        self.is_cancelled = True
+        if self._signal is not None:
+            self._signal.set()
+
+    def wait_cancelled(self, timeout: float | None) -> bool:
+        """Waits until the function should stop."""
+        with self.steps.lock:
+            signal = self._signal = self._signal or threading.Event()
+        if self.is_cancelled:
+            return True
+        if self.timeout_s is not None:
+            left = self.began_at + self.timeout_s - time.monotonic()
+            if timeout is None or left <= timeout:
+                signal.wait(max(left, 0))
+                self.has_expired |= not signal.is_set()
+                return True
+        return signal.wait(timeout)
+
+
+INSIDE: contextvars.ContextVar[RunningStep | None] = contextvars.ContextVar(
+    "cronoq_inside_step", default=None
+)
+_RECEIVED: contextvars.ContextVar[object] = contextvars.ContextVar(
+    "cronoq_received_failure", default=None
+)
+
+
+class RunningSteps:
+    """The running steps of one attempt. Used from the event loop and from threads."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.by_name: dict[str, RunningStep] = {}
+        self._on_idle: set[Wake] = set()
+        self._propagating: set[object] = set()
+
+    @property
+    def current(self) -> RunningStep | None:
+        """The step whose function the caller is in."""
+        step = INSIDE.get()
+        return step if step is not None and step.steps is self else None
+
+    def end(self, step: RunningStep) -> None:
+        """Removes a step."""
+        with self.lock:
+            del self.by_name[step.name]
+            step.task = step.wake = None
+            while self._on_idle and not self.by_name:
+                self._on_idle.pop()()
+
+    def interrupt(self) -> None:
+        """The attempt was told to stop: no receipt is waited for."""
+        for step in self.by_name.copy().values():
+            step.cancel()
+            if (wake := step.wake) is not None:
+                wake()
+
+    def cancel_tasks(self) -> None:
+        """Cancels the steps on an event loop that no cancellation has reached yet."""
+        for step in self.by_name.copy().values():
+            if (task := step.task) is not None and not task.cancelling():
+                post(task.get_loop(), task.cancel)
+
+    def _call_when_idle(self, wake: Wake) -> None:
+        with self.lock:
+            if self.by_name:
+                self._on_idle.add(wake)
+            else:
+                wake()
+
+    async def idle(self) -> None:
+        """Returns at a moment when no step runs."""
+        while self.by_name:
+            future, wake = waker()
+            self._call_when_idle(wake)
+            await future
+
+    def idle_blocking(self) -> None:
+        """See `idle`."""
+        while self.by_name:
+            event = threading.Event()
+            self._call_when_idle(event.set)
+            event.wait()
+
+    # --- cancellations that follow from a failure -----------------------------------------------
+    #
+    # A task group cancels its tasks some time after one of them was given a failure, and a sibling
+    # may have begun a step by then. asyncio does not say who cancels. So a failure counts as the
+    # cause until its receiver makes another journal call, or shortly after the receiver has ended.
+
+    @property
+    def is_failure_propagating(self) -> bool:
+        """Whether a cancellation now is taken to follow from a failure."""
+        return bool(self._propagating)
+
+    def note_failure_raised(self) -> None:
+        """The current asyncio task is about to get a failure."""
+        if (task := asyncio.current_task()) is not None:
+            token = object()
+            self._propagating.add(token)
+            _RECEIVED.set(token)
+            task.add_done_callback(functools.partial(self._receiver_ended, token))
+
+    def note_call(self) -> None:
+        """A journal call began; if its caller had got a failure, it has handled that."""
+        if self._propagating:
+            self._propagating.discard(_RECEIVED.get())
+
+    def _receiver_ended(self, token: object, task: asyncio.Task[object]) -> None:
+        def count_down(turns: int) -> None:
+            if turns and token in self._propagating:
+                loop.call_soon(count_down, turns - 1)
+            else:
+                self._propagating.discard(token)
+
+        loop = task.get_loop()
+        count_down(PROPAGATION_TURNS)
+
+
+def waker() -> tuple[asyncio.Future[None], Wake]:
+    """A future of the running loop, and a function that resolves it from any thread."""
+    future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    return future, functools.partial(_resolve, future)
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if asyncio._get_running_loop() is not future.get_loop():
+        post(future.get_loop(), _resolve, future)
+    elif not future.done():
+        future.set_result(None)

@@ -1,0 +1,130 @@
+"""The server's part for one task of `run_task`: its journal, limits and attempt budget."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cronoq._codec.payload import Codec
+from cronoq._proto import task_pb2, workers_pb2
+from cronoq.spec import NO_PAYLOAD, TaskSpec
+from cronoq.steps._journal import Entry, Journal
+from cronoq.steps._lease import Stop
+from cronoq.steps._running import RunningAttempt
+from cronoq.transport._convert import read_spec
+from cronoq.transport._reported import Failed, StepRecord
+
+from ._local_host import LocalHost
+
+WAITS_MAX = 1000
+WAIT_S_MAX = 365 * 86400
+COMPENSATION_ROWS = 3
+# Beyond so many entries the handler is replayed less often, or a test would take quadratic time.
+ALWAYS_REPLAYED = 200
+
+
+class SimulatedTask(LocalHost):
+    """Hosts all attempts of a task.
+
+    Attributes:
+        refusal: Why a server would fail the task.
+        recorded: Records of the current attempt.
+        steps: Names of the steps, once for each record.
+    """
+
+    def __init__(self, codec: Codec, lease: workers_pb2.Lease, max_attempts: int) -> None:
+        super().__init__(codec, {}, None, {})
+        self.entries: dict[tuple[str, str, str], Entry] = {}
+        self.compensations: dict[str, TaskSpec] = {}
+        self.steps: list[str] = []
+        self.refusal = ""
+        self.recorded = 0
+        self.lease = lease
+        self._max_attempts = max_attempts
+        self._failures = 0
+        self._failed_at = ""
+        self._has_new_outcome = False
+
+    def next_attempt(self) -> RunningAttempt:
+        """Leases the task."""
+        lease = workers_pb2.Lease()
+        lease.CopyFrom(self.lease)
+        self.lease.attempt += 1
+        if self._failures + 1 >= self._max_attempts:
+            lease.last_attempt.renewable = self._max_attempts > 1
+            lease.last_attempt.place = self._failed_at
+        self.is_stopping, self.recorded = False, 0
+        return self.begin(lease)
+
+    def _open_journal(self, run: RunningAttempt) -> Journal:
+        return Journal(run, self, self.entries.values())
+
+    def record(self, run: RunningAttempt, record: StepRecord) -> None:
+        """Takes a record; the handler is then stopped before its next step, to be replayed."""
+        entry = Entry(name=record.name, kind=task_pb2.ENTRY_KIND_STEP, tries=record.tries)
+        entry.generation = self.lease.generation
+        entry.content, entry.content_type = record.output, record.content_type
+        entry.message, entry.error_type = record.failure, record.error_type
+        entry.state = task_pb2.ENTRY_STATE_FAILED if record.failure else task_pb2.ENTRY_STATE_DONE
+        if record.will_retry:
+            entry.state = task_pb2.ENTRY_STATE_OPEN
+        if record.compensation is None:
+            self.steps.append(record.name)
+            self.add("step", entry, rows=1)
+        else:
+            entry.kind, entry.state = task_pb2.ENTRY_KIND_COMPENSATION, task_pb2.ENTRY_STATE_OPEN
+            self.lease.journal_bytes += len(record.compensation.payload)
+            self.add("step", entry, rows=COMPENSATION_ROWS)
+        if self.refusal:
+            run.tell(Stop.ABORTED, self.refusal)
+            return
+        if record.compensation is not None:
+            self.compensations[record.name] = self.decoded(record.compensation)
+        self.recorded += 1
+        self._has_new_outcome |= not record.will_retry
+        count = len(self.entries)
+        self.is_stopping |= count <= ALWAYS_REPLAYED or self.recorded > count // 2
+        record.on_durable()
+
+    def decoded(self, message: task_pb2.TaskSpec) -> TaskSpec:
+        """A spec with its payload as a value."""
+        payload = NO_PAYLOAD
+        if message.content_type:
+            payload = self.codec.decode(message.payload, message.content_type, object)
+        return replace(read_spec(message), payload=payload, content_type="")
+
+    def add(self, what: str, entry: Entry, *, rows: int) -> None:
+        """Appends an entry, and notes if the journal is then over a limit."""
+        key = (what, entry.first, entry.name)
+        self.entries.pop(key, None)  # An earlier try.
+        self.entries[key] = entry
+        self.lease.journal += rows
+        self.lease.journal_bytes += len(entry.content) + len(entry.message.encode())
+        limits = self.journal_limits
+        if self.lease.journal > limits.rows:
+            self.refusal = f"the journal exceeds max_journal_rows ({limits.rows})"
+        elif self.lease.journal_bytes > limits.size:
+            self.refusal = f"the journal exceeds max_journal_bytes ({limits.size})"
+
+    def renew_budget(self) -> None:
+        """The task has waited or restarted."""
+        self._failures, self._failed_at, self._has_new_outcome = 0, "", False
+
+    def may_retry(self, failure: Failed) -> bool:
+        """Counts a failure that is not permanent."""
+        if failure.step_retry is not None:
+            return True
+        if self._has_new_outcome and failure.place != self._failed_at:
+            self._failures = 0
+        self._failures += 1
+        self._failed_at, self._has_new_outcome = failure.place, False
+        return self._failures < self._max_attempts
+
+    def restart(self, payload: bytes, content_type: str) -> None:
+        """Empties the journal."""
+        lease = self.lease
+        lease.payload, lease.content_type = payload, content_type
+        lease.generation += 1
+        lease.journal, lease.journal_bytes = 1, len(payload)
+        self.entries.clear()
+        self.compensations.clear()
+        self.renew_budget()

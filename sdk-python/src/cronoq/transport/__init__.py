@@ -1,0 +1,1 @@
+"""Internal: gRPC connections, calls with retries, and conversion to and from messages."""

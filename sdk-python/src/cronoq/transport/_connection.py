@@ -1,0 +1,503 @@
+"""Opens gRPC connections and makes calls on them.
+
+Uses gRPC's threaded stack, not its asyncio one, on purpose: a fork leaves the asyncio stack's
+poller behind, and a child that touches it hangs or crashes, while the threaded stack (with fork
+support on) lets the child reconnect. A session's heartbeats also must not depend on an event loop
+that user code may block. Calls come back to the caller's loop one batch at a time, so the threads
+cost little.
+
+Rules a change must keep: a channel is never used by another process than the one that made it;
+a token travels in call metadata only; certificate files are read again when they have changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import functools
+import logging
+import os
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Generic, Protocol, TypeVar
+
+# Read by gRPC when it is first imported; a program that imported it before decides for itself.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "1")
+
+import grpc
+
+from cronoq.errors import ClosedError, CronoqError, NotLeaderError, StoppingError, UnavailableError
+from cronoq.options import ConnectOptions, TlsOptions, seconds
+
+from ._endpoint import Endpoint
+from ._gevent import prepare_grpc
+from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
+from ._status import call_error
+from ._trust import system_roots
+
+SHARD_ENDPOINT_KEY = "cronoq-shard-endpoint"
+# Messages a stream may be ahead of its reader; beyond it the server feels the back pressure.
+STREAM_BUFFER = 64
+# A connection is this old, in seconds, before a client leaves it because nobody leads there: so it
+# makes at most ten in a second while nobody leads anywhere.
+LEAVE_AFTER_S = 0.1
+# How often an open call looks at a connection that is not known to work, seconds.
+POLL_S = 0.25
+
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+Metadata = Sequence[tuple[str, str | bytes]]
+
+
+class _Message(Protocol):
+    def SerializeToString(self) -> bytes: ...  # noqa: N802
+
+
+class Method(Generic[Response]):
+    """One method of a service: its path and what it answers."""
+
+    __slots__ = ("name", "path", "response")
+
+    def __init__(self, service: str, name: str, response: type[Response]) -> None:
+        self.name = name
+        self.path = f"/cronoq.v1.{service}/{name}"
+        self.response = response
+
+    def read(self, message: bytes) -> Response:
+        """Parses an answer."""
+        return self.response.FromString(message)  # type: ignore[attr-defined,no-any-return]
+
+
+def _write(message: _Message) -> bytes:
+    return message.SerializeToString()
+
+
+class Dialer:
+    """Makes channels to any endpoint with one set of options."""
+
+    def __init__(self, options: ConnectOptions) -> None:
+        self._tls = options.tls
+        self._channel_options: list[tuple[str, int]] = [
+            ("grpc.enable_retries", 0),
+            ("grpc.initial_reconnect_backoff_ms", _ms(options.backoff.initial)),
+            ("grpc.keepalive_permit_without_calls", 1),
+            ("grpc.keepalive_time_ms", _ms(options.keepalive.interval)),
+            ("grpc.keepalive_timeout_ms", _ms(options.keepalive.timeout)),
+            ("grpc.http2.max_pings_without_data", 0),
+            # Without it an unanswered ping is noticed after a minute, whatever the line above says.
+            ("grpc.http2.ping_timeout_ms", _ms(options.keepalive.timeout)),
+            # The server bounds what it sends; a limit here would turn its larger one into a break.
+            ("grpc.max_receive_message_length", -1),
+            ("grpc.max_send_message_length", -1),
+            ("grpc.max_reconnect_backoff_ms", _ms(options.backoff.maximum)),
+            # The name is gRPC's; it bounds one attempt to connect.
+            ("grpc.min_reconnect_backoff_ms", _ms(options.connect_timeout)),
+            # Each channel has connections of its own: a fresh channel is a fresh connection.
+            ("grpc.use_local_subchannel_pool", 1),
+        ]
+
+    def dial(self, endpoint: Endpoint, token: str | None) -> Channel:
+        """Returns a new channel whose calls carry `token`; nothing is sent before its first call.
+
+        Raises:
+            OSError: A certificate file cannot be read.
+        """
+        prepare_grpc()
+        # To a proxy, a loopback address is the proxy's own machine.
+        options = [
+            *self._channel_options,
+            ("grpc.enable_http_proxy", int(not endpoint.is_loopback)),
+        ]
+        if not endpoint.is_encrypted:
+            plain = grpc.insecure_channel(endpoint.target, options=options)
+            return Channel(plain, token, str(endpoint))
+        credentials = _credentials(self._tls or TlsOptions())
+        secure = grpc.secure_channel(endpoint.target, credentials, options=options)
+        return Channel(secure, token, str(endpoint))
+
+    def certificates_version(self) -> tuple[int, ...]:
+        """Changes when a certificate file does."""
+        tls = self._tls
+        if tls is None:
+            return ()
+        paths = (tls.ca, tls.cert, tls.key)
+        return tuple(_modified(path) for path in paths if path is not None)
+
+
+def _ms(duration: Any) -> int:
+    return max(1, round(min(seconds(duration) * 1000, 2**31 - 1)))
+
+
+def _modified(path: str | Path) -> int:
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return 0  # Being replaced just now; the next look sees the new file.
+
+
+def _credentials(tls: TlsOptions) -> grpc.ChannelCredentials:
+    def read(path: str | Path | None) -> bytes | None:
+        return None if path is None else Path(path).read_bytes()
+
+    roots = system_roots() if tls.ca is None else read(tls.ca)
+    return grpc.ssl_channel_credentials(roots, read(tls.key), read(tls.cert))
+
+
+class Channel:
+    """Calls over one connection, of the process that made it."""
+
+    def __init__(self, channel: grpc.Channel, token: str | None, endpoint: str) -> None:
+        self.reachability: Reachability | None = None
+        self._endpoint = endpoint
+        self.made_at = time.monotonic()
+        self.on_not_leader: Callable[[Channel], None] = lambda _: None
+        self._channel = channel
+        self._lock = threading.Lock()
+        self._open_calls = 0
+        self._is_over = False
+        self._metadata: Metadata = () if token is None else (("authorization", f"Bearer {token}"),)
+        self._callables: dict[str, Any] = {}
+
+    def _callable(self, kind: str, method: Method[Any]) -> Any:
+        made = self._callables.get(method.path)
+        if made is None:
+            make = getattr(self._channel, kind)
+            made = make(method.path, request_serializer=_write, response_deserializer=method.read)
+            self._callables[method.path] = made
+        return made
+
+    async def unary(
+        self, method: Method[Response], request: _Message, timeout: float | None
+    ) -> Response:
+        """Makes one call and returns its answer.
+
+        Raises:
+            CronoqError: The call failed; the class says how.
+        """
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[None] = loop.create_future()
+        try:
+            call = self._callable("unary_unary", method).future(
+                request, timeout=timeout, metadata=self._metadata
+            )
+        except ValueError as error:
+            raise self._closed() from error
+        self._count(call)
+        self._observe(call)
+        call.add_done_callback(functools.partial(_wake, loop, done))
+        try:
+            await done
+        except asyncio.CancelledError:
+            call.cancel()
+            raise
+        if call.code() is not grpc.StatusCode.OK:
+            raise self._failed(call)
+        self._reached()
+        return call.result()  # type: ignore[no-any-return]
+
+    def blocking_unary(
+        self, method: Method[Response], request: _Message, timeout: float | None
+    ) -> Response:
+        """Makes one call on the calling thread; for code that runs in threads.
+
+        Raises:
+            CronoqError: The call failed; the class says how.
+        """
+        try:
+            answer = self._callable("unary_unary", method)(
+                request, timeout=timeout, metadata=self._metadata
+            )
+        except grpc.RpcError as error:
+            raise call_error(error) from error
+        except ValueError as error:
+            raise self._closed() from error
+        return answer  # type: ignore[no-any-return]
+
+    def read_stream(
+        self, method: Method[Response], request: _Message, timeout: float | None
+    ) -> list[Response]:
+        """Reads a whole stream on the calling thread; see `blocking_unary`."""
+        try:
+            call = self._callable("unary_stream", method)
+            return list(call(request, timeout=timeout, metadata=self._metadata))
+        except grpc.RpcError as error:
+            raise call_error(error) from error
+        except ValueError as error:
+            raise self._closed() from error
+
+    def stream(
+        self, method: Method[Response], request: _Message, timeout: float | None
+    ) -> ServerStream[Response]:
+        """Opens a stream of answers, read on the running loop."""
+        try:
+            call = self._callable("unary_stream", method)(
+                request, timeout=timeout, metadata=self._metadata
+            )
+        except ValueError as error:
+            raise self._closed() from error
+        self._count(call)
+        self._observe(call)
+        return ServerStream(call, asyncio.get_running_loop(), self._failed, self._reached)
+
+    def exchange(self, method: Method[Response], requests: Iterator[_Message]) -> Any:
+        """Opens a stream in both directions; the caller iterates over it on its own thread."""
+        return self._callable("stream_stream", method)(requests, metadata=self._metadata)
+
+    def _observe(self, call: Any) -> None:
+        """An open call alone does not tell a silent network from a server with nothing to say."""
+        if self.reachability and (self.reachability.is_failing or not self.is_connected()):
+            asyncio.get_running_loop().call_later(POLL_S, self._poll, call, POLL_S)
+
+    def _poll(self, call: Any, waited: float) -> None:
+        if call.done() or self.reachability is None:
+            return
+        if self.is_connected():
+            self._reached()
+            return
+        if waited >= NO_ANSWER_S:
+            self.reachability.failed(self._endpoint, NO_ANSWER)
+        asyncio.get_running_loop().call_later(POLL_S, self._poll, call, waited + POLL_S)
+
+    def is_connected(self) -> bool:
+        """Whether gRPC holds a working connection."""
+        # The public way, subscribe(), starts a thread that raises when the channel is closed.
+        try:
+            state = self._channel._channel.check_connectivity_state(False)  # type: ignore[attr-defined]
+        except ValueError:  # closed
+            return False
+        except AttributeError:  # wrapped by instrumentation: only failed calls tell then
+            return True
+        return bool(state == grpc.ChannelConnectivity.READY.value[0])
+
+    def _reached(self) -> None:
+        if self.reachability:
+            self.reachability.reached(self._endpoint)
+
+    def _count(self, call: Any) -> None:
+        with self._lock:
+            self._open_calls += 1
+        call.add_done_callback(self._uncount)
+
+    def _uncount(self, _call: object) -> None:
+        with self._lock:
+            self._open_calls -= 1
+
+    def _closed(self) -> CronoqError:
+        """GRPC says ValueError when a channel was closed just before the call."""
+        if self._is_over:
+            return client_closed()
+        return UnavailableError("the connection was closed", executed=False)
+
+    def _failed(self, call: Any) -> CronoqError:
+        if self._is_over:
+            return client_closed()
+        error = call_error(call)
+        is_standby = isinstance(error, NotLeaderError | StoppingError)
+        if is_standby:
+            self.on_not_leader(self)
+        if error.reason is not None and not is_standby:
+            self._reached()
+        elif self.reachability and call.code() is grpc.StatusCode.UNAVAILABLE:
+            may_be_brief = is_standby or error.executed is None
+            self.reachability.failed(self._endpoint, error.message, may_be_brief=may_be_brief)
+        return error
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is under way."""
+        return not self._open_calls
+
+    def close(self, *, for_good: bool = False) -> None:
+        """Ends all calls and the connection; for good, if its calls shall not be made elsewhere."""
+        self._is_over = for_good
+        self._channel.close()
+
+
+def client_closed() -> ClosedError:
+    """What every call of a closed client fails with."""
+    return ClosedError("the client is closed")
+
+
+# Channels that were open when this process was forked off. They belong to the parent; destroying
+# them here would reach into its connections, so they are kept for good.
+_inherited: list[Channel] = []
+
+
+class Connection:
+    """A client's way to one server: the channel of this process, made anew when it must be."""
+
+    def __init__(self, options: ConnectOptions, endpoint: Endpoint) -> None:
+        self._dialer = Dialer(options)
+        self.endpoint = endpoint
+        self.reachability = Reachability(logging.getLogger("cronoq.client"))
+        self._token = options.token
+        self._lock = threading.Lock()
+        self._channel: Channel | None = None
+        self._pid = 0
+        self._certificates: tuple[int, ...] = ()
+        self._retired: list[Channel] = []
+        self._is_closed = False
+
+    def channel(self) -> Channel:
+        """Returns the channel to use for a call that begins now.
+
+        It is another one after a call whose answer was that the server does not lead.
+
+        Raises:
+            ClosedError: The connection was closed; a call that waited to be made again ends so.
+            OSError: A certificate file cannot be read.
+        """
+        if self._pid != os.getpid():
+            self._adopt_process()
+        channel = self._channel
+        if channel is not None and not self.endpoint.is_encrypted:
+            return channel
+        with self._lock:
+            return self._renewed()
+
+    def _adopt_process(self) -> None:
+        """The first call in a process: what a parent made, its lock included, is not ours."""
+        if self._channel is not None:
+            _inherited.append(self._channel)
+        _inherited.extend(self._retired)
+        self._lock = threading.Lock()
+        self._channel = None
+        self._retired = []
+        self._pid = os.getpid()
+
+    def _renewed(self) -> Channel:
+        if self._is_closed:
+            raise client_closed()
+        version = self._dialer.certificates_version()
+        if self._channel is not None and version == self._certificates:
+            return self._channel
+        try:
+            fresh = self._dialer.dial(self.endpoint, self._token)
+        except OSError:
+            if self._channel is None:
+                raise
+            # The files are being replaced just now; the next call looks again.
+            return self._channel
+        if self._channel is not None:
+            # Calls under way go on there; it is closed with the connection.
+            self._retired.append(self._channel)
+        fresh.reachability = self.reachability
+        self._channel = fresh
+        self._channel.on_not_leader = self._leave
+        self._certificates = version
+        return self._channel
+
+    def _leave(self, channel: Channel) -> None:
+        """Has the next call dial anew: behind the same address somebody else may lead."""
+        with self._lock:
+            is_young = time.monotonic() - channel.made_at < LEAVE_AFTER_S
+            if channel is not self._channel or is_young:
+                return
+            for retired in [other for other in self._retired if other.is_idle]:
+                self._retired.remove(retired)
+                retired.close()
+            self._retired.append(channel)
+            self._channel = None
+
+    def close(self) -> None:
+        """Ends all calls and connections of this process."""
+        if self._pid != os.getpid():
+            return
+        with self._lock:
+            self._is_closed = True
+            channels = [*self._retired]
+            if self._channel is not None:
+                channels.append(self._channel)
+            self._retired, self._channel = [], None
+        for channel in channels:
+            channel.close(for_good=True)
+
+
+def _wake(loop: asyncio.AbstractEventLoop, done: asyncio.Future[None], _call: object) -> None:
+    post(loop, _settle, done)
+
+
+def _settle(done: asyncio.Future[None]) -> None:
+    if not done.done():
+        done.set_result(None)
+
+
+def post(loop: asyncio.AbstractEventLoop, act: Callable[..., object], *arguments: Any) -> bool:
+    """Has a loop of another thread call `act`; False when that loop is closed."""
+    try:
+        loop.call_soon_threadsafe(act, *arguments)
+    except RuntimeError:
+        return False
+    return True
+
+
+class ServerStream(Generic[Response]):
+    """Messages of one stream, read by a thread of its own, handed to one loop."""
+
+    def __init__(
+        self,
+        call: Any,
+        loop: asyncio.AbstractEventLoop,
+        failed: Callable[[Any], CronoqError] | None = None,
+        on_message: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._call = call
+        self._loop = loop
+        self._failed = failed or call_error
+        self._on_message = on_message
+        self._items: collections.deque[Response] = collections.deque()
+        self._room = threading.Semaphore(STREAM_BUFFER)
+        self._ended = False
+        self._wakeup = asyncio.Event()
+        self._awake = False
+        threading.Thread(target=self._read, name="cronoq-stream", daemon=True).start()
+
+    def _read(self) -> None:
+        try:
+            for message in self._call:
+                # A cancelled stream gives room, so this thread always ends.
+                self._room.acquire()
+                self._items.append(message)
+                self._nudge()
+        except grpc.RpcError:
+            pass  # The status is read from the call.
+        self._ended = True
+        post(self._loop, self._wakeup.set)
+
+    def _nudge(self) -> None:
+        # One wake-up per batch: whoever finds the flag down raises it.
+        if not self._awake:
+            self._awake = True
+            post(self._loop, self._wakeup.set)
+
+    def __aiter__(self) -> AsyncIterator[Response]:
+        return self._drain()
+
+    async def _drain(self) -> AsyncIterator[Response]:
+        while True:
+            self._awake = False
+            self._wakeup.clear()
+            ended = self._ended
+            while self._items:
+                message = self._items.popleft()
+                self._room.release()
+                self._on_message()
+                yield message
+            if ended and not self._items:
+                break
+            if not self._items and not self._ended:
+                await self._wakeup.wait()
+        if self._call.code() is not grpc.StatusCode.OK:
+            raise self._failed(self._call)
+
+    def cancel(self) -> None:
+        """Ends the stream; its reader sees CANCELLED."""
+        self._call.cancel()
+        self._room.release(STREAM_BUFFER)
+
+
+def is_unavailable(error: CronoqError) -> bool:
+    """True when the same call may succeed at another time or server."""
+    return isinstance(error, UnavailableError)

@@ -1,0 +1,108 @@
+"""The attempt outcomes that a worker can report."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from cronoq._proto import task_pb2, workers_pb2
+
+MESSAGE_BYTES_MAX = 32 * 1024
+_CUT_MARK = " … (cut)"
+
+
+class Completed(msgspec.Struct, frozen=True, gc=False):
+    """The handler returned a value."""
+
+    output: bytes
+    content_type: str
+
+
+class Failed(msgspec.Struct, frozen=True, gc=False):
+    """The attempt failed; `permanent` means that it is not retried.
+
+    `interrupted` means that the worker's own stop ended it, so it uses none of the task's attempts.
+    The fields after it are those of `Fail` on the wire, and come from the journal.
+    """
+
+    message: str
+    permanent: bool = False
+    retry_after_s: float | None = None
+    interrupted: bool = False
+    unhandled_steps: tuple[str, ...] = ()
+    unhandled_waits: tuple[str, ...] = ()
+    undecodable_signal: str = ""
+    place: str = ""
+    step_retry: workers_pb2.StepRetry | None = None
+
+
+class Nacked(msgspec.Struct, frozen=True, gc=False):
+    """The attempt was given back unrun."""
+
+    reason: str
+
+
+class Cancelled(msgspec.Struct, frozen=True, gc=False):
+    """The handler cancelled its task, or ended after the server cancelled it."""
+
+    reason: str = ""
+
+
+class Suspension(msgspec.Struct, frozen=True):
+    """The attempt ended to wait; without waits, the task goes on at once."""
+
+    waits: Sequence[workers_pb2.JournalWait]
+    first: str = ""
+
+
+class Restarted(msgspec.Struct, frozen=True, gc=False):
+    """The task continues with this payload and an empty journal."""
+
+    payload: bytes
+    content_type: str
+
+
+Outcome = Completed | Failed | Nacked | Cancelled | Suspension | Restarted
+
+
+class StepRecord(msgspec.Struct, frozen=True):
+    """The result of a step, or its `failure` if that is not empty. The attempt goes on."""
+
+    name: str
+    output: bytes
+    content_type: str
+    failure: str
+    on_durable: Callable[[], None]
+    error_type: str = ""
+    tries: int = 0
+    will_retry: bool = False
+    duration_s: float | None = None
+    overlaps: int = 0
+    withheld: int = 0
+    compensation: task_pb2.TaskSpec | None = None
+
+
+def needs_workflows(outcome: Outcome | StepRecord) -> bool:
+    """Whether a server below protocol version 6 would misread a report."""
+    if isinstance(outcome, StepRecord):
+        return outcome.will_retry or outcome.compensation is not None
+    return bool(outcome.first) if isinstance(outcome, Suspension) else type(outcome) is Restarted
+
+
+def clean_utf8(text: str) -> bytes:
+    """Encodes text, with the replacement character for NUL and lone surrogates."""
+    if not text.isascii():
+        text = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    return text.replace("\0", "\ufffd").encode()
+
+
+def clean_message(text: str) -> str:
+    """Returns text that every store can hold: no NUL, no lone surrogates, of bounded length."""
+    if text.isascii() and len(text) <= MESSAGE_BYTES_MAX and "\0" not in text:
+        return text
+    raw = clean_utf8(text)
+    if len(raw) > MESSAGE_BYTES_MAX:
+        room = MESSAGE_BYTES_MAX - len(_CUT_MARK.encode())
+        return raw[:room].decode("utf-8", "ignore") + _CUT_MARK
+    return raw.decode()

@@ -1,0 +1,108 @@
+"""Decodes gRPC statuses into the SDK's exceptions.
+
+Does not import `grpc`: `_transport` must enable fork support before that first happens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from google.rpc import code_pb2, error_details_pb2, status_pb2
+
+from cronoq.errors import CronoqError, ErrorReason, error_for
+
+_STATUS_KEY = "grpc-status-details-bin"
+_ERROR_DOMAIN = "cronoq"
+
+
+def call_error(call: Any) -> CronoqError:
+    """Returns the exception for a call that failed."""
+    code: str = call.code().name
+    message = call.details() or code.lower()
+    reason: ErrorReason | None = None
+    details: dict[str, str] = {}
+    is_answer = False
+    for key, value in _metadata_of(call):
+        if key == _STATUS_KEY and isinstance(value, bytes):
+            is_answer = True
+            reason, found = read_error_info(value)
+            details.update(found)
+        elif key.startswith("cronoq-"):
+            details[key] = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
+    if not is_answer and code == "RESOURCE_EXHAUSTED" and "larger than max" in message:
+        reason = ErrorReason.TOO_LARGE  # gRPC's own size limit: no retry can help.
+    if not is_answer and code == "INTERNAL" and "RST_STREAM" in message:
+        code = "UNAVAILABLE"  # How a proxy ends an open stream whose server has died.
+    if not is_answer and message == "CANCELLED":
+        message = "the call was cut off, as when a server stops; its outcome is unknown"
+    # What has status details came from a server, whatever its text quotes.
+    executed = False if not is_answer and _was_never_sent(code, message) else None
+    return error_for(code, message, reason=reason, details=details, executed=executed)
+
+
+def _metadata_of(call: Any) -> Iterator[tuple[str, str | bytes]]:
+    yield from call.initial_metadata() or ()
+    yield from call.trailing_metadata() or ()
+
+
+def read_error_info(status: bytes) -> tuple[ErrorReason | None, dict[str, str]]:
+    """Returns reason and details of a serialized google.rpc.Status."""
+    from google.protobuf.message import DecodeError
+
+    try:
+        return error_info_of(status_pb2.Status.FromString(status))
+    except DecodeError:
+        return None, {}
+
+
+def error_info_of(status: status_pb2.Status) -> tuple[ErrorReason | None, dict[str, str]]:
+    """Returns reason and details of a google.rpc.Status; none when it carries none of ours."""
+    from google.protobuf.message import DecodeError
+
+    for detail in status.details:
+        info = error_details_pb2.ErrorInfo()
+        try:
+            is_info = detail.Unpack(info)
+        except DecodeError:
+            continue  # It says nothing; the status itself still says that the call failed.
+        if is_info and info.domain == _ERROR_DOMAIN:
+            return ErrorReason.from_wire(info.reason), dict(info.metadata)
+    return None, {}
+
+
+def status_error(status: status_pb2.Status, place: str = "") -> CronoqError:
+    """Returns the exception for a status that travels inside a message.
+
+    Args:
+        status: The status.
+        place: Where in the request the server says the fault is, such as `tasks[3].`. It is left
+            out: the caller knows of one task only, not of the request that carried it.
+    """
+    reason, details = error_info_of(status)
+    if place:
+        details.pop("index", None)
+        details = {name: text.removeprefix(place) for name, text in details.items()}
+    code = _CODE_NAMES.get(status.code, "UNKNOWN")
+    message = status.message.removeprefix(place)
+    return error_for(code, message, reason=reason, details=details)
+
+
+_CODE_NAMES: dict[int, str] = {number: name for name, number in code_pb2.Code.items()}
+
+# What gRPC says when there was no connection to send the call on.
+_NEVER_SENT = (
+    "failed to connect to all addresses",
+    "connections to all backends failing",
+    "dns resolution failed",
+    "errors resolving",
+    "name resolution",
+    "connection refused",
+)
+
+
+def _was_never_sent(code: str, message: str) -> bool:
+    if code != "UNAVAILABLE":
+        return False
+    text = message.lower()
+    return any(mark in text for mark in _NEVER_SENT)

@@ -1,0 +1,82 @@
+"""Maps what a handler raised to its attempt's outcome, and logs it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import traceback
+
+from cronoq.attempt import Attempt
+from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Suspended
+from cronoq.steps._journal import StepCancelled
+from cronoq.steps._lease import Stop
+from cronoq.steps._meaning import describe, meaning_of
+from cronoq.steps._running import RunningAttempt
+from cronoq.transport._reported import Cancelled, Failed, Nacked, Outcome
+
+from ._log_handler import LogHandler
+
+logger = logging.getLogger("cronoq.worker")
+
+
+def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outcome:
+    """The outcome of a handler that raised; the journal's verdict goes first."""
+    if run.journal is not None and (verdict := run.journal.verdict) is not None:
+        if isinstance(verdict, Suspended):
+            return run.journal.ending
+        if not isinstance(verdict, StepCancelled) or isinstance(error, asyncio.CancelledError):
+            error = verdict
+    if isinstance(error, asyncio.CancelledError):
+        return _stopped(run)
+    try:
+        outcome = _outcome(error, attempt, run)
+    # Formatting an exception runs its own code, which may raise.
+    except Exception:
+        logger.exception("an exception of task %d cannot be read", run.task_id)
+        outcome = Failed(type(error).__name__, permanent=isinstance(error, Permanent))
+    keeps_log = LogHandler.is_used or (run.feeds is not None and run.feeds.has_logged)
+    if keeps_log and isinstance(outcome, Failed) and (feeds := attempt._feeds()) is not None:
+        try:
+            text = "".join(traceback.format_exception(error)).rstrip()
+        except Exception:  # noqa: BLE001 - formatting runs the exception's own code
+            text = outcome.message
+        feeds.log(text, logging.ERROR)
+    return outcome
+
+
+def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outcome:
+    meaning = meaning_of(error)
+    if run.stop is Stop.EXPIRED:
+        # WP-24: the task may be another worker's by now; only success counts.
+        return run.stop.failure
+    if run.stop is Stop.STOPPED and not isinstance(meaning, Permanent | Cancel | Reject):
+        # WP-42: libraries turn the cancellation into exceptions of their own.
+        return run.stop.failure
+    if isinstance(meaning, Cancel):
+        reason = str(meaning.reason)
+        logger.info("task %d cancels itself: %s", run.task_id, reason)
+        return Cancelled(reason)
+    if isinstance(meaning, Reject):
+        return Nacked(str(meaning.reason))
+    if isinstance(meaning, Permanent) or (run.stop is None and attempt.is_last):
+        logger.error("task %d failed", run.task_id, exc_info=error)
+    elif run.stop is None and (not isinstance(error, Retryable) or error.__cause__ is not None):
+        # A bare `Retryable` has nothing to add to the task's message.
+        logger.warning("handler of task %d failed", run.task_id, exc_info=error)
+    if isinstance(meaning, Permanent):
+        return Failed(str(meaning.message), permanent=True)
+    if isinstance(meaning, Retryable):
+        after = meaning.retry_after_s
+        return Failed(str(meaning.message), retry_after_s=None if after is None else float(after))
+    return Failed(describe(error))
+
+
+def _stopped(run: RunningAttempt) -> Outcome:
+    """What a cancelled handler's attempt comes to."""
+    match run.stop:
+        case None:
+            return Failed("CancelledError")
+        case Stop.ABORTED:
+            return Cancelled()
+        case _:
+            return run.stop.failure

@@ -1,0 +1,266 @@
+"""Calls a handler, and maps its return value or exception to an outcome.
+
+A handler takes nothing, the payload, the attempt, or both. Which is which follows from its type
+hints: a parameter annotated `Attempt` (or named `attempt` without a hint) gets the attempt, the
+other one the payload, decoded into the type that its hint names.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import inspect
+import logging
+import typing
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from cronoq._codec.payload import Codec
+from cronoq.attempt import CURRENT, Attempt, Interceptor
+from cronoq.errors import PayloadError
+from cronoq.outcomes import Suspended
+from cronoq.steps._attempt_threads import threads_ended
+from cronoq.steps._meaning import describe, drop_tracebacks
+from cronoq.steps._running import RunningAttempt
+from cronoq.transport._reported import Completed, Failed, Outcome
+
+from ._handler_errors import outcome_of_error
+
+logger = logging.getLogger("cronoq.worker")
+
+AnyHandler = Callable[..., Any]
+
+_HANDLER_ENDS = (Exception, SystemExit, asyncio.CancelledError, Suspended, BaseExceptionGroup)
+
+
+class Handler:
+    """A function of the user, and how to call it."""
+
+    def __init__(
+        self,
+        function: AnyHandler,
+        codec: Codec,
+        interceptors: Sequence[Interceptor],
+        signature: tuple[tuple[str, ...], Any] | None = None,
+    ) -> None:
+        """Reads the signature, unless `signature` gives the parameters' roles and payload type.
+
+        Raises:
+            TypeError: The signature is none that a worker can call.
+        """
+        self.is_async = is_async(function)
+        self._function = function
+        self._codec = codec
+        self._interceptors = tuple(interceptors)
+        self._roles, self._payload_type = signature or _read_signature(function)
+        self._payload_at = self._roles.index("payload") if "payload" in self._roles else None
+
+    def _readable(self, attempt: Attempt, run: RunningAttempt) -> list[Any] | Failed:
+        """The arguments, or how the attempt ends without them (WP-14)."""
+        arguments: list[Any] = [attempt] * len(self._roles)
+        if self._payload_at is None:
+            return arguments
+        try:
+            payload = self._codec.decode(run.payload, run.content_type, self._payload_type)
+        except PayloadError as error:
+            logger.error("task %d failed: %s", attempt.task_id, error)
+            return Failed(str(error), permanent=True)
+        # A codec is the user's, and so are the types that it makes.
+        except Exception as error:
+            logger.exception("the codec failed")
+            return Failed(f"payload not decodable: {describe(error)}", permanent=True)
+        arguments[self._payload_at] = payload
+        return arguments
+
+    def _completed(self, task_id: int, value: Any) -> Outcome:
+        try:
+            output, content_type = self._codec.encode(value)
+        except PayloadError as error:
+            logger.error("task %d failed: output not encodable: %s", task_id, error)
+            return Failed(f"output not encodable: {error}", permanent=True)
+        # A codec is the user's: to run the handler again would do its work twice for no other end.
+        except Exception as error:
+            logger.exception("the codec failed")
+            return Failed(f"output not encodable: {describe(error)}", permanent=True)
+        if type(output) is not bytes or type(content_type) is not str or not content_type.isascii():
+            # One bad report would take the whole message with it.
+            return Failed("output not encodable: the codec gave no bytes", permanent=True)
+        return Completed(output, content_type)
+
+    async def run_async(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
+        """Runs an async handler to its end; cancellation is one of its ends."""
+        arguments = self._readable(attempt, run)
+        if isinstance(arguments, Failed):
+            return _explained(arguments, run)
+        # What an interceptor that takes in an exception leaves behind.
+        value: Any = None
+        token = CURRENT.set(attempt)
+        try:
+            if self._interceptors:
+                with _around(self._interceptors, attempt):
+                    value = await self._function(*arguments)
+            else:
+                value = await self._function(*arguments)
+        # Whatever a handler raises is its attempt's end, never the worker's.
+        except _HANDLER_ENDS as error:
+            await _work_ended(attempt, run)
+            return _explained(outcome_of_error(error, attempt, run), run, error)
+        finally:
+            CURRENT.reset(token)
+        if run.journal is None and not run.threads:
+            return self._completed(run.task_id, value)
+        await _work_ended(attempt, run)
+        return self._returned(value, attempt, run)
+
+    def run_blocking(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
+        """Runs a sync handler to its end, on the calling thread."""
+        arguments = self._readable(attempt, run)
+        if isinstance(arguments, Failed):
+            return _explained(arguments, run)
+        value: Any = None
+        token = CURRENT.set(attempt)
+        try:
+            if self._interceptors:
+                with _around(self._interceptors, attempt):
+                    value = self._function(*arguments)
+            else:
+                value = self._function(*arguments)
+        # Whatever a handler raises is its attempt's end, never the thread's.
+        except BaseException as error:  # noqa: BLE001
+            _work_ended_blocking(run)
+            return _explained(outcome_of_error(error, attempt, run), run, error)
+        finally:
+            CURRENT.reset(token)
+        _work_ended_blocking(run)
+        return self._returned(value, attempt, run)
+
+    def _returned(self, value: Any, attempt: Attempt, run: RunningAttempt) -> Outcome:
+        if run.journal is not None and (verdict := run.journal.check()) is not None:
+            return _explained(outcome_of_error(verdict, attempt, run), run)
+        return _explained(self._completed(run.task_id, value), run)
+
+
+async def _work_ended(attempt: Attempt, run: RunningAttempt) -> None:
+    """Waits for steps and threads that outlive the handler, so that no retry runs beside them."""
+    if (journal := run.journal) is not None:
+        journal.close()
+    while True:
+        try:
+            if journal is not None:
+                if run.stop is not None:
+                    journal.running.cancel_tasks()
+                await journal.running.idle()
+            await threads_ended(run)
+            return
+        except asyncio.CancelledError:
+            # WP-16: an abort frees no slot. Any other cancellation is that of the event loop.
+            if run.stop is None or attempt._host.is_stopped:
+                return
+
+
+def _work_ended_blocking(run: RunningAttempt) -> None:
+    if run.journal is not None:
+        run.journal.close()
+        run.journal.running.idle_blocking()
+    if run.threads:
+        concurrent.futures.wait(run.threads.copy())
+
+
+def _explained(
+    outcome: Outcome, run: RunningAttempt, error: BaseException | None = None
+) -> Outcome:
+    """Completes an outcome from the journal, and frees what the attempt held."""
+    if error is not None:
+        drop_tracebacks(error)
+    if run.journal is not None:
+        if isinstance(outcome, Failed):
+            outcome = run.journal.explain(outcome)
+        run.journal.release()
+    return outcome
+
+
+class Handlers:
+    """The handlers of a worker, by kind."""
+
+    def __init__(self) -> None:
+        self._by_kind: dict[str, Handler] = {}
+        self._default: Handler | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self._by_kind) or self._default is not None
+
+    def add(self, kind: str, handler: Handler) -> None:
+        """Takes the handler of a kind; raises ValueError if there is one."""
+        if kind in self._by_kind:
+            raise ValueError(f"kind {kind!r} has a handler already")
+        self._by_kind[kind] = handler
+
+    def add_default(self, handler: Handler) -> None:
+        """Takes the handler of all other kinds; raises ValueError if there is one."""
+        if self._default is not None:
+            raise ValueError("there is a default handler already")
+        self._default = handler
+
+    def find(self, kind: str) -> Handler | None:
+        """Returns who handles a kind, if anyone."""
+        return self._by_kind.get(kind, self._default)
+
+    def declared_kinds(self) -> list[str]:
+        """Returns the kinds that the server may send; none means any."""
+        return [] if self._default is not None else sorted(self._by_kind)
+
+
+@contextlib.contextmanager
+def _around(interceptors: Sequence[Interceptor], attempt: Attempt) -> typing.Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for interceptor in interceptors:
+            stack.enter_context(interceptor(attempt))
+        yield
+
+
+def is_async(function: AnyHandler) -> bool:
+    """Returns whether a handler is to be awaited."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
+        getattr(function, "__call__", None)  # noqa: B004 - an object with an async __call__
+    )
+
+
+def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
+    """Returns the role of each parameter, and the payload's type."""
+    name = getattr(function, "__qualname__", repr(function))
+    hints = type_hints(function, name)
+    roles: list[str] = []
+    payload_type: Any = Any
+    for parameter in inspect.signature(function).parameters.values():
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            continue
+        if parameter.kind is parameter.KEYWORD_ONLY:
+            if parameter.default is parameter.empty:
+                raise TypeError(f"handler {name}: parameter {parameter.name!r} is keyword-only")
+            continue
+        hint = hints.get(parameter.name, parameter.empty)
+        if hint is Attempt or (hint is parameter.empty and parameter.name == "attempt"):
+            roles.append("attempt")
+        elif parameter.default is not parameter.empty and "payload" in roles:
+            continue
+        else:
+            roles.append("payload")
+            payload_type = Any if hint is parameter.empty else hint
+    if roles.count("payload") > 1 or roles.count("attempt") > 1:
+        raise TypeError(f"handler {name}: takes at most the attempt and one payload")
+    return tuple(roles), payload_type
+
+
+def type_hints(function: AnyHandler, name: str) -> dict[str, Any]:
+    """Returns the hints of a handler; raises TypeError if one cannot be resolved."""
+    target: Any = function
+    if not inspect.isroutine(function) and not inspect.isclass(function):
+        target = type(function).__call__
+    try:
+        return typing.get_type_hints(target)
+    except NameError as error:
+        raise TypeError(
+            f"handler {name}: a type hint cannot be resolved ({error}); define the type at module "
+            "level"
+        ) from error

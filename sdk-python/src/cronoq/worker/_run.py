@@ -1,0 +1,454 @@
+"""One run of a worker: executes leases, reports their outcomes, and drains on stop.
+
+One object per start: everything that belongs to one event loop. Leases come in batches from the
+connection; async handlers run as tasks, sync ones in threads; what ends in one turn of the loop
+is reported together. A handler cannot be killed, so its slot is taken until it has really ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import concurrent.futures
+import contextlib
+import contextvars
+import functools
+import logging
+import os
+import random
+import sys
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from cronoq._proto import workers_pb2
+from cronoq._version import __version__
+from cronoq.attempt import Attempt
+from cronoq.errors import ClosedError, CronoqError, GaveUpError
+from cronoq.feeds._writer import AttemptFeeds, BufferedFeeds
+from cronoq.options import WorkerOptions, seconds
+from cronoq.steps._journal import Journal, JournalLimits
+from cronoq.steps._lease import Stop
+from cronoq.steps._running import RunningAttempt
+from cronoq.steps._threads import HandlerThreads
+from cronoq.transport._connection import Dialer, post
+from cronoq.transport._endpoint import Endpoint
+from cronoq.transport._reported import Failed, Nacked, Outcome, StepRecord
+
+from ._connection import END_S, WorkerConnection
+from ._handlers import Handler, Handlers
+from ._journal_fetcher import Fetched, JournalFetcher
+from ._reconnect import ReconnectPolicy, ReconnectSettings
+from ._session import PROTOCOL_VERSION, REPORT_HOLD_MAX_S, Reported, Session
+
+logger = logging.getLogger("cronoq.worker")
+
+Hooks = dict[str, Callable[..., object] | None]
+
+# Tasks whose kind had no handler here, remembered so that the second time is the last.
+UNKNOWN_MAX = 1024
+# What a cancelled handler gets to clean up in before its attempt is reported anyway, seconds.
+STOP_GRACE_S = 1.0
+# Tasks that one line of the log names, so that it stays readable and no sink cuts it.
+NAMED_MAX = 50
+# How long a stop waits for the server to store the last log lines, seconds.
+FEEDS_GRACE_S = 2.0
+_INTERRUPTED = Failed("the handler was interrupted")
+
+
+def warn_of(text: str, tasks: Sequence[int]) -> None:
+    """Warns of tasks by their ids, in as many lines as that takes."""
+    for first in range(0, len(tasks), NAMED_MAX):
+        logger.warning(text, ", ".join(str(task) for task in tasks[first : first + NAMED_MAX]))
+
+
+def _task_starter(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task[None]]:
+    """Eager tasks save a turn of the loop each; a program's own task factory goes first."""
+    if sys.version_info >= (3, 12) and loop.get_task_factory() is None:
+        return functools.partial(asyncio.Task, loop=loop, eager_start=True)
+    return loop.create_task
+
+
+class WorkerRun:
+    """One start of a worker, up to its stop: everything that belongs to one event loop."""
+
+    def __init__(self, options: WorkerOptions, handlers: Handlers, hooks: Hooks) -> None:
+        self._options = options
+        self._handlers = handlers
+        self._hooks = hooks
+        self._loop = asyncio.get_running_loop()
+        self.codec = options.codec
+        self.session = Session(self._register(), self._options.max_message_bytes)
+        self._threads = HandlerThreads(self._options.slots)
+        self._fetcher = JournalFetcher(
+            lambda: self.connection.channel,
+            functools.partial(post, self._loop, self._start_fetched),
+        )
+        self._start_task = _task_starter(self._loop)
+        self._backlog: collections.deque[RunningAttempt] = collections.deque()
+        self._tasks: dict[RunningAttempt, asyncio.Task[None] | None] = {}
+        self._ended: collections.deque[Reported] = collections.deque()
+        self._is_flushing = self._is_holding = False
+        self._unknown: collections.OrderedDict[int, None] = collections.OrderedDict()
+        self._change_event = asyncio.Event()
+        self._stopping: asyncio.Task[None] | None = None
+        self._drain_ends_at = 0.0
+        self._connection: WorkerConnection | None = None
+        self.failure: CronoqError | None = None
+        self.is_stopped = False
+        self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._stopped.set_running_or_notify_cancel()  # So that no waiter can cancel it.
+        self._pid = os.getpid()
+
+    @property
+    def is_here(self) -> bool:
+        """False in a forked child, which has none of the threads."""
+        return self._pid == os.getpid()
+
+    def _register(self) -> workers_pb2.Register:
+        options = self._options
+        return workers_pb2.Register(
+            pool=options.pool,
+            slots=options.slots,
+            worker_name=options.name,
+            protocol_version=PROTOCOL_VERSION,
+            labels=options.labels,
+            sdk=f"python/{__version__}",
+            kinds=self._handlers.declared_kinds(),
+            columns=True,
+        )
+
+    def start(self, endpoint: Endpoint) -> None:
+        options = self._options
+        settings = ReconnectSettings(
+            endpoint=endpoint,
+            has_token=options.token is not None,
+            insecure_redirect_http=options.insecure_redirect_http,
+            backoff_initial=seconds(options.backoff.initial),
+            backoff_max=seconds(options.backoff.maximum),
+            session_reset=seconds(options.session_reset),
+        )
+        policy = ReconnectPolicy(settings, random.random)
+        self._connection = WorkerConnection(
+            self.session, policy, Dialer(options), options.token, self
+        )
+        self._connection.start()
+
+    @property
+    def connection(self) -> WorkerConnection:
+        assert self._connection is not None
+        return self._connection
+
+    # --- what the connection says (on its threads) ----------------------------------------------
+
+    def begin(self, runs: list[RunningAttempt]) -> None:
+        if not post(self._loop, self._take, runs):
+            # The loop was closed without a stop: nobody will run these, so let them go.
+            self.connection.abandon()
+
+    def stop_runs(self, runs: list[RunningAttempt]) -> None:
+        post(self._loop, self._cancel, runs)
+
+    def recorded(self, records: list[StepRecord]) -> None:
+        post(self._loop, self._release_steps, records)
+
+    def connected(self, endpoint: str) -> None:
+        post(self._loop, self._hook, "on_connect", endpoint)
+
+    def disconnected(self, endpoint: str, reason: str) -> None:
+        logger.info("disconnected from %s: %s", endpoint, reason)
+        post(self._loop, self._hook, "on_disconnect", endpoint, reason)
+
+    def redirected(self, endpoint: str, refused: str) -> None:
+        if refused:
+            logger.warning("redirect not followed: %s", refused)
+        else:
+            logger.info("redirected to %s", endpoint)
+        post(self._loop, self._hook, "on_redirect", endpoint, refused)
+
+    def gave_up(self, code: str, message: str) -> None:
+        logger.error("giving up: %s: %s", code, message)
+        self.failure = GaveUpError(f"{code}: {message}", details={"code": code})
+
+    def changed(self) -> None:
+        post(self._loop, self._change_event.set)
+
+    def is_gone(self) -> bool:
+        return self._loop.is_closed()
+
+    # --- what attempts ask for (on any thread) --------------------------------------------------
+
+    @property
+    def protocol_version(self) -> int:
+        return self.session.protocol_version
+
+    @property
+    def journal_limits(self) -> JournalLimits:
+        return self.session.journal_limits
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._stopping is not None
+
+    @property
+    def max_output_bytes(self) -> int:
+        return self.session.max_output_bytes
+
+    def record(self, run: RunningAttempt, record: StepRecord) -> None:
+        self._report(run, record)
+
+    def open_feeds(self, run: RunningAttempt) -> AttemptFeeds | None:
+        sender = self.session.feeds
+        if not sender.is_enabled or not self.session.holds(run):
+            return None
+        return BufferedFeeds(sender, run.task_id, run.message.attempt, run.journal_rows > 0)
+
+    def note_progress(self) -> None:
+        self.connection.note_progress()
+
+    async def fetch_output(self, lease: int, task_id: int) -> workers_pb2.Output:
+        return await self.connection.fetch_output(lease, task_id)
+
+    def fetch_output_blocking(self, lease: int, task_id: int) -> workers_pb2.Output:
+        return self.connection.fetch_output_blocking(lease, task_id)
+
+    def _hook(self, name: str, *arguments: Any) -> None:
+        self._change_event.set()
+        hook = self._hooks[name]
+        if hook is None:
+            return
+        try:
+            hook(*arguments)
+        # A hook is the user's; its fault must not end the worker.
+        except Exception:
+            logger.exception("hook %s failed", name)
+
+    # --- running (on the loop) ------------------------------------------------------------------
+
+    def _take(self, runs: list[RunningAttempt]) -> None:
+        if self._stopping is not None:  # WP-41: they came while the stop was being made.
+            for run in runs:
+                self._report(run, Nacked("worker is stopping"))
+            return
+        self._backlog.extend(runs)
+        self._start_waiting()
+
+    def _start_waiting(self) -> None:
+        backlog, tasks, slots = self._backlog, self._tasks, self._options.slots
+        to_fetch = []
+        while backlog and len(tasks) < slots:
+            run = backlog.popleft()
+            if run.stop is not None:
+                self._report(run, Nacked("stopped before it began"))
+            elif not run.journal_rows:
+                self._start(run)
+            elif entries := run.message.entries:
+                run.journal = Journal(run, self, entries)
+                self._start(run)
+            else:
+                tasks[run] = None
+                to_fetch.append(run)
+        if to_fetch:
+            self._fetcher.fetch(to_fetch)
+
+    def _start(self, run: RunningAttempt) -> None:
+        handler = self._handlers.find(run.kind)
+        if handler is None:
+            self._report(run, self._unknown_kind(run))
+            return
+        attempt = Attempt(run, self)
+        if handler.is_async:
+            self._tasks[run] = self._start_task(self._run_async(handler, attempt, run))
+        else:
+            self._tasks[run] = None
+            self._threads.submit(functools.partial(self._run_blocking, handler, attempt, run))
+
+    def _start_fetched(self, fetched: list[Fetched]) -> None:
+        for run, entries in fetched:
+            if run.stop is not None:
+                self._report(run, Nacked("stopped before it began"))
+            elif isinstance(entries, CronoqError):
+                logger.warning("task %d: journal not available: %s", run.task_id, entries)
+                self._report(run, Nacked(f"journal not available: {entries}"))
+            else:
+                run.journal = Journal(run, self, entries)
+                self._start(run)
+
+    def _release_steps(self, records: list[StepRecord]) -> None:
+        for record in records:
+            record.on_durable()
+
+    def _unknown_kind(self, run: RunningAttempt) -> Outcome:
+        """Nacked the first time, since another worker may know it; permanent the second."""
+        text = f"no handler for kind {run.message.kind!r}"
+        if run.task_id in self._unknown:
+            logger.error("task %d failed: %s", run.task_id, text)
+            return Failed(text, permanent=True)
+        self._unknown[run.task_id] = None
+        if len(self._unknown) > UNKNOWN_MAX:
+            self._unknown.popitem(last=False)
+        return Nacked(text)
+
+    async def _run_async(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:
+        outcome: Outcome = _INTERRUPTED
+        try:
+            if run.stop is None:
+                outcome = await handler.run_async(attempt, run)
+            else:
+                outcome = run.stop.failure
+        finally:
+            self._report(run, outcome)
+
+    def _run_blocking(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:
+        self._report(run, handler.run_blocking(attempt, run))
+
+    def _report(self, run: RunningAttempt, outcome: Outcome | StepRecord) -> None:
+        """Queues a report for the next turn of the loop; callable from any thread."""
+        self._ended.append((run, outcome))
+        if not self._is_flushing:
+            self._is_flushing = True
+            # The flush starts handlers, which must not inherit this one's context variables.
+            context = contextvars.Context()
+            if asyncio._get_running_loop() is self._loop:
+                self._loop.call_soon(self._flush, context=context)
+            else:
+                context.run(post, self._loop, self._flush)
+
+    def _flush(self) -> None:
+        """Reports all that ended since the last turn."""
+        self._is_flushing = False
+        ended: list[Reported] = []
+        while self._ended:
+            ended.append(self._ended.popleft())
+        tasks = self._tasks
+        for run, outcome in ended:
+            if type(outcome) is not StepRecord:
+                tasks.pop(run, None)
+        if self.session.report(ended, time.monotonic()) and not self._is_holding:
+            self._is_holding = True
+            self._loop.call_later(REPORT_HOLD_MAX_S, self._end_hold)
+        self._start_waiting()
+        if self._stopping is not None:
+            self._change_event.set()
+
+    def _end_hold(self) -> None:
+        self._is_holding = False
+        self.session.flush()
+
+    def _cancel(self, runs: list[RunningAttempt]) -> None:
+        for run in runs:
+            if run in self._backlog:
+                self._backlog.remove(run)
+                self._report(run, Nacked("stopped before it began"))
+            # A handler that polls may have obeyed already; the hook is still called for it.
+            task = self._tasks.get(run)
+            if task is not None:
+                # Not at once: a task cancelled before its first step would never say that it ended.
+                self._loop.call_soon(task.cancel)
+            reason = run.stop_reason or (run.stop.value if run.stop is not None else "")
+            logger.info("task %d: handler told to stop: %s", run.task_id, reason)
+            self._hook("on_abort", Attempt(run, self), reason)
+
+    # --- stopping -------------------------------------------------------------------------------
+
+    async def until(self, is_true: Callable[[], bool]) -> None:
+        """Waits for a fact that some event of this worker brings about.
+
+        Raises:
+            GaveUpError: The worker gave up.
+            ClosedError: The worker was stopped, so that no event will come.
+        """
+        while not is_true():
+            if self.failure is not None:
+                raise self.failure
+            if self.is_stopped:
+                raise ClosedError("the worker was stopped")
+            self._change_event.clear()
+            if not is_true() and self.failure is None:
+                await self._change_event.wait()
+
+    async def stop(self, drain_timeout: float) -> None:
+        """Stops the worker, from its own event loop or any other."""
+        if asyncio.get_running_loop() is self._loop:
+            # Whoever waits may be cancelled; the stop itself goes on.
+            await asyncio.shield(self._begin_stop(drain_timeout))
+        elif post(self._loop, self._begin_stop, drain_timeout):
+            await asyncio.wrap_future(self._stopped)
+
+    def _begin_stop(self, drain_timeout: float) -> asyncio.Task[None]:
+        ends_at = self._loop.time() + drain_timeout
+        if self._stopping is None:
+            self._drain_ends_at = ends_at
+            self._stopping = self._loop.create_task(self._stop())
+            self._stopping.add_done_callback(lambda _: self._stopped.set_result(None))
+        elif ends_at < self._drain_ends_at:
+            self._drain_ends_at = ends_at
+            self._change_event.set()
+        return self._stopping
+
+    async def _stop(self) -> None:
+        self.session.drain()
+        if self.failure is not None:
+            # No server takes what handlers come to, so nothing is worth waiting for.
+            self._drain_ends_at = self._loop.time()
+        while self._backlog:
+            self._report(self._backlog.popleft(), Nacked("worker is stopping"))
+        await self._until_drained(lambda: not self._tasks and not self._ended)
+        if self._tasks:
+            await self._cancel_rest()
+        self._drain_ends_at = max(self._drain_ends_at, self._loop.time() + STOP_GRACE_S)
+        self.connection.close()
+        # Leases may be under way already. The server takes them back unused only after
+        # SetSlots(0), which follows its answer to Register.
+        await self._until(
+            lambda: not self.connection.is_registering, self._loop.time() + STOP_GRACE_S
+        )
+        await self._until_drained(lambda: self.session.is_settled or self.connection.is_over)
+        feeds_end_at = min(self._drain_ends_at, self._loop.time() + FEEDS_GRACE_S)
+        await self._until(lambda: self.session.feeds.is_settled, feeds_end_at)
+        await self._close_connection()
+        self._threads.close()
+        self._fetcher.close()
+        self.is_stopped = True
+        self._change_event.set()
+
+    async def _until_drained(self, is_true: Callable[[], bool]) -> None:
+        """Waits for a fact, at most until the drain's end, which a second stop may draw nearer."""
+        while not is_true() and self._loop.time() < (ends_at := self._drain_ends_at):
+            await self._until(lambda: is_true() or self._drain_ends_at < ends_at, ends_at)
+
+    async def _until(self, is_true: Callable[[], bool], ends_at: float) -> None:
+        """Waits for a fact, at most until `ends_at`."""
+        while not is_true():
+            left = ends_at - self._loop.time()
+            if left <= 0:
+                return
+            self._change_event.clear()
+            if is_true():
+                return
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(left):
+                    await self._change_event.wait()
+
+    async def _cancel_rest(self) -> None:
+        """Time is up: handlers are cancelled, and what does not end is reported without them."""
+        stopped = self.session.stop_runs(Stop.STOPPED)
+        self._cancel(stopped)
+        self._drain_ends_at = self._loop.time() + STOP_GRACE_S
+        await self._until_drained(lambda: not self._tasks and not self._ended)
+        rest = self.session.open_runs()
+        if rest:
+            warn_of("handlers of tasks %s do not end", [run.task_id for run in rest])
+            outcome = Stop.STOPPED.failure
+            self.session.report([(run, outcome) for run in rest], time.monotonic())
+
+    async def _close_connection(self) -> None:
+        unconfirmed = self.session.unconfirmed_tasks()
+        if unconfirmed:
+            warn_of("stopped before the server confirmed tasks %s", unconfirmed)
+        connection = self.connection
+        connection.half_close()
+        await self._until(lambda: connection.is_ended, self._loop.time() + END_S)
+        if not connection.is_ended:
+            connection.abandon()
+            await self._until(lambda: connection.is_ended, self._loop.time() + END_S)

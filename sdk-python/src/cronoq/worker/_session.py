@@ -1,0 +1,574 @@
+"""The state machine of a worker session: leases, reports and receipts, without IO.
+
+Rules WP-01 … of docs/internals/worker-protocol.md, cited below. A session outlives its streams:
+reports keep their numbers and are kept until their receipt, leases are named in every resume.
+Messages in, messages out: `write` is whatever puts a message on the present stream, in order.
+
+Called from the thread that reads the stream, the timer thread and the handlers' loop, so every
+method takes the lock; none waits for anything else.
+"""
+
+from __future__ import annotations
+
+import collections
+import logging
+import math
+import threading
+from collections.abc import Callable, Iterable, Sequence
+
+from cronoq._proto import workers_pb2
+from cronoq.feeds._writer import FeedSender
+from cronoq.options import MESSAGE_ROOM
+from cronoq.steps._journal import WORKFLOWS_SINCE, JournalLimits
+from cronoq.steps._lease import PROGRESS_BYTES_MAX, Stop
+from cronoq.steps._running import RunningAttempt, from_columns
+from cronoq.transport._reported import (
+    Cancelled,
+    Completed,
+    Failed,
+    Nacked,
+    Outcome,
+    StepRecord,
+    needs_workflows,
+)
+
+from ._cuts import (
+    SMALL_REPORT_BYTES,
+    STALLS_BEFORE_FAILING,
+    STALLS_BEFORE_REPACKING,
+    Stalls,
+    undelivered_message,
+)
+from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, size_of, split
+
+logger = logging.getLogger("cronoq.worker")
+
+PROTOCOL_VERSION = 6
+RECEIPTS_SINCE = 4  # Older servers know no batches, receipts or resume.
+LEASE_TTL_S = 30.0  # What a server that names none means.
+BEATS_PER_TTL = 3
+PROGRESS_EVERY_S = 1.0
+RECENT_MAX = 4096
+REPORT_SIZE_MIN = 256 * 1024
+REPORT_WINDOW = 4  # Messages without a receipt at which further reports are held.
+REPORT_HOLD_MAX_S = 0.25
+# What one lease takes in a heartbeat, at most, and the progress of one beside its data.
+LEASE_ROOM = 10
+PROGRESS_ROOM = 64
+
+Write = Callable[[workers_pb2.WorkerMessage], None]
+Reported = tuple[RunningAttempt, Outcome | StepRecord]
+
+
+class Received:
+    """What one message of the server means for the worker."""
+
+    __slots__ = ("begun", "durable", "is_short_lived", "shutdown", "stopped")
+
+    def __init__(self) -> None:
+        self.begun: list[RunningAttempt] = []
+        self.durable: list[StepRecord] = []
+        self.is_short_lived = False  # Some lease wants heartbeats earlier than they were due.
+        self.stopped: list[RunningAttempt] = []
+        self.shutdown: workers_pb2.Shutdown | None = None
+
+
+class Session:
+    """One worker's session over all its streams."""
+
+    def __init__(self, register: workers_pb2.Register, max_message_bytes: int) -> None:
+        self._register = register
+        self._lock = threading.Lock()
+        self._write: Write | None = None
+        self._token = b""
+        self._version = PROTOCOL_VERSION
+        self._ttl = LEASE_TTL_S
+        self._max_message_bytes = max_message_bytes
+        self._runs: dict[int, RunningAttempt] = {}
+        self._recent: collections.deque[int] = collections.deque(maxlen=RECENT_MAX)
+        self._sent: dict[int, list[Report]] = {}  # Without receipt, by number of the message.
+        self._held: list[Reported] = []
+        self._has_columns = False
+        self.feeds = FeedSender()
+        self._report_number = 0
+        self._confirmed_number = 0
+        self._last_lease = 0
+        self._beat_number = 0
+        self._beats: collections.deque[tuple[int, float]] = collections.deque()
+        self._beat_at = 0.0
+        self._named_last = False
+        self._confirmed_at = 0.0
+        self._opened_at = 0.0
+        self._is_draining = False
+        self.granted = 0
+        self.journal_limits = JournalLimits()
+        self.is_registered = False
+        self.is_serving = False
+        self.saw_not_leader = self.saw_shutdown = False
+        self._stalls = Stalls()
+        self.has_progress = False
+
+    @property
+    def protocol_version(self) -> int:
+        """The version that both sides speak."""
+        return self._version
+
+    @property
+    def max_output_bytes(self) -> int:
+        """The most that one report may carry."""
+        return self._max_message_bytes - MESSAGE_ROOM
+
+    def holds(self, run: RunningAttempt) -> bool:
+        """Whether a run is neither reported nor lost."""
+        return self._runs.get(run.lease) is run
+
+    # --- the stream -----------------------------------------------------------------------------
+
+    def opening(self, now: float) -> workers_pb2.WorkerMessage:
+        """Returns the first message of a new stream (WP-01, WP-30)."""
+        with self._lock:
+            message = workers_pb2.WorkerMessage(register=self._register)
+            if self._token:
+                resume = message.register.resume
+                resume.session_token = self._token
+                resume.leases.extend(self._runs)
+                resume.leases.extend(lease for lease, _, _ in self._unconfirmed_ends())
+            self._opened_at = now
+            self.saw_not_leader = self.saw_shutdown = False
+            return message
+
+    def registered(
+        self, answer: workers_pb2.Registered, write: Write, now: float
+    ) -> list[RunningAttempt]:
+        """Takes the server's acceptance and returns the runs that it did not adopt."""
+        with self._lock:
+            self._version = answer.protocol_version or 1
+            self._token = answer.session_token
+            self._ttl = answer.lease_ttl_s if answer.HasField("lease_ttl_s") else LEASE_TTL_S
+            if answer.max_message_bytes:
+                self._max_message_bytes = answer.max_message_bytes
+            self.granted = answer.slots
+            if answer.max_journal_rows and answer.max_journal_bytes:
+                self.journal_limits = JournalLimits(
+                    answer.max_journal_rows, answer.max_journal_bytes
+                )
+            self._has_columns = answer.columns
+            self._write = write
+            self._confirmed_at = self._opened_at
+            self._beat_at = now
+            self._beats.clear()
+            self.is_registered = True
+            self.is_serving = not self._is_draining
+            head = next((number for number in self._sent if number > answer.reports_seen), None)
+            self._stalls.note(head, has_unread_feeds=self.feeds.has_unread_resend)
+            is_stalled = self._stalls.count >= STALLS_BEFORE_REPACKING
+            self.feeds.connected(write, answer.feeds, resend=not is_stalled)
+            lost = self._lose_unadopted(set(answer.adopted))
+            if not answer.adopted and not answer.reports_seen:
+                self._begin_anew()
+            if is_stalled and head is not None and head in self._sent:
+                lost += self._shrink_unread(head)
+            self._send_again(answer.reports_seen)
+            if self._is_draining:
+                self._put_slots(0)
+            return lost
+
+    def _lose_unadopted(self, adopted: set[int]) -> list[RunningAttempt]:
+        """WP-32: drops the leases that were not adopted; returns those still running."""
+        # An older server would skip or misread their records, and confirm them all the same.
+        adopted -= {
+            lease
+            for lease, run in self._runs.items()
+            if run.journal is not None and run.journal.version_needed > self._version
+        }
+        lost = [run for lease, run in self._runs.items() if lease not in adopted]
+        running = [run for run in lost if run.stop is None]
+        for run in lost:
+            run.tell(Stop.LOST)
+            # A restarted server may reuse its id.
+            del self._runs[run.lease]
+            if run.feeds is not None:
+                run.feeds.close()
+        self.feeds.flush()
+        return running
+
+    def _begin_anew(self) -> None:
+        """WP-34: the server may have restarted, so earlier lease ids mean nothing."""
+        if self._confirmed_number:
+            # It has: what it confirmed is gone, and with it every lease of these reports.
+            self._sent.clear()
+            self._confirmed_number = 0
+        self._recent.clear()
+        self._last_lease = 0
+
+    def _shrink_unread(self, head: int) -> list[RunningAttempt]:
+        """WP-36: makes the unread messages small; returns the runs whose step was given up."""
+        unread = [self._sent.pop(number) for number in list(self._sent) if number >= head]
+        lost: list[RunningAttempt] = []
+        size = size_of(unread[0][0][2])
+        is_oversized = len(unread[0]) == 1 and size > SMALL_REPORT_BYTES
+        if is_oversized and self._stalls.count >= STALLS_BEFORE_FAILING:
+            self._stalls.reset()
+            for reports in unread:
+                reports[:] = [
+                    one if size_of(one[2]) < size else self._give_up(one, lost) for one in reports
+                ]
+        parts = (part for reports in unread for part in split(reports, SMALL_REPORT_BYTES))
+        self._sent.update(enumerate(parts, head))
+        self._report_number = max(self._sent)
+        return lost
+
+    def _give_up(self, report: Report, lost: list[RunningAttempt]) -> Report:
+        lease, task_id, outcome = report
+        message = undelivered_message(size_of(outcome))
+        logger.error("task %d failed: %s", task_id, message)
+        if (run := self._runs.pop(lease, None)) is not None:
+            run.tell(Stop.LOST, message)
+            if run.feeds is not None:
+                run.feeds.close()
+            lost.append(run)
+        return lease, task_id, Failed(message, permanent=True)
+
+    def _send_again(self, seen: int) -> None:
+        """WP-33: resends what the server has not read; the server detects stale reports."""
+        assert self._write is not None
+        if self._version < RECEIPTS_SINCE:
+            self._sent.clear()
+            return
+        for number, sent in self._sent.items():
+            if number > seen:
+                if self._version < WORKFLOWS_SINCE:
+                    sent[:] = [_for_older_server(report) for report in sent]
+                self._write(pack(number, sent, columns=self._has_columns))
+
+    def broken(self) -> None:
+        """The stream is gone: nothing is written until the next `registered`."""
+        with self._lock:
+            self._write = None
+            self.feeds.broken()
+            if self.saw_shutdown:
+                self._stalls.reset()
+            self._flush()
+            self.is_registered = False
+            self.is_serving = False
+
+    def receive(self, message: workers_pb2.ServerMessage, now: float) -> Received:
+        """Takes one message of the server."""
+        received = Received()
+        with self._lock:
+            match message.WhichOneof("message"):
+                case "lease_columns":
+                    self._begin(from_columns(message.lease_columns, now, self._ttl), received)
+                case "leases":
+                    leases = message.leases.leases
+                    self._begin([RunningAttempt(one, now, self._ttl) for one in leases], received)
+                case "receipt":
+                    self._confirm(message.receipt, received)
+                    self._flush_unless_ahead()
+                case "lease":
+                    self._begin([RunningAttempt(message.lease, now, self._ttl)], received)
+                case "aborts":
+                    self._abort(message.aborts.aborts, received)
+                case "abort":
+                    self._abort((message.abort,), received)
+                case "shutdown":
+                    received.shutdown = message.shutdown
+                    self.saw_not_leader = message.shutdown.not_leader
+                    self.saw_shutdown = True
+                    self.is_serving = False
+                case _:
+                    pass  # A newer server's message: not for us.
+        return received
+
+    def _begin(self, arrived: list[RunningAttempt], received: Received) -> None:
+        late: list[Reported] = []
+        runs, ttl = self._runs, self._ttl
+        recent: set[int] | None = None
+        for run in arrived:
+            lease = run.lease
+            if lease > self._last_lease:
+                self._last_lease = lease
+            else:
+                recent = recent or set(self._recent)
+                if lease in runs or lease in recent:
+                    continue  # WP-12
+            runs[lease] = run
+            if run.ttl < ttl:
+                received.is_short_lived = True
+            if self._is_draining:
+                late.append((run, Nacked("worker is stopping")))  # WP-41
+            else:
+                received.begun.append(run)
+        if late:
+            self._report(late)
+
+    def _abort(self, aborts: Iterable[workers_pb2.Abort], received: Received) -> None:
+        for abort in aborts:
+            run = self._runs.get(abort.lease)
+            if run is None or run.stop is Stop.ABORTED:
+                continue  # WP-15
+            run.tell(Stop.ABORTED, abort.reason)
+            received.stopped.append(run)
+
+    def _confirm(self, receipt: workers_pb2.Receipt, received: Received) -> None:
+        """WP-22: reports are durable, and this heartbeat was read."""
+        self._confirmed_number = max(self._confirmed_number, receipt.reports)
+        sent = self._sent
+        while sent:
+            number = next(iter(sent))  # Few entries: each is a message, not a task.
+            if number > receipt.reports:
+                break
+            received.durable += [one for _, _, one in sent.pop(number) if type(one) is StepRecord]
+        if receipt.feeds or receipt.feeds_read:
+            self.feeds.confirm(receipt)
+        beats = self._beats
+        while beats and beats[0][0] <= receipt.heartbeats:
+            self._confirmed_at = max(self._confirmed_at, beats.popleft()[1])
+
+    # --- reports --------------------------------------------------------------------------------
+
+    def report(self, ended: Sequence[Reported], now: float) -> bool:
+        """Reports how runs ended, in as few messages as fit (WP-20, WP-21).
+
+        Returns:
+            Whether reports are held, so that `flush` is due within `REPORT_HOLD_MAX_S`.
+        """
+        with self._lock:
+            # WP-25: the last progress goes out before the report, in as many beats as it takes.
+            while self._may_tell and (news := self._news_of(ended)):
+                self._beat(now, news)
+            self._held += ended
+            self._flush_unless_ahead()
+            return bool(self._held)
+
+    def flush(self) -> None:
+        """Sends the reports that are held."""
+        with self._lock:
+            self._flush()
+
+    def _flush_unless_ahead(self) -> None:
+        """WP-27: a server that is behind gets fewer, larger messages."""
+        is_ahead = len(self._sent) >= REPORT_WINDOW and self._may_tell and not self._is_draining
+        if not is_ahead or len(self._held) >= REPORTS_PER_MESSAGE:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._held:
+            held, self._held = self._held, []
+            self._report(held)
+
+    @property
+    def _may_tell(self) -> bool:
+        return self._write is not None and self._version >= RECEIPTS_SINCE
+
+    def _news_of(self, ended: Sequence[Reported]) -> list[RunningAttempt]:
+        """The ending attempts that have unsent progress."""
+        runs = self._runs
+        return [run for run, _ in ended if run.progress_is_new and runs.get(run.lease) is run]
+
+    def _report(self, ended: Sequence[Reported]) -> None:
+        reports: list[Report] = []
+        runs, limit = self._runs, self.max_output_bytes
+        remember, aborted = self._recent.append, Stop.ABORTED
+        for run, outcome in ended:
+            lease = run.lease
+            if runs.get(lease) is not run:
+                if type(outcome) is StepRecord and run.stop is None:
+                    run.tell(Stop.LOST)  # A step that began after its attempt gets no receipt.
+                continue  # Lost, or reported already by a stop that could not wait for it.
+            if type(outcome) is StepRecord:
+                if run.stop is not aborted:
+                    reports.append((lease, run.task_id, outcome))
+                    if run.feeds is not None:
+                        run.feeds.hurry()
+                continue
+            del runs[lease]
+            remember(lease)
+            if run.feeds is not None:
+                run.feeds.close()
+            if run.stop is aborted:
+                outcome = Cancelled()  # WP-16: whatever it came to, the task is cancelled.
+            elif type(outcome) is Completed and len(outcome.output) > limit:  # WP-18
+                text = f"output too large ({len(outcome.output)} > {limit})"
+                logger.error("task %d failed: %s", run.task_id, text)
+                outcome = Failed(text, permanent=True)
+                if run.journal is not None:
+                    outcome = run.journal.explain(outcome)
+            reports.append((lease, run.task_id, outcome))
+        self.feeds.flush()
+        for part in split(reports, self._room):
+            self._put_reports(part)
+
+    @property
+    def _room(self) -> int:
+        """What a message of many parts may take."""
+        return max(REPORT_SIZE_MIN, self._max_message_bytes) - MESSAGE_ROOM // 2
+
+    def _put_reports(self, reports: list[Report]) -> None:
+        if self._version < RECEIPTS_SINCE:
+            if self._write is not None:
+                for report in pack(0, reports, columns=False).reports.reports:
+                    self._write(as_single(report))
+            return  # Forgotten once written: an old server knows no resume.
+        self._report_number += 1
+        self._sent[self._report_number] = reports
+        if self._write is not None:
+            self._write(pack(self._report_number, reports, columns=self._has_columns))
+
+    def _unconfirmed_ends(self) -> list[Report]:
+        sent = self._sent.values()
+        return [one for reports in sent for one in reports if type(one[2]) is not StepRecord]
+
+    # --- time -----------------------------------------------------------------------------------
+
+    def next_tick(self, now: float) -> float:
+        """Returns when `tick` is to be called next."""
+        with self._lock:
+            due = self._beat_at + self._interval()
+            if self.has_progress and self.is_registered:
+                due = min(due, self._beat_at + PROGRESS_EVERY_S)
+            return max(min(due, self._next_expiry()), now)
+
+    def next_expiry(self) -> float:
+        """When the first lease runs out whose handler was not told to stop; infinite if none."""
+        with self._lock:
+            return self._next_expiry()
+
+    def _next_expiry(self) -> float:
+        return min(
+            (self._expires_at(run) for run in self._runs.values() if run.stop is None),
+            default=math.inf,
+        )
+
+    def tick(self, now: float) -> list[RunningAttempt]:
+        """Sends the heartbeat that is due and returns the runs whose lease ran out (WP-24)."""
+        with self._lock:
+            expired = [
+                run
+                for run in self._runs.values()
+                if run.stop is None and self._expires_at(run) <= now
+            ]
+            for run in expired:
+                run.tell(Stop.EXPIRED)
+            due = self._beat_at + self._interval()
+            if self.has_progress:
+                due = min(due, self._beat_at + PROGRESS_EVERY_S)
+            if due <= now:
+                self._beat(now)
+            return expired
+
+    def _interval(self) -> float:
+        ttl = self._ttl
+        for run in self._runs.values():
+            if run.ttl < ttl:
+                ttl = run.ttl
+        return ttl / BEATS_PER_TTL
+
+    def _expires_at(self, run: RunningAttempt) -> float:
+        # Our clock alone: the server granted no more than this.
+        return max(run.arrived_at, self._confirmed_at) + run.ttl
+
+    def _beat(self, now: float, first: Sequence[RunningAttempt] = ()) -> None:
+        """WP-23: one message names every lease that runs; the progress of some goes first."""
+        self._beat_at = now
+        write = self._write
+        if write is None:
+            return
+        named = list(self._runs.values())
+        if self._version < RECEIPTS_SINCE:
+            self.has_progress = False
+            for run in named:
+                message = workers_pb2.WorkerMessage()
+                message.heartbeat.lease = run.lease
+                write(message)
+            self._confirmed_at = now
+            return
+        if not named and not self._named_last:
+            self.has_progress = False
+            return  # Nothing runs and the server knows.
+        self._named_last = bool(named)
+        message = workers_pb2.WorkerMessage()
+        beat = message.heartbeats
+        beat.leases.extend([run.lease for run in named])
+        beat.last_lease = self._last_lease
+        if self.has_progress or first:
+            # Before it is read, as with each run's own mark.
+            self.has_progress = False
+            if not _add_progress(beat, (*first, *named), self._room - len(named) * LEASE_ROOM):
+                self.has_progress = True  # The rest goes with the next one.
+        self._beat_number += 1
+        beat.number = self._beat_number
+        self._beats.append((self._beat_number, now))
+        write(message)
+
+    # --- stopping -------------------------------------------------------------------------------
+
+    def drain(self) -> None:
+        """WP-40: no more leases; what arrives late is given back."""
+        with self._lock:
+            if self._is_draining:
+                return
+            self._flush()
+            self._is_draining = True
+            self.is_serving = False
+            self._put_slots(0)
+
+    def _put_slots(self, slots: int) -> None:
+        if self._write is not None:
+            message = workers_pb2.WorkerMessage()
+            message.set_slots.slots = slots
+            self._write(message)
+
+    def stop_runs(self, reason: Stop) -> list[RunningAttempt]:
+        """Marks every run that was not told to stop yet, and returns them."""
+        with self._lock:
+            stopped = [run for run in self._runs.values() if run.stop is None]
+            for run in stopped:
+                run.tell(reason)
+            return stopped
+
+    def open_runs(self) -> list[RunningAttempt]:
+        """Returns the runs without a report."""
+        with self._lock:
+            return list(self._runs.values())
+
+    def unconfirmed_tasks(self) -> list[int]:
+        """Returns the tasks whose report has no receipt yet."""
+        with self._lock:
+            return [task_id for _, task_id, _ in self._unconfirmed_ends()]
+
+    @property
+    def is_settled(self) -> bool:
+        """True when nothing runs and every report has its receipt."""
+        with self._lock:
+            return not self._runs and not self._sent
+
+    @property
+    def owes_server(self) -> bool:
+        """True while a broken stream is worth opening again during a stop."""
+        return not self.is_settled
+
+
+def _for_older_server(report: Report) -> Report:
+    lease, task_id, outcome = report
+    return (lease, task_id, Stop.LOST.failure) if needs_workflows(outcome) else report
+
+
+def _add_progress(beat: workers_pb2.Heartbeats, runs: Iterable[RunningAttempt], room: int) -> bool:
+    """Adds unsent progress, at least one entry; False if not all of it fits."""
+    for run in runs:
+        if not run.progress_is_new:
+            continue
+        if room < PROGRESS_BYTES_MAX + PROGRESS_ROOM and beat.progress:
+            return False
+        # Before it is read: the handler's thread may write another one meanwhile, and that is new.
+        run.progress_is_new = False
+        progress = run.progress
+        if progress is not None:
+            room -= len(progress[0]) + PROGRESS_ROOM
+            item = beat.progress.add()
+            item.lease = run.lease
+            item.progress.data = progress[0]
+            if progress[1] is not None:
+                item.progress.fraction = progress[1]
+    return True

@@ -1,0 +1,259 @@
+"""`Worker`: handler registration and lifecycle."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from types import TracebackType
+from typing import Self, TypeVar, overload
+
+from cronoq._codec.payload import Codec
+from cronoq.attempt import Attempt, Interceptor
+from cronoq.errors import ClosedError
+from cronoq.options import Backoff, Keepalive, Seconds, TlsOptions, WorkerOptions, checked_seconds
+from cronoq.transport._convert import enum_values
+from cronoq.transport._endpoint import parse_configured
+
+from ._handlers import AnyHandler, Handler, Handlers
+from ._run import Hooks, WorkerRun
+from ._shutdown import run_with_signals
+
+logger = logging.getLogger("cronoq.worker")
+
+F = TypeVar("F", bound=AnyHandler)
+
+
+class Worker:
+    """Runs handlers for the tasks of one pool.
+
+    Use it as an async context manager, or `await run()`, or call `run_forever()` from a program
+    that has no event loop.
+    """
+
+    def __init__(
+        self,
+        *,
+        endpoint: str = "127.0.0.1:7070",
+        pool: str = "",
+        slots: int = 1,
+        name: str = "",
+        labels: Mapping[str, str] | None = None,
+        token: str | None = None,
+        tls: TlsOptions | None = None,
+        insecure_redirect_http: bool = False,
+        drain_timeout: Seconds = 30.0,
+        backoff: Backoff | None = None,
+        session_reset: Seconds = 50.0,
+        connect_timeout: Seconds = 5.0,
+        keepalive: Keepalive | None = None,
+        codec: Codec | None = None,
+        max_message_bytes: int = 4 * 1024 * 1024,
+        interceptors: Sequence[Interceptor] = (),
+        on_connect: Callable[[str], object] | None = None,
+        on_disconnect: Callable[[str, str], object] | None = None,
+        on_redirect: Callable[[str, str], object] | None = None,
+        on_abort: Callable[[Attempt, str], object] | None = None,
+    ) -> None:
+        """Makes a worker; nothing is sent before it is started.
+
+        Args:
+            endpoint: `host:port`, `http://…` or `https://…`.
+            pool: Pool to work for; empty is the server's default.
+            slots: Attempts that may run at once.
+            name: Shown in listings; host and process id when empty.
+            labels: What this worker can do.
+            token: Bearer token.
+            tls: TLS files.
+            insecure_redirect_http: Send the token over plain http when following a redirect.
+            drain_timeout: Time that running attempts get at a stop, seconds.
+            backoff: Delays between connections.
+            session_reset: A session lasting this long resets the backoff, seconds.
+            connect_timeout: Time to get a connection, seconds.
+            keepalive: How a dead connection is detected.
+            codec: How values become bytes.
+            max_message_bytes: Largest message until a server names its own.
+            interceptors: Factories of context managers, entered around every handler.
+            on_connect: Called with the endpoint when a server accepted the worker.
+            on_disconnect: Called with endpoint and reason when such a stream ended.
+            on_redirect: Called with the endpoint of a redirect, and why it is not followed
+                (empty if it is).
+            on_abort: Called with attempt and reason when a handler is told to stop.
+
+        Raises:
+            EndpointError: The endpoint is malformed.
+            ValueError: An option is out of its range.
+        """
+        defaults = WorkerOptions()
+        self.options = WorkerOptions(
+            endpoint=endpoint,
+            pool=enum_values(pool),
+            slots=slots,
+            name=name or f"{socket.gethostname()}:{os.getpid()}",
+            labels=dict(labels or {}),
+            token=token,
+            tls=tls,
+            insecure_redirect_http=insecure_redirect_http,
+            drain_timeout=drain_timeout,
+            backoff=backoff or defaults.backoff,
+            session_reset=session_reset,
+            connect_timeout=connect_timeout,
+            keepalive=keepalive or defaults.keepalive,
+            codec=codec or defaults.codec,
+            max_message_bytes=max_message_bytes,
+        )
+        self._endpoint = parse_configured(endpoint, tls=tls is not None)
+        self._interceptors = tuple(interceptors)
+        self._hooks: Hooks = {
+            "on_abort": on_abort,
+            "on_connect": on_connect,
+            "on_disconnect": on_disconnect,
+            "on_redirect": on_redirect,
+        }
+        self._handlers = Handlers()
+        self._worker_run: WorkerRun | None = None
+
+    def __repr__(self) -> str:
+        options = self.options
+        return f"Worker({options.endpoint!r}, pool={options.pool!r}, slots={options.slots})"
+
+    # --- handlers -------------------------------------------------------------------------------
+
+    @overload
+    def handler(self, kind: str) -> Callable[[F], F]: ...
+    @overload
+    def handler(self, kind: F) -> F: ...
+    def handler(self, kind: str | F) -> F | Callable[[F], F]:
+        """Makes a function the handler of a kind: `@worker.handler("mail")`.
+
+        Without parentheses, `@worker.handler`, the kind is the function's name.
+
+        Raises:
+            ValueError: The kind has a handler already.
+            TypeError: The signature cannot be called; see `cronoq` on handlers.
+        """
+        kind = enum_values(kind)
+        name = kind if isinstance(kind, str) else getattr(kind, "__name__", None)
+        if name is None:
+            raise TypeError(f"kind: expected text or a function with a name, got {kind!r}")
+
+        def register(function: F) -> F:
+            self._handlers.add(name, self._handler_of(function))
+            return function
+
+        return register if isinstance(kind, str) else register(kind)
+
+    def default_handler(self, function: F) -> F:
+        """Makes a function the handler of every kind that has no other.
+
+        Raises:
+            ValueError: There is a default handler already.
+            TypeError: The signature cannot be called.
+        """
+        self._handlers.add_default(self._handler_of(function))
+        return function
+
+    def _handler_of(self, function: AnyHandler) -> Handler:
+        if self._here() is not None and self._handlers.declared_kinds():
+            logger.warning("handler %r gets no tasks until the worker is started again", function)
+        return Handler(function, self.options.codec, self._interceptors)
+
+    # --- life -----------------------------------------------------------------------------------
+
+    @property
+    def is_ready(self) -> bool:
+        """True while this worker receives work: connected, accepted, neither side stopping."""
+        worker_run = self._here()
+        return worker_run is not None and worker_run.session.is_serving
+
+    def start(self) -> None:
+        """Starts the worker on the running loop; returns at once, connects in the background.
+
+        Raises:
+            ValueError: There is no handler.
+            ClosedError: The worker runs already.
+        """
+        if not self._handlers:
+            raise ValueError("the worker has no handler")
+        if self._here() is not None:
+            raise ClosedError("the worker was started already")
+        self._worker_run = WorkerRun(self.options, self._handlers, self._hooks)
+        self._worker_run.start(self._endpoint)
+
+    async def wait_ready(self) -> None:
+        """Waits until the worker receives work.
+
+        Raises:
+            GaveUpError: The server returned a non-retryable error.
+            ClosedError: It is not running, or was stopped meanwhile.
+        """
+        await self._current().until(lambda: self.is_ready)
+
+    async def stop(self, *, drain_timeout: Seconds | None = None) -> None:
+        """Takes no more work, lets handlers finish, reports, disconnects. May be called again.
+
+        Args:
+            drain_timeout: Time for running handlers, seconds, instead of the option's.
+        """
+        worker_run = self._here()
+        if worker_run is None:
+            return
+        timeout = self.options.drain_timeout if drain_timeout is None else drain_timeout
+        await worker_run.stop(checked_seconds("drain_timeout", timeout))
+        if self._worker_run is worker_run:
+            self._worker_run = None
+
+    async def run(self) -> None:
+        """Runs until `stop` is called or the task is cancelled; drains in both cases.
+
+        Raises:
+            GaveUpError: The server returned a non-retryable error.
+        """
+        self.start()
+        worker_run = self._current()
+        try:
+            await worker_run.until(lambda: worker_run.is_stopped)
+        finally:
+            await self.stop()
+
+    def run_forever(self) -> None:
+        """Runs until SIGTERM or SIGINT, then drains; a second signal ends the drain.
+
+        Outside the main thread it gets no signals: end it with `asyncio.run(worker.stop())`.
+
+        Raises:
+            GaveUpError: The server returned a non-retryable error.
+        """
+        asyncio.run(run_with_signals(self.run, self._stop_at_signal))
+
+    async def _stop_at_signal(self, may_drain: bool) -> None:
+        await self.stop(drain_timeout=None if may_drain else 0.0)
+
+    async def __aenter__(self) -> Self:
+        self.start()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        worker_run = self._here()
+        failure = worker_run.failure if worker_run is not None else None
+        await self.stop()
+        if failure is not None and error is None:
+            raise failure
+
+    def _here(self) -> WorkerRun | None:
+        """What runs in this process; a forked child has the parent's in memory, not in fact."""
+        worker_run = self._worker_run
+        return worker_run if worker_run is not None and worker_run.is_here else None
+
+    def _current(self) -> WorkerRun:
+        worker_run = self._here()
+        if worker_run is None:
+            raise ClosedError("the worker is not running")
+        return worker_run
