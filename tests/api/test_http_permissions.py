@@ -62,6 +62,8 @@ def requests(target: Target) -> dict[str, Request]:
         "DropOutbox": Request("POST", "/v1/outboxes/o/drop", {"all": True}),
         "Cancel": Request("POST", f"{by_key}/cancel?{live}"),
         "Retry": Request("POST", f"{by_key}/retry?{done}"),
+        "Redrive": Request("POST", f"{by_key}/redrive?{done}"),
+        "RedriveMany": Request("POST", "/v1/redrives", {"filter": bulk["filter"], "dry_run": True}),
         "Delete": Request("DELETE", f"{by_key}?{done}"),
         "Bulk": Request("POST", "/v1/bulk", bulk),
         "Get": Request("GET", f"{by_key}?{live}"),

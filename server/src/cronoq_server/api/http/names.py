@@ -52,8 +52,10 @@ OverlapName: TypeAlias = Literal["skip", "allow", "queue", "queue_on_success"]
 GapName: TypeAlias = Literal["run_after", "skip"]
 FoldName: TypeAlias = Literal["first", "last", "both"]
 CatchUpName: TypeAlias = Literal["latest", "none", "all"]
-EntryKindName: TypeAlias = Literal["step", "sleep", "receive", "subtask", "signal"]
-EntryStateName: TypeAlias = Literal["open", "done", "timed_out", "failed"]
+EntryKindName: TypeAlias = Literal[
+    "step", "sleep", "receive", "subtask", "signal", "compensation", "restart"
+]
+EntryStateName: TypeAlias = Literal["open", "done", "timed_out", "failed", "lost"]
 ActionName: TypeAlias = Literal["cancel", "retry", "delete"]
 
 

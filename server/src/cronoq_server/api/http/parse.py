@@ -256,6 +256,7 @@ def list_request(query: ListQuery) -> tasks_pb2.ListTasksRequest:
     wanted = filter_message(query_filter(query))
     request = tasks_pb2.ListTasksRequest.FromString(wanted.SerializeToString())
     request.after = names.whole(query.after, "after", validators.ID_MAX)
+    request.starter = names.whole(query.starter, "starter", validators.ID_MAX)
     request.limit, request.newest_first = query.limit, query.newest_first
     return request
 

@@ -173,6 +173,7 @@ class BulkOrder(Request, kw_only=True):
     limit: Annotated[Uint32, Meta(description="Maximum tasks to change. 0: the limit.")] = 0
     after: Annotated[Whole, Meta(description="`next_after` of the call before.")] = 0
     dry_run: Annotated[bool, Meta(description="Count only.")] = False
+    force: Annotated[bool, Meta(description="A cancel skips compensations.")] = False
 
 
 class WaitOrder(Request, kw_only=True):
@@ -248,6 +249,20 @@ class KeyQuery(Request, kw_only=True):
     key: Annotated[str, Meta(description="The key.")]
 
 
+class CancelQuery(Request, kw_only=True):
+    """How to cancel."""
+
+    force: Annotated[
+        bool, Meta(description="End it at once, without its or its subtasks' compensations.")
+    ] = False
+
+
+class KeyCancelQuery(CancelQuery, kw_only=True):
+    """A task by its key, and how to cancel it."""
+
+    key: Annotated[str, Meta(description="The key.")]
+
+
 class SubmitQuery(Request, kw_only=True):
     """How to submit."""
 
@@ -294,6 +309,7 @@ class ListQuery(Search):
     tag: Annotated[list[str], Meta(description="`name=value`.")] = []
     tenant: list[str] = []
     schedule: str = ""
+    starter: Annotated[Whole, Meta(description="Subtasks and compensations of this task.")] = 0
     after: Annotated[Whole, Meta(description="`next_after` of the page before.")] = 0
     limit: Annotated[Uint32, Meta(description="Page size. 0: the limit.")] = 0
     newest_first: bool = False

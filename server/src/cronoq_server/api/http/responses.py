@@ -29,6 +29,9 @@ Counted: TypeAlias = Annotated[int, Meta(ge=0)]
 Shards: TypeAlias = Annotated[
     list[str], Meta(description="Shards that could not be reached. Empty: all were.")
 ]
+Compensating = Annotated[
+    bool, Meta(description="It will not succeed, and stays live until its compensations end.")
+]
 NextPage = Annotated[
     str | None, Meta(description="`after` of the next page. Absent: there are no more.")
 ]
@@ -96,6 +99,7 @@ class Task(Answer, kw_only=True):
     worker: Annotated[str | None, Meta(description="The worker that runs it.")] = None
     starter: Annotated[Digits | None, Meta(description="The task whose subtask it is.")] = None
     journal: Annotated[Counted, Meta(description="Rows in its journal.")] = 0
+    compensating: Compensating = False
     unavailable_shards: Shards = []
 
 
@@ -148,7 +152,8 @@ class SubmittedBatch(Answer, kw_only=True):
 class Cancelled(Answer, kw_only=True):
     """Outcome of a cancellation."""
 
-    cancelled: Annotated[bool, Meta(description="Whether the task is cancelled now.")]
+    cancelled: Annotated[bool, Meta(description="Whether the task is cancelled, or will be.")]
+    compensating: Compensating = False
 
 
 class Retried(Answer, kw_only=True):
@@ -168,6 +173,8 @@ class Bulked(Answer, kw_only=True):
 
     matched: Counted
     changed: Counted
+    skipped_subtasks: Annotated[Counted, Meta(description="Of a redrive; not in `matched`.")] = 0
+    refused: Annotated[Counted, Meta(description="Matched tasks that cannot be redriven.")] = 0
     next_after: Annotated[
         Digits | None, Meta(description="Pass as `after` to continue. null: there is nothing left.")
     ]
@@ -232,7 +239,7 @@ class Spec(TaskOptions):
 
 
 class JournalEntry(Answer, kw_only=True):
-    """A step, a wait or an unread signal. Its content has one of three forms, by its type."""
+    """A step, wait, signal, compensation or restart. Its content has one of three forms."""
 
     name: str
     kind: EntryKindName
@@ -249,6 +256,11 @@ class JournalEntry(Answer, kw_only=True):
     task_id: Annotated[Digits | None, Meta(description="The subtask.")] = None
     status: Annotated[StatusName | None, Meta(description="How the subtask ended.")] = None
     message: str | None = None
+    began_unix_ns: Annotated[Digits | None, Meta(description="Absent: unknown.")] = None
+    first: Annotated[str | None, Meta(description="The `first` that it is part of.")] = None
+    tries: Annotated[Counted, Meta(description="Of a step with its own retry policy.")] = 0
+    error_type: Annotated[str | None, Meta(description="Of the step's last error.")] = None
+    generation: Annotated[Counted, Meta(description="Part of a step's idempotency key.")] = 0
 
 
 class Signalled(Answer, kw_only=True):

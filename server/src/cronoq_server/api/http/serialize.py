@@ -180,7 +180,8 @@ def result(message: task_pb2.TaskResult) -> responses.Result:
     return shown
 
 
-def _entry(message: task_pb2.JournalEntry) -> responses.JournalEntry:
+def entry(message: task_pb2.JournalEntry) -> responses.JournalEntry:
+    """One entry of a journal."""
     shown = _entry_fields(message)
     if content := message.content:
         form = payload.write(content, message.content_type)
@@ -201,7 +202,7 @@ def detail(message: task_pb2.TaskDetail) -> responses.TaskDetail:
             for parent in message.parents
         ],
         children=[str(child) for child in message.children],
-        entries=[_entry(entry) for entry in message.entries],
+        entries=[entry(one) for one in message.entries],
         queue=_queue(message.queue) if message.HasField("queue") else None,
         signature=message.signature or None,
         entries_omitted=message.entries_omitted,

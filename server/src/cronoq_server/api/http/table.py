@@ -12,6 +12,7 @@ from cronoq_server.api.http import requests, responses
 from cronoq_server.api.http.admin_table import operator_routes
 from cronoq_server.api.http.feed_routes import feed_routes
 from cronoq_server.api.http.insight_routes import insight_routes
+from cronoq_server.api.http.redrive_routes import redrive_routes
 from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Handler, Route, answered
 from cronoq_server.api.http.streams import EVENTS, LINES, StreamRoutes
 from cronoq_server.api.http.task_routes import By, TaskRoutes
@@ -47,6 +48,7 @@ def all_routes(backend: Backend, reader: SpecReader) -> list[Route]:
     return [
         *_submitting(tasks),
         *_single(tasks),
+        *redrive_routes(backend, tasks),
         *feed_routes(backend, reader),
         *_many(tasks, streams),
         *operator_routes(backend),
@@ -125,7 +127,6 @@ def _single(tasks: TaskRoutes) -> list[Route]:
             (409,),
             "Wait",
         ),
-        ("POST", "cancel", tasks.cancel, "Cancel {}", _CANCELLED, (), "Cancel"),
         ("POST", "retry", tasks.retry, "Redrive {}", _RETRIED, (409,), "Retry"),
         ("DELETE", "", tasks.delete, "Delete {}", _DELETED, (409,), "Delete"),
     ]
@@ -164,7 +165,27 @@ def _single(tasks: TaskRoutes) -> list[Route]:
                 mirrors=("Signal",),
             )
         )
-    return [*routes, *_waits(tasks)]
+    return [*routes, *_cancels(tasks), *_waits(tasks)]
+
+
+def _cancels(tasks: TaskRoutes) -> list[Route]:
+    return [
+        Route(
+            method="POST",
+            path=f"{where}/cancel",
+            serve=serve,
+            summary=f"Cancel a task{suffix}",
+            group=TASKS,
+            query=query,
+            answers=_CANCELLED,
+            refusals=(404,),
+            mirrors=("Cancel",),
+        )
+        for serve, where, query, suffix in (
+            (tasks.cancel_by_id, "/v1/tasks/{id}", requests.CancelQuery, ""),
+            (tasks.cancel_by_key, "/v1/task-by-key", requests.KeyCancelQuery, " by its key"),
+        )
+    ]
 
 
 _DETAIL: Final = answered(
@@ -193,7 +214,7 @@ _OUTPUT: Final = {
     204: Answers(text="It ended without an output, or the output is no longer kept."),
 }
 _CANCELLED: Final = answered(
-    responses.Cancelled, {"cancelled": True}, "Whether it is cancelled now."
+    responses.Cancelled, {"cancelled": True}, "Whether it is cancelled, or will be."
 )
 _RETRIED: Final = answered(
     responses.Retried, {"retried": True}, "Whether it was requeued; not if it had succeeded."

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 from urllib.parse import urlencode
 
@@ -19,6 +19,8 @@ from cronoq_server.api.http.requests import (
     BatchHead,
     BatchQuery,
     BulkOrder,
+    CancelQuery,
+    KeyCancelQuery,
     KeyQuery,
     KeyWaitQuery,
     ListQuery,
@@ -26,6 +28,7 @@ from cronoq_server.api.http.requests import (
     NewTask,
     NoQuery,
     SubmitQuery,
+    TaskFilter,
     WaitQuery,
 )
 from cronoq_server.api.http.routes import Call, Handler
@@ -164,14 +167,21 @@ class TaskRoutes:
 
         return serve
 
-    def cancel(self, by: By) -> Handler:
-        """Cancels a task."""
+    async def cancel_by_id(self, call: Call) -> Response:
+        """Cancels the task that the path names."""
+        query = call.query(CancelQuery)
+        return await self._cancel(self.path_id(call), query)
 
-        async def serve(call: Call) -> Response:
-            done = await self._calls["Cancel"](tasks_pb2.CancelRequest(task=by(call)))
-            return answers.json(responses.Cancelled(cancelled=done.cancelled))
+    async def cancel_by_key(self, call: Call) -> Response:
+        """Cancels the task that the query names."""
+        query = call.query(KeyCancelQuery)
+        return await self._cancel(self._keyed(query.key), query)
 
-        return serve
+    async def _cancel(self, task: task_pb2.TaskRef, query: CancelQuery) -> Response:
+        done = await self._calls["Cancel"](tasks_pb2.CancelRequest(task=task, force=query.force))
+        return answers.json(
+            responses.Cancelled(cancelled=done.cancelled, compensating=done.compensating)
+        )
 
     def retry(self, by: By) -> Handler:
         """Redrives a finished task."""
@@ -254,8 +264,12 @@ class TaskRoutes:
 
     async def list_tasks(self, call: Call) -> Response:
         """One page of tasks."""
-        page = await self._calls["ListTasks"](parse.list_request(call.query(ListQuery)))
-        shown, following = self._fitting(page.tasks, page.next_after)
+        request = parse.list_request(call.query(ListQuery))
+        page = await self._calls["ListTasks"](request)
+        tasks = page.tasks
+        if request.starter:  # an older shard ignores it
+            tasks = [task for task in tasks if task.starter == request.starter]
+        shown, following = self._fitting(tasks, page.next_after)
         reply = Reply(
             b'{"tasks":[%s],"next_after":%s,"unavailable_shards":%s}'
             % (
@@ -296,14 +310,20 @@ class TaskRoutes:
             after=names.whole(order.after, "after", validators.ID_MAX),
             limit=order.limit,
             dry_run=order.dry_run,
+            force=order.force,
         )
-        try:
-            return answers.json(serialize.bulked(await self._calls["Bulk"](request)))
-        except Refused as refused:
-            field = dict(refused.refusal.details).get("field", "")
-            if field.partition("[")[0] in order.filter.__struct_fields__:
-                raise validators.within("filter", refused.refusal) from refused
-            raise
+        return await bulk_step(self._calls["Bulk"](request))
+
+
+async def bulk_step(pending: Awaitable[tasks_pb2.BulkResponse]) -> Response:
+    """The response to a bulk call; a refusal names the filter's fields as the JSON does."""
+    try:
+        return answers.json(serialize.bulked(await pending))
+    except Refused as refused:
+        field = dict(refused.refusal.details).get("field", "")
+        if field.partition("[")[0] in TaskFilter.__struct_fields__:
+            raise validators.within("filter", refused.refusal) from refused
+        raise
 
 
 def _idempotency_key(call: Call, given: str, field: str) -> str:

@@ -1,0 +1,144 @@
+"""The routes of redrives that can rewind a journal, with their schemas.
+
+They are separate from `/retry` and `/v1/bulk`, so that an older server refuses a dry run instead
+of performing it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+from starlette.responses import Response
+
+from cronoq_server._proto import tasks_pb2
+from cronoq_server.api.backend import Backend
+from cronoq_server.api.http import answers, names, parse, responses, serialize
+from cronoq_server.api.http.names import Digits, Whole
+from cronoq_server.api.http.requests import KeyQuery, NoQuery, Request, TaskFilter, Uint32
+from cronoq_server.api.http.responses import Answer, Counted, JournalEntry
+from cronoq_server.api.http.routes import NOW, Call, Route, answered
+from cronoq_server.api.http.task_routes import By, TaskRoutes, bulk_step
+from cronoq_server.api.messages import validators
+
+
+class RedriveOrder(Request, kw_only=True):
+    """Where the handler continues; by default, where it stopped."""
+
+    from_entry: Annotated[
+        str, Meta(description="Also forget this journal entry, and all that began after it.")
+    ] = ""
+    from_start: Annotated[bool, Meta(description="Forget all since the last restart.")] = False
+    dry_run: Annotated[bool, Meta(description="Answer, but change nothing.")] = False
+
+
+class BulkRedriveOrder(RedriveOrder, kw_only=True):
+    """A redrive of one page of tasks. Subtasks are skipped."""
+
+    filter: TaskFilter = msgspec.field(default_factory=TaskFilter)
+    limit: Annotated[Uint32, Meta(description="Maximum tasks to change. 0: the limit.")] = 0
+    after: Annotated[Whole, Meta(description="`next_after` of the call before.")] = 0
+
+
+class Redriven(Answer, kw_only=True):
+    """What a redrive did, or would do. Each list holds at most its first 1000 members."""
+
+    redriven: Annotated[bool, Meta(description="false: the task has succeeded.")]
+    forgotten: Annotated[list[JournalEntry], Meta(description="Without contents and messages.")]
+    forgotten_count: Counted
+    repeated_steps: Annotated[
+        list[str], Meta(description="Successful steps and subtasks that will run again.")
+    ]
+    dropped_signals: Annotated[list[str], Meta(description="They must be sent again.")]
+    unread_signals: Annotated[list[str], Meta(description="They are kept.")]
+    redriven_subtasks: Annotated[list[Digits], Meta(description="Redriven under their own ids.")]
+    cancelled_subtasks: Annotated[list[Digits], Meta(description="Live, and forgotten.")]
+    repeats_failure: Annotated[
+        bool, Meta(description="Unchanged code will replay to the same recorded failure.")
+    ]
+
+
+_redriven: Final = serialize.converter(
+    tasks_pb2.RedriveResponse,
+    Redriven,
+    forgotten=serialize.each(serialize.entry),
+    redriven_subtasks=serialize.each(str),
+    cancelled_subtasks=serialize.each(str),
+)
+_REDRIVEN: Final = {
+    "redriven": True,
+    "forgotten": [
+        {"name": "ship", "kind": "step", "state": "done", "at_unix_ns": NOW, "attempt": 1}
+    ],
+    "forgotten_count": 1,
+    "repeated_steps": ["ship"],
+    "dropped_signals": [],
+    "unread_signals": [],
+    "redriven_subtasks": [],
+    "cancelled_subtasks": [],
+    "repeats_failure": False,
+}
+
+
+async def _redrive(backend: Backend, by: By, call: Call) -> Response:
+    task, order = by(call), call.optional_body(RedriveOrder)
+    request = tasks_pb2.RedriveRequest(
+        task=task, from_entry=order.from_entry, from_start=order.from_start, dry_run=order.dry_run
+    )
+    return answers.json(_redriven(await backend.calls["Redrive"](request)))
+
+
+async def _redrive_many(backend: Backend, call: Call) -> Response:
+    call.query(NoQuery)
+    order = call.body(BulkRedriveOrder)
+    request = tasks_pb2.RedriveManyRequest(
+        filter=parse.filter_message(order.filter),
+        from_entry=order.from_entry,
+        from_start=order.from_start,
+        dry_run=order.dry_run,
+        limit=order.limit,
+        after=names.whole(order.after, "after", validators.ID_MAX),
+    )
+    return await bulk_step(backend.calls["RedriveMany"](request))
+
+
+def redrive_routes(backend: Backend, tasks: TaskRoutes) -> list[Route]:
+    """For a task by id, for a task by key, and for a filter."""
+    single = (
+        Route(
+            method="POST",
+            path=f"{path}/redrive",
+            serve=partial(_redrive, backend, by),
+            summary=f"Redrive a task{suffix} from an entry, or preview a redrive",
+            group="Tasks",
+            query=query,
+            body=RedriveOrder,
+            body_is_optional=True,
+            example={"from_entry": "ship", "dry_run": True},
+            answers=answered(Redriven, _REDRIVEN, "What is forgotten, or would be."),
+            refusals=(404, 409),
+            mirrors=("Redrive",),
+        )
+        for by, path, query, suffix in (
+            (tasks.by_id, "/v1/tasks/{id}", NoQuery, ""),
+            (tasks.by_key, "/v1/task-by-key", KeyQuery, " by its key"),
+        )
+    )
+    many = Route(
+        method="POST",
+        path="/v1/redrives",
+        serve=partial(_redrive_many, backend),
+        summary="Redrive one page of tasks from an entry",
+        group="Tasks",
+        body=BulkRedriveOrder,
+        example={"filter": {"statuses": ["failed"]}, "from_entry": "ship", "dry_run": True},
+        answers=answered(
+            responses.Bulked,
+            {"matched": 1, "changed": 0, "next_after": None, "unavailable_shards": []},
+            "What was found and changed.",
+        ),
+        mirrors=("RedriveMany",),
+    )
+    return [*single, many]
