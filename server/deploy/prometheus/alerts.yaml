@@ -129,6 +129,13 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the tasks that end have failed or are dead-lettered"
 
+      - alert: CronoqCompensationFails
+        expr: sum by (namespace, release, shard) (rate(cronoq_compensations_total{outcome="failed"}[1h])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A compensation failed, so an effect of its task may not have been undone
+
       - alert: CronoqOutboxDown
         expr: max by (namespace, release, shard, outbox) (cronoq_outbox_up) == 0
         for: 2m

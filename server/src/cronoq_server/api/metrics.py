@@ -130,6 +130,7 @@ FAMILIES: Final = (
     _gauge("tasks_suspended", "Tasks that wait for time, a signal or a subtask.", "pool"),
     _counter("journal_entries", "Journal entries written, by kind.", "kind"),
     _counter("signals", "Signals sent to tasks, by outcome.", "outcome"),
+    _counter("compensations", "Compensations that ended or were skipped, by outcome.", "outcome"),
     _histogram("wake_seconds", "From the end of a task's waits to its next start.", "pool"),
     _gauge("workers", "Connected workers.", "pool"),
     _gauge("workers_unresponsive", "Workers that are silent, or gone with leases.", "pool"),
@@ -343,6 +344,11 @@ def _of_tasks(view: SnapshotView) -> Iterator[Metric]:
     yield _many("tasks_finished", [((end,), getattr(totals, end)) for end in ends])
     yield _many("journal_entries", [((kind,), count) for kind, count in totals.entries])
     yield _many("signals", [((outcome,), count) for outcome, count in totals.signals])
+    # Zeros too: Prometheus sees no increase in a series that begins at 1.
+    compensations = dict.fromkeys(("succeeded", "failed", "skipped"), 0) | dict(
+        totals.compensations
+    )
+    yield _many("compensations", [((outcome,), n) for outcome, n in compensations.items()])
     yield _single("retries", totals.retries)
     yield _single("timeouts", totals.timeouts)
     yield _single("lease_expiries", totals.lease_expiries)
