@@ -176,4 +176,4 @@ def _told(error: Exception) -> int:
     return next(code for kind, code in CODES if isinstance(error, kind))
 
 
-from . import dev, insight, logs, operating, outbox, tasks, top  # noqa: E402, F401 - commands
+from . import changes, dev, insight, logs, operating, outbox, tasks, top  # noqa: E402, F401 - commands

@@ -242,7 +242,18 @@ def _jsonable(value: Any, name: str = "") -> Any:
 
 
 IDS = frozenset(
-    {"id", "task_id", "last_task_id", "next_after", "target", "children", "deps", "starter"}
+    {
+        "id",
+        "task_id",
+        "last_task_id",
+        "next_after",
+        "target",
+        "children",
+        "deps",
+        "starter",
+        "redriven_subtasks",
+        "cancelled_subtasks",
+    }
 )
 
 
@@ -277,16 +288,33 @@ TASK_HEAD = ("id", "status", "kind", "pool", "key", "attempt", "created", "messa
 JOURNAL_HEAD = ("journal", "name", "state", "since", "attempt", "details")
 
 
+def entry_name(entry: JournalEntry) -> str:
+    """An entry's name, after that of the `first` that it is part of."""
+    return f"{entry.first}/{entry.name}" if entry.first else entry.name
+
+
+def _entry_state(entry: JournalEntry) -> str | EntryState:
+    if entry.state is EntryState.OPEN and entry.kind is EntryKind.SIGNAL:
+        return "unread"
+    if entry.state is EntryState.OPEN and entry.kind is EntryKind.COMPENSATION:
+        return "running" if entry.task_id else "registered"
+    return entry.state
+
+
 def journal_row(entry: JournalEntry) -> Sequence[Any]:
     """A journal entry as a row of a table."""
     is_open = entry.state is EntryState.OPEN
     value = dumped(entry.content) if entry.content else ""
+    took = None if is_open or not (entry.at and entry.began_at) else entry.at - entry.began_at
     details = (
         entry.signal and f"signal {entry.signal}",
         entry.task_id and f"task {entry.task_id}",
         is_open and entry.limit_at and f"ends {ago(entry.limit_at)}",
+        took and f"took {duration(took.total_seconds())}",
+        entry.tries and f"{entry.tries} {'try' if entry.tries == 1 else 'tries'}",
+        entry.error_type,
         entry.message,
         value if len(value) <= CONTENT_MAX else f"{value[:CONTENT_MAX]}...",
     )
-    state = "unread" if is_open and entry.kind is EntryKind.SIGNAL else entry.state
-    return entry.kind, entry.name, state, entry.at, entry.attempt, [one for one in details if one]
+    shown = [one for one in details if one]
+    return entry.kind, entry_name(entry), _entry_state(entry), entry.at, entry.attempt, shown

@@ -15,7 +15,6 @@ from cronoq.client import Client
 from cronoq.errors import WaitTimeoutError
 from cronoq.spec import (
     NO_PAYLOAD,
-    BulkAction,
     MissPolicy,
     Priority,
     RetryPolicy,
@@ -25,8 +24,8 @@ from cronoq.spec import (
 )
 from cronoq.views import TaskDetail, TaskInfo, TaskResult
 
-from .app import FAILED, UNAVAILABLE, WRONG, Session, app, session
-from .filters import Pool, task_filter, with_filter
+from .app import FAILED, UNAVAILABLE, app, session
+from .filters import Pool, with_filter
 from .inputs import Encoding, amounts, pairs, payload_of, target, words
 from .ndjson import open_lines, submit_lines
 from .show import (
@@ -45,12 +44,9 @@ from .show import (
 )
 
 PAGE_SIZE = 1000
-DONE = {BulkAction.CANCEL: "cancelled", BulkAction.RETRY: "put back", BulkAction.DELETE: "deleted"}
 GOOD = TaskStatus.SUCCEEDED
 
 TaskName = Annotated[str, typer.Argument(help="Id, or key:KEY, of the task.")]
-TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
 Tags = Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help="Tag for filters.")]
 Labels = Annotated[
     list[str] | None, typer.Option(metavar="NAME=VALUE", help="Label that its worker must have.")
@@ -223,6 +219,7 @@ def _about(output: Output, task: TaskInfo, outlook: Sequence[str] = ()) -> None:
             ("next run", task.next_run_at), ("message", task.message), ("tenant", task.tenant),
             ("schedule", task.schedule), ("tags", task.tags), ("labels", task.labels),
             ("worker", task.worker), ("subtask of", task.starter or None),
+            ("compensating", task.compensating or None),
             ("waits for", task.waiting_for), ("queue", outlook),
         )
     )  # fmt: skip
@@ -281,13 +278,18 @@ def list_tasks(
     chosen: TaskFilter,
     limit: Annotated[int, typer.Option(min=0, help="Maximum tasks; 0 = all.")] = 50,
     oldest: Annotated[bool, typer.Option(help="Oldest first.")] = False,
+    starter: Annotated[
+        str | None, typer.Option(metavar="TASK", help="Subtasks of this id, or key:KEY.")
+    ] = None,
 ) -> None:
     """List tasks, newest first."""
     here = session(context)
 
     async def work(client: Client) -> None:
         size = min(limit or PAGE_SIZE, PAGE_SIZE)
-        pages = client.list(chosen, page_size=size, newest_first=not oldest)
+        named = 0 if starter is None else target(starter)
+        starter_id = (await client.get(named)).id if isinstance(named, str) else named
+        pages = client.list(chosen, page_size=size, newest_first=not oldest, starter=starter_id)
         found: list[TaskInfo] = []
         count = 0
         with here.output.working(lambda: f"{count} found in about {pages.scanned} tasks"):
@@ -306,88 +308,6 @@ def list_tasks(
         here.output.missing(pages.unavailable_shards)
 
     here.run(work)
-
-
-@app.command()
-@with_filter
-def cancel(
-    context: typer.Context,
-    chosen: TaskFilter,
-    task: TaskOrFilter = None,
-    yes: Yes = False,
-) -> None:
-    """Cancel a task, or all that match a filter."""
-    _change(session(context), BulkAction.CANCEL, task, chosen, yes=yes)
-
-
-@app.command()
-@with_filter
-def retry(
-    context: typer.Context,
-    chosen: TaskFilter,
-    task: TaskOrFilter = None,
-    yes: Yes = False,
-) -> None:
-    """Requeue a finished task, or all that match a filter."""
-    _change(session(context), BulkAction.RETRY, task, chosen, yes=yes)
-
-
-def _change(
-    here: Session, action: BulkAction, task: str | None, chosen: TaskFilter, *, yes: bool
-) -> None:
-    """Does it to one task, or counts, asks, and does it to all that were found."""
-    filtered = chosen != task_filter()
-    if (task is None) == (not filtered):
-        raise typer.BadParameter("name a task, or give a filter such as --status or --kind")
-    word = DONE[action]
-    if task is not None:
-        named = target(task)
-        done = here.run(
-            lambda client: (
-                client.cancel(named) if action is BulkAction.CANCEL else client.retry(named)
-            )
-        )
-        here.output.value({"changed": done}) if here.output.as_json else here.output.say(
-            f"{task} {'is' if done else 'could not be'} {word}"
-        )
-        raise typer.Exit(0 if done else FAILED)
-    if not yes:
-        found, _ = here.run(lambda client: _bulk(client, here.output, action, chosen, dry_run=True))
-        question = f"{found} tasks were found. Go on?"
-        if not sys.stdin.isatty():
-            here.output.errors.print(f"{found} tasks were found; say --yes to go on")
-            raise typer.Exit(WRONG)
-        typer.confirm(question, abort=True, err=True)
-    found, changed = here.run(lambda client: _bulk(client, here.output, action, chosen))
-    if here.output.as_json:
-        here.output.value({"matched": found, "changed": changed})
-    else:
-        here.output.say(f"{changed} of {found} {word}")
-
-
-async def _bulk(
-    client: Client, output: Output, action: BulkAction, chosen: TaskFilter, *, dry_run: bool = False
-) -> tuple[int, int]:
-    matched = changed = after = 0
-    missing: set[str] = set()
-    try:
-        with output.working(lambda: f"{matched} found" if dry_run else f"{changed} {DONE[action]}"):
-            while True:
-                step = await client.bulk(
-                    action, chosen, after=after, limit=PAGE_SIZE, dry_run=dry_run
-                )
-                matched, changed = matched + step.matched, changed + step.changed
-                missing.update(step.unavailable_shards)
-                if not (after := step.next_after):
-                    break
-    finally:
-        if after and changed:
-            output.warn(f"stopped early: at least {changed} tasks were {DONE[action]}")
-    if chosen.signature and not matched:
-        output.warn("no task matches; a signature must be exactly as `cronoq failures` prints it")
-    output.missing(missing)
-    output.is_incomplete = bool(missing)
-    return matched, changed
 
 
 @app.command()
@@ -413,22 +333,6 @@ def signal(
         here.output.value({"duplicate": not is_new})
     else:
         here.output.say("sent" if is_new else "duplicate: the task had a signal with this id")
-
-
-@app.command()
-@with_filter
-def delete(
-    context: typer.Context, chosen: TaskFilter, task: TaskOrFilter = None, yes: Yes = False
-) -> None:
-    """Delete a task that has ended, or all ended ones that match a filter."""
-    if task is None or chosen != task_filter():
-        _change(session(context), BulkAction.DELETE, task, chosen, yes=yes)
-        return
-    here, named = session(context), target(task)
-    done = here.run(lambda client: client.delete(named))
-    here.output.value({"deleted": done}) if here.output.as_json else here.output.say(
-        f"{task} {'is forgotten' if done else 'was not there'}"
-    )
 
 
 @app.command()

@@ -1,0 +1,238 @@
+"""The commands that cancel, redrive or delete one task, or all that match a filter."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Annotated, Protocol
+
+import msgspec
+import typer
+
+from cronoq.client import Client
+from cronoq.errors import UnsupportedError
+from cronoq.spec import BulkAction, TaskFilter
+from cronoq.views import BulkOutcome, RedriveOutcome
+
+from .app import FAILED, WRONG, Session, app, session
+from .filters import task_filter, with_filter
+from .inputs import target
+from .show import Output, entry_name, plain
+from .tasks import PAGE_SIZE
+
+TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
+
+
+class Page(Protocol):
+    """One request of a bulk change."""
+
+    def __call__(self, *, after: int, limit: int, dry_run: bool) -> Awaitable[BulkOutcome]:
+        """Changes, or only counts, up to `limit` tasks."""
+
+
+@app.command()
+@with_filter
+def cancel(
+    context: typer.Context,
+    chosen: TaskFilter,
+    task: TaskOrFilter = None,
+    yes: Yes = False,
+    force: Annotated[bool, typer.Option(help="End it at once, without compensations.")] = False,
+) -> None:
+    """Cancel a task, or all that match a filter."""
+    here = session(context)
+    _require_one(task, chosen)
+    if task is None:
+        _change_all(here, _bulk(BulkAction.CANCEL, chosen, force=force), "cancelled", chosen, yes)
+        return
+    named = target(task)
+    done = here.run(lambda client: client.request_cancel(named, force=force))
+    if here.output.as_json:
+        pending = {"compensating": True} if done.compensating else {}
+        here.output.value({"changed": done.cancelled, **pending})
+    elif done.compensating:
+        here.output.say(f"{task} ends after its compensations, which are pending")
+    else:
+        here.output.say(f"{task} {'is' if done.cancelled else 'could not be'} cancelled")
+    raise typer.Exit(0 if done.cancelled else FAILED)
+
+
+@app.command()
+@with_filter
+def retry(
+    context: typer.Context,
+    chosen: TaskFilter,
+    task: TaskOrFilter = None,
+    yes: Yes = False,
+    from_entry: Annotated[
+        str | None,
+        typer.Option("--from", metavar="NAME", help="Forget this step or wait, and all after it."),
+    ] = None,
+    from_start: Annotated[
+        bool, typer.Option("--from-start", help="Forget all steps and waits.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what it would do.")] = False,
+) -> None:
+    """Redrive a finished task, or all that match a filter.
+
+    A task with steps continues where it stopped. `--from` and `--from-start` run finished steps
+    again and undo nothing; try them with `--dry-run` first. A filter skips subtasks.
+    """
+    here, entry = session(context), from_entry or ""
+    _require_one(task, chosen)
+    if from_entry == "":
+        raise typer.BadParameter("--from is empty")
+    if entry and from_start:
+        raise typer.BadParameter("give either --from or --from-start")
+    is_plain = not (entry or from_start)
+    if task is None:
+
+        def rewind(client: Client) -> Page:
+            return partial(client.redrive_many, chosen, from_entry=entry, from_start=from_start)
+
+        pages = _bulk(BulkAction.RETRY, chosen) if is_plain else rewind
+        _change_all(here, pages, "put back", chosen, yes, dry_run=dry_run)
+        return
+    named = target(task)
+
+    async def work(client: Client) -> RedriveOutcome | bool:
+        try:
+            return await client.redrive(
+                named, from_entry=entry, from_start=from_start, dry_run=dry_run
+            )
+        except UnsupportedError:
+            if dry_run or not is_plain:
+                raise
+        return await client.retry(named)  # an older server
+
+    is_done = _show_redrive(here.output, task, here.run(work), dry_run=dry_run)
+    raise typer.Exit(0 if is_done else FAILED)
+
+
+def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry_run: bool) -> bool:
+    """Prints the outcome; returns whether the task was redriven, or would be."""
+    is_done = done if isinstance(done, bool) else done.redriven
+    if output.as_json:
+        details = {} if isinstance(done, bool) else msgspec.structs.asdict(done)
+        output.value({"changed": is_done and not dry_run, **details})
+        return is_done
+    verb = "could not be" if not is_done else "would be" if dry_run else "is"
+    output.say(f"{task} {verb} put back")
+    if isinstance(done, bool):
+        return is_done
+    forgotten = [f"{plain(e.kind)} {entry_name(e)} ({plain(e.state)})" for e in done.forgotten]
+    if unlisted := done.forgotten_count - len(forgotten):
+        forgotten.append(f"and {unlisted} more")
+    output.fields(
+        (
+            ("forgotten", forgotten),
+            ("finished, and run again", done.repeated_steps),
+            ("signals to send again", done.dropped_signals),
+            ("unread signals, kept", done.unread_signals),
+            ("subtasks put back", done.redriven_subtasks),
+            ("subtasks cancelled", done.cancelled_subtasks),
+        )
+    )
+    if done.repeats_failure:
+        output.warn("unless its code has changed, it will replay to the same recorded failure")
+    return is_done
+
+
+@app.command()
+@with_filter
+def delete(
+    context: typer.Context, chosen: TaskFilter, task: TaskOrFilter = None, yes: Yes = False
+) -> None:
+    """Delete a task that has ended, or all ended ones that match a filter."""
+    here = session(context)
+    _require_one(task, chosen)
+    if task is None:
+        _change_all(here, _bulk(BulkAction.DELETE, chosen), "deleted", chosen, yes)
+        return
+    named = target(task)
+    done = here.run(lambda client: client.delete(named))
+    if here.output.as_json:
+        here.output.value({"deleted": done})
+    else:
+        here.output.say(f"{task} {'is forgotten' if done else 'was not there'}")
+
+
+def _require_one(task: str | None, chosen: TaskFilter) -> None:
+    if (task is None) == (chosen == task_filter()):
+        raise typer.BadParameter("name a task, or give a filter such as --status or --kind")
+
+
+def _bulk(
+    action: BulkAction, chosen: TaskFilter, *, force: bool = False
+) -> Callable[[Client], Page]:
+    return lambda client: partial(client.bulk, action, chosen, force=force)
+
+
+def _change_all(
+    here: Session,
+    pages: Callable[[Client], Page],
+    word: str,
+    chosen: TaskFilter,
+    yes: bool,
+    *,
+    dry_run: bool = False,
+) -> None:
+    """Counts, asks, and changes all tasks that were found; `word` says what is done to them."""
+    output = here.output
+
+    def run(*, dry_run: bool) -> Counter[str]:
+        counts = here.run(lambda client: _all_pages(pages(client), output, word, dry_run=dry_run))
+        if chosen.signature and not counts["matched"]:
+            output.warn(
+                "no task matches; a signature must be exactly as `cronoq failures` prints it"
+            )
+        return counts
+
+    if not (yes or dry_run):
+        found = run(dry_run=True)["matched"]
+        if not sys.stdin.isatty():
+            output.error(f"{found} tasks were found; say --yes to go on")
+            raise typer.Exit(WRONG)
+        typer.confirm(f"{found} tasks were found. Go on?", abort=True, err=True)
+    counts = run(dry_run=dry_run)
+    matched, refused, skipped = counts["matched"], counts["refused"], counts["skipped_subtasks"]
+    if output.as_json:
+        output.value({"matched": 0, "changed": 0, **+counts})
+        return
+    if dry_run:
+        output.say(f"{matched - refused} of {matched} would be {word}")
+    else:
+        output.say(f"{counts['changed']} of {matched} {word}")
+    if refused:
+        output.say(f"{refused} refused; `cronoq retry ID --dry-run` with the same options says why")
+    if skipped:
+        output.say(f"{skipped} subtasks skipped; they return with their starters, or by id")
+
+
+async def _all_pages(page: Page, output: Output, word: str, *, dry_run: bool) -> Counter[str]:
+    """Sums the counts of all pages."""
+    counts: Counter[str] = Counter()
+    missing: set[str] = set()
+    after = 0
+
+    def progress() -> str:
+        return f"{counts['matched']} found" if dry_run else f"{counts['changed']} {word}"
+
+    try:
+        with output.working(progress):
+            while True:
+                step = await page(after=after, limit=PAGE_SIZE, dry_run=dry_run)
+                for name in ("matched", "changed", "refused", "skipped_subtasks"):
+                    counts[name] += getattr(step, name)
+                missing.update(step.unavailable_shards)
+                if not (after := step.next_after):
+                    break
+    finally:
+        if after and counts["changed"]:
+            output.warn(f"stopped early: at least {counts['changed']} tasks were {word}")
+    output.missing(missing)
+    output.is_incomplete = bool(missing)
+    return counts

@@ -1,0 +1,104 @@
+"""The command repairs tasks with steps, and says what that does."""
+
+from __future__ import annotations
+
+import pytest
+
+from cronoq.cli import app as cli
+from cronoq_server.api.tasks import TaskCalls
+from tests.api.conftest import serving
+from tests.api.orders import shop_of
+from tests.cli.test_cli import Terminal
+
+
+@pytest.fixture
+def me(edge, capsys):
+    """A terminal."""
+    return Terminal(edge, capsys)
+
+
+@pytest.fixture
+async def edge():
+    """A server."""
+    async with serving() as made:
+        yield made
+
+
+@pytest.fixture
+async def shop(edge):
+    """A worker with orders and trips."""
+    async with shop_of(edge) as made:
+        yield made
+
+
+def squeezed(text: str) -> str:
+    """Without the padding of columns."""
+    return " ".join(text.split())
+
+
+async def test_a_redrive_is_previewed_and_done(me, shop):
+    """The detail names the entries that `--from` takes."""
+    order = str(await shop.failed_order())
+    detail = squeezed(await me.type("get", order, "--detail"))
+    for text in ("2 tries", "sleep decision/late lost", "step ship failed"):
+        assert text in detail
+    assert "effect" in await me.type("list", "--starter", "key:order-1")
+    assert "order-1" not in await me.type("list", "--starter", order)
+    preview = squeezed(await me.type("retry", order, "--from", "decision", "--dry-run"))
+    for text in ("would be put back", "run again invoice", "send again approved", "kept spare"):
+        assert text in preview
+    assert not (await me.ask("retry", order, "--from-start", "--dry-run"))["changed"]
+    shop.broken.clear()
+    assert "forgotten step ship (failed)" in squeezed(await me.type("retry", order))
+    await me.type("wait", order)
+    assert (me.code, shop.ran) == (0, {"charge": 2, "invoice": 1, "ship": 2})
+
+
+@pytest.mark.usefixtures("shop")
+async def test_a_redrive_that_will_fail_again_says_so(me):
+    """The handler has acted on the failure, so that stays recorded."""
+    await me.type("submit", "stubborn", "--key", "k", "--wait")
+    await me.type("retry", "key:k")
+    assert "same recorded failure" in me.errors
+
+
+async def test_a_bulk_redrive_says_what_it_leaves(me, shop):
+    """A dry run needs no confirmation."""
+    await shop.failed_trip()
+    out = await me.type("retry", "--status", "failed", "--dry-run")
+    for text in ("0 of 1 would be put back", "1 refused", "1 subtasks skipped"):
+        assert text in out
+    done = await me.ask("retry", "--status", "failed", "--from", "release", "-y")
+    assert done == {"matched": 1, "changed": 1, "skipped_subtasks": 1}
+
+
+@pytest.mark.parametrize("words", [["--from", ""], ["--from", "a", "--from-start"]])
+async def test_an_unclear_starting_point_is_refused(me, words):
+    """An unset shell variable must not turn it into a plain redrive."""
+    await me.type("retry", "1", *words)
+    assert me.code == cli.WRONG
+
+
+async def test_cancel_says_that_compensation_is_pending(me, shop):
+    """And `--force` ends it."""
+    trip = str(await shop.stuck_trip())
+    assert "pending" in await me.type("cancel", trip)
+    detail = squeezed(await me.type("get", trip, "--detail"))
+    for text in ("compensating yes", "compensation release registered", "refund running"):
+        assert text in detail
+    await me.type("cancel", trip, "--force")
+    assert (await me.ask("get", trip))["finished_at"]
+
+
+async def test_only_a_plain_retry_falls_back_for_an_older_server(capsys, monkeypatch):
+    """A dry run must never become a real one."""
+    calls = TaskCalls.calls
+    monkeypatch.setattr(
+        TaskCalls, "calls", lambda self: {k: v for k, v in calls(self).items() if k != "Redrive"}
+    )
+    async with serving() as older:
+        me, task = Terminal(older, capsys), str(await older.submit())
+        await me.type("cancel", task)
+        await me.type("retry", task, "--dry-run")
+        assert (me.code, (await me.ask("get", task))["status"]) == (cli.FAILED, "cancelled")
+        assert await me.ask("retry", task) == {"changed": True}
