@@ -5,7 +5,7 @@ import { call } from "./api.js";
 import { count, counted } from "./format.js";
 
 const ACTIONS = {
-  retry: { verb: "Redrive", past: "redriven", effect: "Those that ended without success run again.", left: "their key is in use, a dependency failed, or their pool or resource is gone" },
+  retry: { verb: "Redrive", past: "redriven", effect: "Those that ended without success run again.", left: "their key is in use, a dependency failed, their pool or resource is gone, or their journal does not allow it" },
   cancel: { verb: "Cancel", past: "cancelled", effect: "Those that have not ended are cancelled; running handlers are told to stop." },
   delete: { verb: "Delete", past: "deleted", effect: "Those that have ended are deleted with their outputs. This cannot be undone.", left: "live tasks depend on them" },
 };
@@ -20,10 +20,11 @@ export function Bulk({ filter, description, disabled, done }) {
   useEffect(() => stop, []);
 
   // Without a total it counts. With one, it changes no more tasks than were counted.
-  async function run(action, total) {
+  // `how` holds the options: from_entry or from_start of a redrive, force of a cancel.
+  async function run(action, how = {}, total = undefined) {
     stop();
     const counting = total === undefined;
-    const mine = { action, total, counting, matched: 0, changed: 0, missing: new Set(), busy: true };
+    const mine = { action, how, total, counting, matched: 0, changed: 0, refused: 0, skipped: 0, missing: new Set(), busy: true };
     current.current = mine;
     const show = () => { if (current.current === mine) setJob({ ...mine }); };
     try {
@@ -31,7 +32,11 @@ export function Bulk({ filter, description, disabled, done }) {
       while (after && !mine.stopped && (counting || mine.matched < total)) {
         show();
         const limit = counting ? PAGE : Math.min(PAGE, total - mine.matched);
-        const step = await call("/v1/bulk", { method: "POST", body: { action, filter, after, limit, dry_run: counting } });
+        const page = { ...how, filter, after, limit, dry_run: counting };
+        const [path, body] = how.from_entry || how.from_start ? ["/v1/redrives", page] : ["/v1/bulk", { action, ...page }];
+        const step = await call(path, { method: "POST", body });
+        mine.refused += step.refused ?? 0;
+        mine.skipped += step.skipped_subtasks ?? 0;
         mine.matched += step.matched;
         mine.changed += step.changed;
         step.unavailable_shards?.forEach((name) => mine.missing.add(name));
@@ -52,17 +57,30 @@ export function Bulk({ filter, description, disabled, done }) {
       <h2 id="bulk-title">${verb} all matching tasks</h2>
       ${job && (description ? html`<p class="note">${description}</p>` : html`<p class="note warn">No filter is set: this covers every task.</p>`)}
       <p>${effect}</p>
+      ${job?.counting && html`<${Options} action=${job.action} how=${job.how} changed=${(how) => run(job.action, how)}/>`}
       <p role="status"><b>${job && (job.counting
         ? `${counted(job.matched, "task")} ${job.busy || job.error ? "counted so far" : "found"}.`
         : `${count(job.changed)} of ${counted(job.total, "task")} ${past}.`)}</b></p>
       ${job && !job.counting && html`<progress aria-label="Progress" max=${job.total} value=${job.matched}></progress>
         ${job.matched > job.changed && html`<p class="note warn">${count(job.matched - job.changed)} left unchanged: ${left}.</p>`}`}
+      ${job?.counting && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be redriven this way.</p>`}
+      ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page.</p>`}
       ${job?.missing.size > 0 && html`<p class="note warn">Shards that don't answer are not included: ${[...job.missing].join(", ")}.</p>`}
       ${job?.error && html`<p class="note bad" role="alert">${job.error}</p>`}
       <div class="row">
-        ${job?.counting && html`<button key="go" class=${job.action === "retry" ? "main" : "danger"} disabled=${job.busy || !job.matched || Boolean(job.error)} onClick=${() => run(job.action, job.matched)}>${verb} ${counted(job.matched, "task")}</button>`}
+        ${job?.counting && html`<button key="go" class=${job.action === "retry" ? "main" : "danger"} disabled=${job.busy || !job.matched || Boolean(job.error)} onClick=${() => run(job.action, job.how, job.matched)}>${verb} ${counted(job.matched, "task")}</button>`}
         <button key="close" autofocus onClick=${changing ? stop : () => box.current.close()}>${changing ? "Stop" : "Close"}</button>
       </div>
     </dialog>
   </div>`;
+}
+
+function Options({ action, how, changed }) {
+  const box = (name, text) => html`<label><input type="checkbox" checked=${Boolean(how[name])} onChange=${({ target }) => changed(target.checked ? { [name]: true } : {})}/> ${text}</label>`;
+  if (action === "cancel") return html`<fieldset>${box("force", "Skip compensations")}</fieldset>`;
+  return action === "retry" && html`<details><summary>Run finished steps again</summary>
+    <p class="dim">This undoes nothing. One task's page shows what would be forgotten.</p>
+    <div class="row"><label>From the step or wait named<input autocapitalize="off" value=${how.from_entry ?? ""}
+      onInput=${({ target }) => changed(target.value ? { from_entry: target.value } : {})}/></label></div>
+    <fieldset>${box("from_start", "From the start")}</fieldset></details>`;
 }

@@ -63,3 +63,5 @@ export function lacks(reasons = []) {
 
 // A task with steps has no fixed limit: each wait ends an attempt and renews the budget.
 export const attemptOf = (task, separator) => (task.journal ? `${task.attempt}` : `${task.attempt}${separator}${task.max_attempts}`);
+
+export const entryName = (entry) => (entry.first ? `${entry.first}/${entry.name}` : entry.name);

@@ -1,41 +1,90 @@
-// A task's journal as a timeline, with a form for each signal that it waits for.
+// A task's journal on a time axis, with a form for each signal that it waits for.
 import { useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
 import { Content, Traceback, textOf } from "./content.js";
-import { count, words } from "./format.js";
-import { ENDED, Named } from "./links.js";
+import { count, entryName, millis, seconds, words } from "./format.js";
+import { ENDED, Link, Named, isRedrivable, to } from "./links.js";
 import { Status, Time, Trouble } from "./parts.js";
 
-const LEVELS = { done: "good", failed: "bad", timed_out: "warn", open: "" };
+const LEVELS = { done: "good", failed: "bad", timed_out: "warn", lost: "quiet", open: "" };
+const CONTENTS = { signal: "Payload", receive: "Payload", restart: "Payload" };
 const PAGE = 100;
 
-export function Journal({ task, entries, omitted = 0, changed }) {
-  const [most, setMost] = useState(PAGE);
+// Signals and restarts happen to a task; the other entries are calls of its handler.
+const isCall = (entry) => !["signal", "restart"].includes(entry.kind);
+const isRegistration = (entry) => entry.kind === "compensation" && entry.state === "open" && !entry.task_id;
+
+// From when to when an entry lasted, in milliseconds. An open one lasts until `endMs`.
+function spanOf(entry, endMs) {
+  const at = millis(entry.at_unix_ns);
+  const from = entry.began_unix_ns && !isRegistration(entry) ? millis(entry.began_unix_ns) : null;
+  const lasts = entry.state === "open" && isCall(entry) && entry.kind !== "step" && !isRegistration(entry);
+  return { from: from ?? at, to: Math.max(from ?? at, lasts ? endMs : at), hasLength: lasts || from !== null };
+}
+
+function stateOf(entry, task) {
   const isLive = !ENDED.includes(task.status);
+  if (entry.state !== "open") return entry.first && entry.state === "done" ? "won" : words(entry.state);
+  if (entry.kind === "signal") return "unread";
+  if (isRegistration(entry)) return isLive ? "registered" : task.status === "succeeded" ? "not needed" : "skipped";
+  if (!isLive || (task.compensating && entry.kind !== "compensation")) return "abandoned";
+  return { step: "to be retried", compensation: "running" }[entry.kind] ?? "waiting";
+}
+
+// `redrive(from)` opens the preview of a redrive.
+export function Journal({ task, entries, omitted = 0, changed, redrive }) {
+  const [most, setMost] = useState(PAGE);
   const first = Math.max(0, entries.length - most);
-  return html`<section class="card"><h2>Journal</h2>
+  const endMs = task.finished_unix_ns ? millis(task.finished_unix_ns) : Date.now();
+  const rows = entries.slice(first).map((entry, index) => ({ entry, number: first + index, ...spanOf(entry, endMs) }))
+    .sort((a, b) => a.from - b.from);
+  const start = rows[0].from;
+  const length = Math.max(1, rows.reduce((end, row) => Math.max(end, row.to), start) - start);
+  const canRedrive = isRedrivable(task);
+  return html`<section class="card"><div class="head"><h2>Journal</h2>
+      ${entries.some((one) => one.task_id) && html`<${Link} href=${to.tasks({ starter: task.id })}>All its subtasks<//>`}
+      ${canRedrive && html`<button onClick=${() => redrive({ from_start: true })}>Redrive from the start</button>`}</div>
     ${first > 0 ? html`<button onClick=${() => setMost(most + 5 * PAGE)}>Show earlier entries (${count(first)})</button>`
       : omitted > 0 && html`<p class="dim">${count(omitted)} earlier entries did not fit into the response.</p>`}
-    <ol class="journal">${entries.slice(first).map((entry, index) => html`
-      <${Entry} key=${entry.kind === "signal" ? first + index : `${entry.kind}/${entry.name}`} entry=${entry} isLive=${isLive}>
-        ${isLive && entry.kind === "receive" && entry.state === "open" && html`<${SignalForm} id=${task.id} name=${entry.signal} sent=${changed}/>`}
-      <//>`)}</ol>
+    <div class="axis" aria-hidden="true"><${Time} ns=${String(BigInt(start) * 1_000_000n)}/><span>+${seconds(length / 2000)}</span><span>+${seconds(length / 1000)}</span></div>
+    <ol class="journal">${rows.map(({ entry, number, ...span }) => html`
+      <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} span=${span} start=${start} length=${length}
+        redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} changed=${changed}/>`)}</ol>
   </section>`;
 }
 
-function Entry({ entry, isLive, children }) {
-  const isOpen = entry.state === "open";
-  const state = !isOpen ? words(entry.state) : entry.kind === "signal" ? "unread" : isLive ? "waiting" : "abandoned";
-  return html`<li class=${LEVELS[entry.state]}>
-    <div>${entry.kind} <b>${entry.name}</b> <span class=${`badge ${LEVELS[entry.state]}`}>${state}</span>
-      ${entry.task_id && html` task <${Named} of="task" name=${entry.task_id}/> ${entry.status && html`<${Status} of=${entry.status}/>`}`}</div>
-    <div class="dim"><${Time} ns=${entry.at_unix_ns}/>${entry.attempt > 0 && `, attempt ${entry.attempt}`}
-      ${isOpen && isLive && entry.limit_unix_ns && html`, ${entry.kind === "sleep" ? "wakes" : "times out"} <${Time} ns=${entry.limit_unix_ns} relative/>`}
-      ${entry.content_omitted && ", content too large to show"}</div>
+// The round ends keep an entry without a length visible.
+function Bar({ span, start, length }) {
+  const place = (ms) => `${(100 * (ms - start)) / length}%`;
+  return html`<svg class="bar" aria-hidden="true">
+    ${[0, 25, 50, 75, 100].map((at) => html`<line class="tick" x1=${`${at}%`} x2=${`${at}%`} y1="0" y2="100%"/>`)}
+    <line class="span" x1=${place(span.from)} x2=${place(span.to)} y1="50%" y2="50%"/></svg>`;
+}
+
+function Entry({ task, entry, span, start, length, redrive, changed }) {
+  const state = stateOf(entry, task);
+  const level = ["registered", "not needed", "skipped", "abandoned"].includes(state) ? "quiet" : LEVELS[entry.state];
+  const facts = [
+    entry.attempt > 0 && `attempt ${entry.attempt}`,
+    entry.tries > 0 && `${entry.tries} ${entry.tries === 1 ? "try" : "tries"}`,
+    entry.error_type,
+    entry.content_omitted && "content too large to show",
+  ].filter(Boolean);
+  const lengthMs = span.to - span.from;
+  return html`<li class=${level}>
+    <div class="what">${entry.kind} <b>${entryName(entry)}</b> <span class=${`badge ${level}`}>${state}</span>
+      ${span.hasLength && html` <span class="took">${lengthMs ? seconds(lengthMs / 1000) : "< 1 ms"}</span>`}</div>
+    <${Bar} span=${span} start=${start} length=${length}/>
+    <div class="more">
+      <span class="dim"><${Time} ns=${entry.began_unix_ns ?? entry.at_unix_ns}/>${facts.map((fact) => `, ${fact}`)}
+        ${state === "waiting" && entry.limit_unix_ns && html`, ${entry.kind === "sleep" ? "wakes" : "times out"} <${Time} ns=${entry.limit_unix_ns} relative/>`}</span>
+      ${entry.task_id && html`<span>task <${Named} of="task" name=${entry.task_id}/> ${entry.status && html`<${Status} of=${entry.status}/>`}</span>`}
+      ${redrive && html`<button aria-label=${`Redrive from here: ${entry.kind} ${entryName(entry)}`} onClick=${redrive}>Redrive from here</button>`}
+      ${textOf(entry, "content") && html`<details><summary>${CONTENTS[entry.kind] ?? "Result"}</summary><${Content} of=${entry} field="content"/></details>`}
+    </div>
     ${entry.message && html`<${Traceback} text=${entry.message}/>`}
-    ${textOf(entry, "content") && html`<details><summary>${["signal", "receive"].includes(entry.kind) ? "Payload" : "Result"}</summary><${Content} of=${entry} field="content"/></details>`}
-    ${children}
+    ${state === "waiting" && entry.kind === "receive" && html`<${SignalForm} id=${task.id} name=${entry.signal} sent=${changed}/>`}
   </li>`;
 }
 

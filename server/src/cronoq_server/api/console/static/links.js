@@ -7,6 +7,7 @@ export const Allowed = createContext([]);
 export const FAILURES = ["failed", "dead_lettered", "missed", "shed"];
 export const ENDED = ["succeeded", ...FAILURES, "cancelled", "skipped"];
 export const PENDING = ["blocked", "scheduled", "ready", "retrying"];
+export const isRedrivable = (task) => ENDED.includes(task.status) && task.status !== "succeeded";
 
 // Names go into the query: in a path, "." and ".." would not survive.
 export const to = {

@@ -42,7 +42,7 @@ export function TaskTable({ page, label = "Tasks" }) {
   if (progress && !page.tasks.length) return progress;
   return html`${progress}<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty="No tasks." columns=${[
     ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id}>${task.id}</a>`, "mono short bare"],
-    ["Status", (task) => html`<${Status} of=${task.status}/>`, "bare"],
+    ["Status", (task) => html`<${Status} of=${task.status}/>${task.compensating && html` <span class="badge warn">compensating</span>`}`, "bare"],
     ["Kind", (task) => html`<${Named} of="kind" name=${task.kind}/>`, "text bare"],
     ["Pool", (task) => html`<${Named} of="pool" name=${task.pool}/>`],
     any("tenant") && ["Tenant", (task) => html`<${Named} of="tenant" name=${task.tenant}/>`, "text"],

@@ -1,33 +1,40 @@
 // Everything about one task.
 import { useState } from "../lib/preact.js";
 import { html } from "../markup.js";
+import { Compensations } from "../compensation.js";
 import { Content, Copy, Traceback, textOf } from "../content.js";
 import { attemptOf, between, counted, lacks, nanos, pairs, seconds, words } from "../format.js";
 import { exceptions } from "../frames.js";
 import { usePoll, useTitle } from "../hooks.js";
 import { Journal } from "../journal.js";
-import { ENDED, FAILURES, Link, Named, to } from "../links.js";
+import { ENDED, FAILURES, Link, Named, isRedrivable, to } from "../links.js";
 import { LiveOutput, Log } from "../log.js";
 import { Act, Status, Time, Trouble } from "../parts.js";
+import { RedriveDialog } from "../redrive.js";
 import { Tags } from "../tables.js";
 
 export function Task({ parts, who }) {
   const id = parts[1] ?? "";
   const [detail, error, again] = usePoll(`/v1/tasks/${encodeURIComponent(id)}/detail`, 2000);
   const [attempt, setAttempt] = useState(0);
+  const [from, setFrom] = useState(null);
   useTitle(detail ? `${detail.task.kind} ${detail.task.key ?? id}` : `Task ${id}`, detail && words(detail.task.status));
   if (error?.reason === "data_damaged") return html`<${Damaged} id=${id} error=${error}/>`;
   if (!detail) return html`<h1>Task <span class="mono">${id}</span></h1><${Trouble} error=${error}/>`;
-  const { task, spec, parents, children } = detail;
+  const { task, spec, parents, children, entries = [] } = detail;
   const ended = ENDED.includes(task.status);
   const showLog = !who.tenant && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
   return html`
     <div class="head"><h1>Task <span class="mono">${task.id}</span> <${Status} of=${task.status}/></h1><div class="row">
-      <${Act} label="Redrive" disabled=${!ended || task.status === "succeeded"} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>
-      <${Act} label="Cancel" kind="danger" disabled=${ended} path=${`/v1/tasks/${task.id}/cancel`} done=${again} ask="The task ends now. A running handler is told to stop."/>
+      ${task.journal ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
+        : html`<${Act} label="Redrive" disabled=${!isRedrivable(task)} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>`}
+      <${Act} label="Cancel" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
+        ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.`}/>
       <${Delete} task=${task}/>
     </div></div>
     <${Trouble} error=${error}/>
+    ${from && html`<${RedriveDialog} id=${task.id} from=${from} done=${again} closed=${() => setFrom(null)}/>`}
+    <${Compensations} task=${task} entries=${entries} changed=${again}/>
     <${Waiting} task=${task} queue=${detail.queue}/>
     ${task.message && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
     <div class="grid">
@@ -35,7 +42,7 @@ export function Task({ parts, who }) {
       <section class="card"><h2>Payload ${spec.content_type && html`<span class="badge tag">${spec.content_type}</span>`}</h2><${Content} of=${spec} field="payload"/>
         ${task.output_available && html`<${Output} id=${task.id} key=${task.finished_unix_ns}/>`}</section>
     </div>
-    ${detail.entries?.length > 0 && html`<${Journal} task=${task} entries=${detail.entries} omitted=${detail.entries_omitted} changed=${again}/>`}
+    ${entries.length > 0 && html`<${Journal} task=${task} entries=${entries} omitted=${detail.entries_omitted} changed=${again} redrive=${setFrom}/>`}
     <${Attempts} task=${task} attempts=${detail.attempts} showLog=${showLog}/>
     ${task.attempt > 0 && html`<${LiveOutput} task=${task}/>${showLog && html`<${Log} task=${task} attempt=${attempt} setAttempt=${setAttempt}/>`}`}
     ${parents.length + children.length > 0 && html`<section class="card graph"><h2>Dependencies</h2><${Graph} task=${task} parents=${parents} children=${children}/></section>`}`;

@@ -1,0 +1,35 @@
+// What a task's page says while it compensates, and when a compensation has failed.
+import { html } from "./markup.js";
+import { Traceback } from "./content.js";
+import { counted } from "./format.js";
+import { usePoll } from "./hooks.js";
+import { Named, isRedrivable } from "./links.js";
+import { Act, Status } from "./parts.js";
+
+const SHOWN = 5;
+
+export function Compensations({ task, entries, changed }) {
+  const failed = entries.filter((one) => one.kind === "compensation" && one.state === "failed");
+  return html`
+    ${task.compensating && html`<section class="card" aria-label="Compensating">
+      <div class="head"><h2>Compensating</h2>
+        <${Act} label="Force cancel" kind="danger" path=${`/v1/tasks/${task.id}/cancel?force=true`} done=${changed}
+          ask="The task ends now. Its remaining compensations, and those of its subtasks, never run."/></div>
+      <p>It will not succeed, and ends when its compensations have run, the last registered first.</p>
+    </section>`}
+    ${failed.length > 0 && html`<section class="card alarm" aria-label="Failed compensations">
+      <h2>${counted(failed.length, "compensation")} failed</h2>
+      <p>An effect of this task may not have been undone.</p>
+      ${failed.slice(0, SHOWN).map((entry) => html`<${Failed} key=${entry.name} entry=${entry}/>`)}
+      ${failed.length > SHOWN && html`<p class="dim">The others are in the journal.</p>`}
+    </section>`}`;
+}
+
+// The entry keeps its first outcome, so the state after a redrive comes from the compensation's task.
+function Failed({ entry }) {
+  const [task, , again] = usePoll(entry.task_id && `/v1/tasks/${entry.task_id}`, 3000);
+  return html`<div class="head">
+      <span><b>${entry.name}</b> ${entry.task_id && html`task <${Named} of="task" name=${entry.task_id}/>`} ${task && html`<${Status} of=${task.status}/>`}</span>
+      ${task && isRedrivable(task) && html`<${Act} label="Redrive" of=${`compensation ${entry.name}`} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>`}</div>
+    ${entry.message && task?.status !== "succeeded" && html`<${Traceback} text=${entry.message}/>`}`;
+}

@@ -1,0 +1,62 @@
+// Redrives a task with a journal, after showing what a dry run says it would forget.
+import { useEffect, useRef, useState } from "./lib/preact.js";
+import { html } from "./markup.js";
+import { call } from "./api.js";
+import { count, entryName, words } from "./format.js";
+import { useLoad } from "./hooks.js";
+import { Named } from "./links.js";
+import { Trouble } from "./parts.js";
+
+const LISTED = 20;
+
+function List({ title, items, total = items.length, level = "" }) {
+  return total > 0 && html`<div class=${`note ${level}`}><b>${title}</b><ul>
+    ${items.slice(0, LISTED).map((item) => html`<li>${item}</li>`)}
+    ${total > LISTED && html`<li>and ${count(total - LISTED)} more</li>`}</ul></div>`;
+}
+
+function Preview({ plan }) {
+  const tasks = (ids) => ids.map((id) => html`<${Named} of="task" name=${id}/>`);
+  return html`
+    ${plan.repeats_failure && html`<p class="note warn">Unless its code has changed, it will replay to the same recorded failure.</p>`}
+    <${List} level="warn" title="Finished, and will run again" items=${plan.repeated_steps}/>
+    <${List} level="warn" title="Signals that must be sent again" items=${plan.dropped_signals}/>
+    <${List} level="warn" title="Subtasks that are cancelled" items=${tasks(plan.cancelled_subtasks)}/>
+    <${List} title="Forgotten" total=${plan.forgotten_count} items=${plan.forgotten.map((one) => `${one.kind} ${entryName(one)} (${words(one.state)})`)}/>
+    ${plan.forgotten_count === 0 && html`<p>Nothing is forgotten: the handler continues where it stopped.</p>`}
+    <${List} title="Subtasks that are redriven with it" items=${tasks(plan.redriven_subtasks)}/>
+    <${List} title="Unread signals, which are kept" items=${plan.unread_signals}/>`;
+}
+
+// `from` is {}, {from_entry} or {from_start}. The dialog is open for as long as it is rendered.
+export function RedriveDialog({ id, from, done, closed }) {
+  const box = useRef(null);
+  const [state, setState] = useState({});
+  const post = (verb, body, signal) => call(`/v1/tasks/${id}/${verb}`, { method: "POST", body, signal });
+  const [plan, error] = useLoad("preview", (signal) => post("redrive", { ...from, dry_run: true }, signal), 0);
+  useEffect(() => box.current.showModal(), []);
+  const isPlain = !from.from_entry && !from.from_start;
+  const isOlderShard = isPlain && error?.reason === "unsupported";
+  async function redrive() {
+    setState({ busy: true });
+    try {
+      await (isOlderShard ? post("retry") : post("redrive", from));
+      done();
+      box.current.close();
+    } catch (problem) {
+      setState({ problem });
+    }
+  }
+  const title = isPlain ? "Redrive" : `Redrive from ${from.from_entry ?? "the start"}`;
+  return html`<dialog ref=${box} aria-labelledby="redrive-title" onClose=${closed}>
+    <h2 id="redrive-title">${title}</h2>
+    ${!isPlain && html`<p>This undoes nothing: what forgotten steps did stays done.</p>`}
+    <div role="status">${plan ? html`<${Preview} plan=${plan}/>` : !error && html`<p class="dim">Checking…</p>`}</div>
+    ${isOlderShard ? html`<p class="note warn">Its shard runs an older server, which has no preview.</p>` : html`<${Trouble} error=${error}/>`}
+    <${Trouble} error=${state.problem}/>
+    <div class="row">
+      <button class=${plan?.repeated_steps.length ? "danger" : "main"} disabled=${state.busy || !(plan?.redriven || isOlderShard)} onClick=${redrive}>Redrive now</button>
+      <button autofocus onClick=${() => box.current.close()}>Close</button>
+    </div>
+  </dialog>`;
+}

@@ -1,0 +1,89 @@
+"""An operator reads a task's journal on its time axis, and repairs the task."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.async_api import expect
+
+from tests.api.orders import shop_of
+from tests.console.test_stories import Operator
+
+SCREENS = {"desktop": {"width": 1280, "height": 800}, "phone": {"width": 375, "height": 700}}
+
+
+@pytest.mark.parametrize("device", SCREENS)
+async def test_a_task_is_redriven_from_an_entry_after_a_preview(visit, axe, device):
+    """Closing the preview changes nothing."""
+    tab = await visit(viewport=SCREENS[device])
+    page, me = tab.page, Operator(tab, device)
+    async with shop_of(tab.edge) as shop:
+        order = await shop.failed_order()
+        await tab.go(f"task/{order}", "Task")
+        await me.sees("steps", "2 tries", "decision/approved won", "decision/late lost")
+        bars = page.locator(".journal li").filter(has_text="step ").locator(".span")
+        charge, ship = [float((await one.get_attribute("x2"))[:-1]) for one in await bars.all()]
+        assert 0 <= charge < ship == 100
+
+        dialog = page.get_by_role("dialog")
+        await page.get_by_role("button", name="Redrive from the start").click()
+        await expect(dialog).to_contain_text("will run againchargeinvoice")
+        await page.keyboard.press("Escape")
+        await expect(page.locator("#redrive-title")).to_have_count(0)
+        await page.get_by_role("button", name="Redrive from here: sleep decision/late").click()
+        await me.sees("preview", "Redrive from decision", "sent againapproved", "keptspare")
+        assert not await tab.barriers(axe)
+        shop.broken.clear()
+        await dialog.get_by_role("button", name="Redrive now").click()
+        await page.get_by_label("Payload (JSON").fill('"yes"')
+        await page.get_by_role("button", name="Send signal approved").click()
+        await expect(page.locator("h1 .badge")).to_have_text("succeeded")
+        assert shop.ran == {"charge": 2, "invoice": 2, "ship": 2}
+
+        await page.get_by_role("link", name="All its subtasks").click()
+        await expect(page.locator("td[data-label=Kind]")).to_have_text(["effect", "effect"])
+        await expect(page.get_by_role("button", name="Delete all")).to_be_disabled()
+    assert not tab.complaints
+
+
+async def test_compensations_are_repaired_or_skipped(visit, axe):
+    """A failed one is redriven by itself; a stuck one is ended by a forced cancel."""
+    tab = await visit()
+    page, me = tab.page, Operator(tab, "desktop")
+    async with shop_of(tab.edge) as shop:
+        failed, stuck = await shop.failed_trip(), await shop.stuck_trip()
+        await tab.go(f"task/{failed}", "Task")
+        alarm = page.get_by_role("region", name="Failed compensations")
+        await expect(alarm.get_by_role("button")).to_be_visible()
+        await me.sees("compensated", "1 compensation failed", "refund is refused")
+        assert not await tab.barriers(axe)
+        await page.get_by_role("button", name="Redrive", exact=True).click()
+        await expect(page.get_by_role("dialog")).to_contain_text("has run compensations")
+        await expect(page.get_by_role("button", name="Redrive now")).to_be_disabled()
+        await page.keyboard.press("Escape")
+        shop.broken.remove("refund")
+        await alarm.get_by_role("button", name="Redrive").click()
+        await expect(alarm).to_contain_text("succeeded")
+
+        await tab.go(f"task/{stuck}", "Task")
+        await me.sees("compensating", "Compensating", "refund running", "release registered")
+        await page.get_by_role("button", name="Force cancel").click()
+        await page.get_by_role("dialog").get_by_role("button", name="Force cancel").click()
+        await me.sees("forced", "release skipped")
+
+
+async def test_a_bulk_redrive_can_begin_at_the_start(visit):
+    """It is counted again when the starting point changes."""
+    tab = await visit()
+    page, me = tab.page, Operator(tab, "desktop")
+    async with shop_of(tab.edge) as shop:
+        trip = await shop.failed_trip()
+        await tab.go("tasks?status=failed", "Tasks")
+        await page.get_by_role("button", name="Redrive all").click()
+        await page.get_by_text("Run finished steps again").click()
+        await me.sees("bulk", "1 of them cannot be redriven", "1 subtask skipped")
+        await page.get_by_label("From the start").check()
+        shop.broken.clear()
+        await page.get_by_role("button", name="Redrive 1 task").click()
+        await me.sees("bulk-done", "1 of 1 task redriven")
+        await shop.client.wait(trip)
+        assert shop.ran["book"] == 2
