@@ -24,8 +24,8 @@ from typing import Any, Final
 from playwright.async_api import Browser, Page, async_playwright
 
 from cronoq import Client, TaskSpec
-from cronoq.cli.app import Session
 from cronoq.cli.connection import Target
+from cronoq.cli.root import Session
 from cronoq.cli.show import Output
 from cronoq.cli.top import Top
 from tests.bench.console_calls import RESOURCES, fill, time_pages

@@ -5,7 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from cronoq.cli.app import Session, run
+from cronoq.cli.app import run
+from cronoq.cli.root import Session
 from cronoq.errors import NotLeaderError, UnsupportedError
 
 

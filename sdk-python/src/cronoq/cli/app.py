@@ -1,16 +1,13 @@
-"""The root command, and the mapping of errors to exit codes."""
+"""Runs a command line with all commands registered, and maps errors to exit codes."""
 
 from __future__ import annotations
 
-import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Annotated, Any, TypeVar
+from collections.abc import Sequence
+from typing import Any
 
 import typer
 
-from cronoq._version import __version__
-from cronoq.client import Client
 from cronoq.errors import (
     CronoqError,
     DeadlineError,
@@ -22,12 +19,10 @@ from cronoq.errors import (
     UnavailableError,
 )
 
-from .connection import Misconfigured, Target, choose
+from . import changes, dev, insight, logs, operating, outbox, tasks, top  # noqa: F401 - commands
+from .connection import Misconfigured
+from .root import DENIED, FAILED, INTERRUPTED, NOT_FOUND, UNAVAILABLE, WRONG, app
 from .show import Output, escaped
-
-T = TypeVar("T")
-
-FAILED, WRONG, NOT_FOUND, DENIED, UNAVAILABLE, INTERRUPTED = 1, 2, 3, 4, 5, 130
 
 UsageProblem: type[Exception] = typer.BadParameter.__mro__[2]
 """What is raised for a wrong command line; which package has it depends on typer's version."""
@@ -52,77 +47,6 @@ HINTS = {
     "unsupported": "the server may be older than this command",
 }
 """What to check, for reasons whose message does not name the cause."""
-
-
-class Session:
-    """What all commands share.
-
-    Attributes:
-        target: Which server.
-        output: Where answers go.
-        deadline: Seconds that a call may take.
-    """
-
-    def __init__(self, target: Target, output: Output, deadline: float) -> None:
-        self.target = target
-        self.output = output
-        self.deadline = deadline
-
-    def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
-        """Does something with a client, and closes it."""
-
-        async def within() -> T:
-            async with self.target.client(deadline=self.deadline) as client:
-                return await work(client)
-
-        return asyncio.run(within())
-
-
-app = typer.Typer(
-    name="cronoq",
-    help="Work with a cronoq task queue from a terminal.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-
-
-def _version(wanted: bool) -> None:
-    if wanted:
-        print(f"cronoq {__version__}")
-        raise typer.Exit
-
-
-@app.callback()
-def everywhere(
-    context: typer.Context,
-    endpoint: Annotated[
-        str | None, typer.Option(help="host:port, http://… or https://… [CRONOQ_ENDPOINT]")
-    ] = None,
-    token: Annotated[str | None, typer.Option(help="Bearer token [CRONOQ_TOKEN].")] = None,
-    tls_ca: Annotated[str | None, typer.Option(help="Certificates to trust [CRONOQ_CA].")] = None,
-    tls_cert: Annotated[str | None, typer.Option(help="Client certificate [CRONOQ_CERT].")] = None,
-    tls_key: Annotated[str | None, typer.Option(help="Its key [CRONOQ_KEY].")] = None,
-    profile: Annotated[
-        str | None, typer.Option(help="Profile in the config file [CRONOQ_PROFILE].")
-    ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
-    deadline: Annotated[float, typer.Option(help="Seconds that a call may take.")] = 10.0,
-    _version_wanted: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version.")
-    ] = False,
-) -> None:
-    """Work with a cronoq task queue from a terminal."""
-    given = {"endpoint": endpoint, "token": token, "ca": tls_ca, "cert": tls_cert, "key": tls_key}
-    output = context.obj or Output(as_json=as_json)
-    output.as_json = as_json
-    context.obj = Session(choose(given, profile), output, deadline)
-
-
-def session(context: typer.Context) -> Session:
-    """What the options before the command's name made."""
-    found: Session = context.obj
-    return found
 
 
 def hoisted(arguments: Sequence[str]) -> list[str]:
@@ -174,6 +98,3 @@ def _told(error: Exception) -> int:
     if reason is not None and reason.value in HINTS:
         print(f"hint: {HINTS[reason.value]}", file=sys.stderr)
     return next(code for kind, code in CODES if isinstance(error, kind))
-
-
-from . import changes, dev, insight, logs, operating, outbox, tasks, top  # noqa: E402, F401 - commands

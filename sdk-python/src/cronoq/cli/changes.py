@@ -16,9 +16,9 @@ from cronoq.errors import UnsupportedError
 from cronoq.spec import BulkAction, TaskFilter
 from cronoq.views import BulkOutcome, RedriveOutcome
 
-from .app import FAILED, WRONG, Session, app, session
 from .filters import task_filter, with_filter
 from .inputs import target
+from .root import FAILED, WRONG, Session, app, session
 from .show import Output, entry_name, plain
 from .tasks import PAGE_SIZE
 

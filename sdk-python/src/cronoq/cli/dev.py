@@ -14,8 +14,8 @@ from typing import Annotated
 
 import typer
 
-from .app import INTERRUPTED, WRONG, app, session
 from .connection import ENDPOINT
+from .root import INTERRUPTED, WRONG, app, session
 
 LOOK_EVERY_S = 0.5
 STOP_S = 10.0

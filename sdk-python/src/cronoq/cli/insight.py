@@ -15,8 +15,8 @@ from cronoq.insight import FailureGroup, ServerInfo, TenantLoad
 from cronoq.operations import Gathered
 from cronoq.spec import TaskFilter, TaskStatus
 
-from .app import FAILED, app, session
 from .filters import with_filter
+from .root import FAILED, app, session
 from .show import Output, duration
 
 T = TypeVar("T")

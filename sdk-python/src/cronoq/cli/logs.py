@@ -18,8 +18,8 @@ from cronoq.feeds._reader import Chunk, LogLine, read_chunks
 from cronoq.spec import TaskStatus
 from cronoq.transport._calls import Caller
 
-from .app import FAILED, app, session
 from .inputs import target, words
+from .root import FAILED, app, session
 from .show import Output, content, json_escaped, printable
 
 STYLES = {"debug": "dim", "info": "", "warning": "yellow", "error": "red"}

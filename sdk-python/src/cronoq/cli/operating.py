@@ -11,8 +11,8 @@ from cronoq.client import Client
 from cronoq.operations import PoolSnapshot, ResourceInfo, WorkerInfo
 from cronoq.spec import NO_PAYLOAD, CatchUp, Fold, Gap, Overlap, ScheduleSpec, TaskSpec
 
-from .app import FAILED, app, session
 from .inputs import Encoding, instant, payload_of, words
+from .root import FAILED, app, session
 from .show import duration
 
 schedules = typer.Typer(help="Schedules: what is created again and again.", no_args_is_help=True)

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from .app import app, session
+from .root import app, session
 from .show import duration
 
 outbox = typer.Typer(help="Outboxes: show them and their newest refused rows.")

@@ -24,10 +24,10 @@ from cronoq.spec import (
 )
 from cronoq.views import TaskDetail, TaskInfo, TaskResult
 
-from .app import FAILED, UNAVAILABLE, app, session
 from .filters import Pool, with_filter
 from .inputs import Encoding, amounts, pairs, payload_of, target, words
 from .ndjson import open_lines, submit_lines
+from .root import FAILED, UNAVAILABLE, app, session
 from .show import (
     JOURNAL_HEAD,
     TASK_HEAD,

@@ -18,8 +18,8 @@ from cronoq.operations import Snapshot, WorkerInfo
 from cronoq.spec import TaskFilter, TaskStatus
 from cronoq.views import TaskInfo
 
-from .app import Session, app, session
 from .operating import POOL_HEAD, pool_rows, worker_state
+from .root import Session, app, session
 from .show import escaped
 
 KEPT = 120
