@@ -1,10 +1,6 @@
 //! The context that a handler receives with its payload.
-//!
-//! A handler ends an attempt by returning `Ok(value)` or an error: a [`HandlerError`] made by one
-//! of its functions, or any other error, which counts as retryable, as does a panic.
 
 use std::collections::BTreeMap;
-use std::error::Error as StdError;
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
@@ -17,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::convert::{duration_of, maybe_instant, read_progress, read_status};
 use crate::errors::{Error, ErrorKind, Result, TaskFailure};
-use crate::journal::{Limits, Recorded};
+use crate::handler_error::HandlerError;
+use crate::journal::Limits;
 use crate::payload::{self, Codec};
 use crate::proto;
 use crate::running_attempt::RunningAttempt;
@@ -25,107 +22,6 @@ use crate::spec::{Numbered, Priority, TaskStatus};
 use crate::views::Progress;
 
 pub(crate) const PROGRESS_BYTES_MAX: usize = 1024;
-
-/// How a handler ends its attempt without a value.
-///
-/// `?` converts into a retryable failure: any `Send + Sync` error, `anyhow::Error`,
-/// `Box<dyn Error + Send + Sync>`, `String` and `&str`.
-pub struct HandlerError(pub(crate) Ending);
-
-#[derive(Clone)]
-pub(crate) enum Ending {
-    Retryable {
-        message: String,
-        retry_after: Option<Duration>,
-    },
-    Permanent(String),
-    Cancel(String),
-    Reject(String),
-    /// The handler ended because it was told to stop.
-    Stopped,
-    Suspended(Vec<proto::JournalWait>),
-}
-
-impl HandlerError {
-    /// The attempt failed; another may succeed.
-    pub fn retryable(message: impl Into<String>) -> Self {
-        Self(Ending::Retryable { message: message.into(), retry_after: None })
-    }
-
-    /// The same, with a wait before the next attempt that replaces the backoff.
-    pub fn retry_after(wait: Duration, message: impl Into<String>) -> Self {
-        Self(Ending::Retryable { message: message.into(), retry_after: Some(wait) })
-    }
-
-    /// The task failed permanently; no further attempt.
-    pub fn permanent(message: impl Into<String>) -> Self {
-        Self(Ending::Permanent(message.into()))
-    }
-
-    /// The handler cancels its task; the reason is logged.
-    pub fn cancel(reason: impl Into<String>) -> Self {
-        Self(Ending::Cancel(reason.into()))
-    }
-
-    /// The handler returns the attempt without running it, for another worker.
-    pub fn reject(reason: impl Into<String>) -> Self {
-        Self(Ending::Reject(reason.into()))
-    }
-
-    /// The handler ends because it was told to stop; see [`Attempt::cancelled`].
-    #[must_use]
-    pub fn stopped() -> Self {
-        Self(Ending::Stopped)
-    }
-
-    /// For interceptors: true if the attempt ended to wait, which is no failure.
-    #[must_use]
-    pub fn is_suspended(&self) -> bool {
-        matches!(self.0, Ending::Suspended(_))
-    }
-}
-
-impl<E: Into<Box<dyn StdError + Send + Sync>>> From<E> for HandlerError {
-    fn from(error: E) -> Self {
-        let error = error.into();
-        let mut message = error.to_string();
-        // Our own errors say all that is for people in their message.
-        let is_ours = error.is::<Error>();
-        let mut cause = if is_ours { None } else { error.source() };
-        while let Some(inner) = cause {
-            if inner.is::<Recorded>() {
-                return Self::permanent(message);
-            }
-            let text = inner.to_string();
-            // Many errors already tell their cause.
-            if !message.ends_with(&text) {
-                message.push_str(": ");
-                message.push_str(&text);
-            }
-            cause = inner.source();
-        }
-        Self::retryable(message)
-    }
-}
-
-impl fmt::Debug for HandlerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl fmt::Display for HandlerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Ending::Retryable { message, .. } => write!(f, "retryable: {message}"),
-            Ending::Permanent(message) => write!(f, "permanent: {message}"),
-            Ending::Cancel(reason) => write!(f, "cancel: {reason}"),
-            Ending::Reject(reason) => write!(f, "reject: {reason}"),
-            Ending::Stopped => f.write_str("stopped"),
-            Ending::Suspended(_) => f.write_str("suspended"),
-        }
-    }
-}
 
 /// What an attempt needs of the worker that runs it.
 pub(crate) trait Host: Send + Sync {

@@ -6,8 +6,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{FakeAttempt, HandlerOutcome, run};
-use crate::attempt::{Attempt, HandlerError};
+use crate::attempt::Attempt;
 use crate::errors::Result;
+use crate::handler_error::HandlerError;
 use crate::handlers::{typed, typed_blocking};
 use crate::payload::{Codec, Payload};
 use crate::proto::{self, EntryKind, EntryState, JournalEntry};

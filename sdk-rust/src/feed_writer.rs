@@ -112,6 +112,8 @@ pub(crate) struct FeedWriter {
     read: u64,
     /// Must be read before more is sent. Not those that precede reports, which may never pause.
     awaited: u64,
+    /// The last message that the present stream resent.
+    resent: u64,
     /// Since the last message.
     added_bytes: usize,
     paused_until: Moment,
@@ -125,7 +127,20 @@ impl FeedWriter {
         let kept = std::mem::take(&mut self.unconfirmed).items.into_iter().chain(recent);
         let ordered: BTreeMap<_, _> =
             kept.map(|(_, it)| ((it.task_id, it.attempt, it.feed, it.first), it)).collect();
-        self.pack_awaited(ordered.into_values().collect())
+        let messages = self.pack_awaited(ordered.into_values().collect());
+        self.resent = self.number;
+        messages
+    }
+
+    /// True if no receipt says that the server read all that was resent on the last stream.
+    pub(crate) fn is_resend_unread(&self) -> bool {
+        self.read < self.resent
+    }
+
+    /// Drops the blocks that a new stream would resend.
+    pub(crate) fn forget_sent(&mut self) {
+        self.unconfirmed = Blocks::default();
+        self.buffers.values_mut().for_each(|buffer| buffer.recent = Blocks::default());
     }
 
     pub(crate) fn confirm(&mut self, receipt: proto::Receipt) {

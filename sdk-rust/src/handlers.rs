@@ -17,8 +17,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::attempt::{Attempt, Ending, HandlerError};
+use crate::attempt::Attempt;
 use crate::errors::{Error, ErrorKind, Result};
+use crate::handler_error::{Ending, HandlerError};
 use crate::journal::until_suspended;
 use crate::outcome::Outcome;
 use crate::payload::{self, Encoded};
@@ -189,7 +190,8 @@ pub(crate) async fn execute(
     let mut outcome = call(&handler, &attempt, &interceptors).await;
     if let Some(journal) = run.used_journal() {
         journal.close(run).await;
-        outcome = journal.verdict().map_or(outcome, |verdict| meaning_of(run, Err(verdict)));
+        let verdict = journal.verdict(matches!(outcome, Outcome::Completed(_)));
+        outcome = verdict.map_or(outcome, |verdict| meaning_of(run, Err(verdict)));
     }
     attempt.log_failure(&outcome);
     outcome

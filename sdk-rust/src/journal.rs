@@ -4,87 +4,33 @@
 //! repeats it, and it replaces whatever the handler returns (WP-53 to WP-55).
 
 use std::collections::{HashMap, HashSet};
-use std::error::Error as StdError;
-use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::task::Poll;
+use std::task::{Poll, Waker};
 
 use prost::Message as _;
 use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::attempt::{Attempt, Ending, HandlerError};
-use crate::errors::TaskFailure;
+use crate::attempt::Attempt;
+use crate::handler_error::{Ending, HandlerError};
+use crate::journal_error::JournalError;
 use crate::payload;
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryKind, EntryState, JournalEntry};
 use crate::running_attempt::RunningAttempt;
+use crate::running_steps::RunningSteps;
 
 pub(crate) const NAME_RULE: &str = "a name has 1 to 256 characters and no control characters";
+
+const BRANCH_ADVICE: &str = "to wait in concurrent branches, use a subtask for each branch";
 
 pub(crate) fn is_name(name: &str) -> bool {
     (1..=256).contains(&name.chars().count()) && !name.contains(char::is_control)
 }
-
-/// Why a step or wait has no value.
-///
-/// The first three are recorded results, which a handler may handle; passed on with `?` they fail the
-/// task permanently. After the others the attempt's end is decided, whatever the handler does.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum JournalError {
-    /// The step's function returned [`HandlerError::permanent`] with this message.
-    StepFailed(String),
-    /// The signal of this name did not come in time.
-    ReceiveTimeout(String),
-    /// The subtask did not succeed.
-    SubtaskFailed(TaskFailure),
-    /// The server or its store keeps no journals.
-    Unsupported,
-    /// The attempt has failed or was told to stop, for this reason.
-    AttemptEnded(String),
-    /// The task goes on in a later attempt. Only blocking code and spawned tasks see this: the future
-    /// of an async handler is dropped instead.
-    Suspended,
-}
-
-impl fmt::Display for JournalError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::StepFailed(message) | Self::AttemptEnded(message) => f.write_str(message),
-            Self::ReceiveTimeout(signal) => write!(f, "the wait for signal {signal:?} timed out"),
-            Self::SubtaskFailed(TaskFailure { task_id, status, message }) => {
-                let colon = if message.is_empty() { "" } else { ": " };
-                write!(f, "subtask {task_id} {status}{colon}{message}")
-            }
-            Self::Unsupported => f.write_str("unsupported: this server keeps no journals"),
-            Self::Suspended => f.write_str("the attempt is suspended"),
-        }
-    }
-}
-
-impl StdError for JournalError {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        matches!(self, Self::StepFailed(_) | Self::ReceiveTimeout(_) | Self::SubtaskFailed(_))
-            .then_some(&Recorded)
-    }
-}
-
-/// Marks an error that no retry can change. A source survives wrappers, such as `anyhow`'s, that
-/// hide the type of the error itself.
-#[derive(Debug)]
-pub(crate) struct Recorded;
-
-impl fmt::Display for Recorded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("recorded in the task's journal")
-    }
-}
-
-impl StdError for Recorded {}
 
 /// What the session allows at the moment.
 #[derive(Clone, Copy, Default)]
@@ -107,15 +53,20 @@ pub(crate) struct Journal {
     state: Mutex<State>,
     /// Cancelled once the handler has returned or will not be polled again.
     closed: CancellationToken,
+    /// Notified when the last running step ends.
+    pub(crate) became_idle: Notify,
 }
 
 #[derive(Default)]
 struct State {
     entries: HashMap<Key, JournalEntry>,
     used: HashSet<Key>,
-    /// The steps that run, each with the token that its receipt cancels.
-    running: HashMap<String, CancellationToken>,
+    running: RunningSteps,
     verdict: Option<Ending>,
+    /// A step was dropped unfinished. This becomes the verdict unless the handler fails by itself.
+    dropped: Option<Ending>,
+    /// Errors that the handler has received.
+    deliveries: u64,
     /// A wait is pending until the handler is dropped.
     is_parked: bool,
 }
@@ -141,10 +92,13 @@ impl State {
     ) -> Result<Option<JournalEntry>, JournalError> {
         let (run, key) = (&attempt.run, (what, name.to_owned()));
         let outer = INSIDE_STEP.try_with(Clone::clone).ok().filter(|step| step.0 == run.serial);
+        if let Some(dropped) = self.dropped.take() {
+            self.verdict.get_or_insert(dropped);
+        }
         let problem = if self.is_parked {
             // Otherwise `select!` over two waits would silently wait for the first alone.
             self.verdict = None;
-            "began beside a wait: one wait at a time, or several in one all()".to_owned()
+            format!("began beside a wait: one wait at a time, or several in all(); {BRANCH_ADVICE}")
         } else if self.verdict.is_some() || run.stop().is_some() {
             return Err(self.decide(Ending::Stopped));
         } else if run.journal().closed.is_cancelled() {
@@ -195,8 +149,41 @@ impl Journal {
         self.state().fail(message)
     }
 
-    pub(crate) fn verdict(&self) -> Option<HandlerError> {
-        self.state().verdict.clone().map(HandlerError)
+    /// What replaces the handler's own result, if anything does.
+    pub(crate) fn verdict(&self, has_succeeded: bool) -> Option<HandlerError> {
+        let state = self.state();
+        let dropped = state.dropped.as_ref().filter(|_| has_succeeded);
+        state.verdict.as_ref().or(dropped).cloned().map(HandlerError)
+    }
+
+    /// A step was dropped, so the handler has not seen what a replay would return.
+    pub(crate) fn note_dropped(&self, name: &str) {
+        let message = format!(
+            "step {name:?} was dropped before it ended, as by select! or a timeout around it; to \
+             limit its time, use the step timeout"
+        );
+        self.state().dropped.get_or_insert(HandlerError::retryable(message).0);
+    }
+
+    pub(crate) fn deliveries(&self) -> u64 {
+        self.state().deliveries
+    }
+
+    pub(crate) fn note_delivery(&self) {
+        self.state().deliveries += 1;
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state().running.is_empty()
+    }
+
+    pub(crate) fn note_poll(&self, name: &str, waker: &Waker) {
+        self.state().running.note_poll(name, waker);
+    }
+
+    /// See [`RunningSteps::probe`].
+    pub(crate) fn probe_steps(&self) -> Option<u64> {
+        self.state().running.probe()
     }
 
     pub(crate) fn begin_step(&self, attempt: &Attempt, name: &str) -> Result<Begun, JournalError> {
@@ -207,18 +194,21 @@ impl Journal {
         if attempt.host.limits().is_stopping {
             return Err(state.decide(Ending::Suspended(Vec::new()))); // WP-57
         }
-        Ok(Begun::New { durable: state.running.entry(name.to_owned()).or_default().clone() })
+        Ok(Begun::New { durable: state.running.begin(name) })
     }
 
     /// The record of a step is durable.
-    pub(crate) fn confirm(&self, name: &str) {
-        if let Some(durable) = self.state().running.get(name) {
-            durable.cancel();
+    pub(crate) fn confirm(&self, report: &proto::Report) {
+        if let Some(proto::report::Report::Record(step)) = &report.report {
+            self.state().running.confirm(&step.name);
         }
     }
 
     pub(crate) fn end_step(&self, name: &str) {
-        self.state().running.remove(name);
+        self.state().running.end(name);
+        if self.is_idle() {
+            self.became_idle.notify_waiters();
+        }
     }
 
     /// Returns the entries if all waits are over, and otherwise suspends the attempt.
@@ -242,8 +232,11 @@ impl Journal {
         }
         let Some(first) = open.waits.first() else { return Ok(over) };
         let (size, limit) = (open.encoded_len(), attempt.host.limits().max_bytes);
-        let verdict = if let Some(step) = state.running.keys().min() {
-            Ending::Permanent(format!("wait {:?} began while step {step:?} is running", first.name))
+        let verdict = if let Some(step) = state.running.any_name() {
+            let name = &first.name;
+            Ending::Permanent(format!(
+                "wait {name:?} began while step {step:?} is running; {BRANCH_ADVICE}"
+            ))
         } else if size > limit {
             Ending::Permanent(format!("waits too large ({size} > {limit})"))
         } else {
@@ -262,6 +255,17 @@ impl Journal {
             if self.state().running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         });
         run.cancelled.run_until_cancelled(idle).await;
+    }
+
+    /// Waits until the handler of a suspended attempt was dropped.
+    pub(crate) async fn park(&self, run: &RunningAttempt) {
+        {
+            let mut state = self.state();
+            state.is_parked |= !self.closed.is_cancelled()
+                && matches!(&state.verdict, Some(Ending::Suspended(waits)) if !waits.is_empty());
+        }
+        run.handler_waker.wake();
+        self.closed.cancelled().await;
     }
 
     /// True if the handler is to be dropped now. Calls from its destructors are then no misuse.
@@ -303,23 +307,12 @@ pub(crate) async fn until_suspended<T>(
         }
     })
     .await;
-    run.used_journal().and_then(Journal::verdict).map_or(ended, Err)
+    run.used_journal().and_then(|journal| journal.verdict(ended.is_ok())).map_or(ended, Err)
 }
 
 impl Attempt {
-    /// Holds back a suspension until the handler was dropped, so that it cannot be taken for a failure.
-    pub(crate) async fn park(&self, error: JournalError) -> JournalError {
-        if error == JournalError::Suspended && !self.run.is_blocking.load(Ordering::Relaxed) {
-            let journal = self.run.journal();
-            {
-                let mut state = journal.state();
-                state.is_parked |= !journal.closed.is_cancelled()
-                    && matches!(&state.verdict, Some(Ending::Suspended(waits)) if !waits.is_empty());
-            }
-            self.run.handler_waker.wake();
-            self.run.cancelled.run_until_cancelled(journal.closed.cancelled()).await;
-        }
-        error
+    pub(crate) fn is_inside_step(&self) -> bool {
+        INSIDE_STEP.try_with(|step| step.0 == self.run.serial).unwrap_or(false)
     }
 
     /// Decodes the content of an entry, or fails the task.

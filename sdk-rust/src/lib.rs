@@ -42,6 +42,7 @@ mod client;
 mod coalesce;
 mod columns;
 mod convert;
+mod delivery;
 mod endpoint;
 mod errors;
 mod feed_poller;
@@ -49,8 +50,10 @@ mod feed_reader;
 mod feed_writer;
 #[cfg(test)]
 mod fuzz_tests;
+mod handler_error;
 mod handlers;
 mod journal;
+mod journal_error;
 mod log;
 #[cfg(feature = "log-layer")]
 mod log_layer;
@@ -66,6 +69,7 @@ mod payload;
 mod random;
 mod reconnect;
 mod running_attempt;
+mod running_steps;
 #[cfg(test)]
 mod scripted;
 mod search;
@@ -104,15 +108,16 @@ mod proto {
 }
 
 pub use admin::{ResourceSize, ScheduleRef};
-pub use attempt::{Attempt, HandlerError, ParentResult};
+pub use attempt::{Attempt, ParentResult};
 pub use client::{BulkOptions, Client, TaskHandle};
 pub use errors::{Error, ErrorKind, ErrorReason, Result, TaskFailure};
 pub use feed_reader::{Chunk, Feed, LogLine, Position};
+pub use handler_error::HandlerError;
 pub use handlers::{Interceptor, Next};
-pub use journal::JournalError;
+pub use journal_error::JournalError;
 pub use log::LogLevel;
 #[cfg(feature = "log-layer")]
-pub use log_layer::log_layer;
+pub use log_layer::{log_layer, log_writer};
 pub use options::{
     Backoff, ClientOptions, Keepalive, OnAbort, OnConnect, OnDisconnect, OnRedirect, OnSubmit,
     OnSubmitted, Submission, TlsOptions, TraceContext, WorkerOptions,

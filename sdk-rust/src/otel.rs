@@ -23,8 +23,9 @@ use futures_util::future::BoxFuture;
 use opentelemetry::trace::{FutureExt, Link, SpanKind, SpanRef, Status, TraceContextExt, Tracer};
 use opentelemetry::{Context, KeyValue, global};
 
-use crate::attempt::{Attempt, Ending, HandlerError};
+use crate::attempt::Attempt;
 use crate::errors::ErrorReason;
+use crate::handler_error::{Ending, HandlerError};
 use crate::handlers::{Interceptor, Next};
 use crate::options::{OnSubmit, OnSubmitted, Submission};
 

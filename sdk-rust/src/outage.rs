@@ -1,15 +1,23 @@
-//! Logs one warning when a server becomes unreachable and one when it is back.
+//! The warnings and errors that every program must see, such as an unreachable server.
 
-use std::fmt::{Arguments, Display};
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::fmt::{self, Arguments, Display};
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tracing::Level;
 use tracing::subscriber::NoSubscriber;
+
+use crate::log::IS_CAPTURING;
+use crate::reconnect::Moment;
 
 /// How long a connection attempt may stay unanswered before that is logged.
 pub(crate) const SLOW_CONNECT: Duration = Duration::from_secs(3);
 pub(crate) const NO_ANSWER_YET: &str = "no answer yet";
+const CUTS_TO_WARN: usize = 3;
+const CUTS_WINDOW: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 pub(crate) struct OutageLog {
@@ -35,16 +43,87 @@ impl OutageLog {
     }
 }
 
-fn warn(message: Arguments<'_>) {
-    tracing::warn!("{message}");
-    print_if_unsubscribed(message);
+/// Warns when streams keep ending unannounced (WP-35).
+#[derive(Default)]
+pub(crate) struct CutLog {
+    cuts: VecDeque<Moment>,
+    warned_at: Option<Moment>,
 }
 
-/// Prints to stderr what even a program without a `tracing` subscriber must see.
-pub(crate) fn print_if_unsubscribed(message: Arguments<'_>) {
-    if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
-        // Not `eprintln!`, which panics on a closed pipe.
-        let _ = std::io::stderr().write_all(format!("cronoq: {message}\n").as_bytes());
+impl CutLog {
+    /// Counts a cut; true if it is time to warn.
+    fn add(&mut self, now: Moment) -> bool {
+        let is_recent = |moment: &Moment| now.saturating_sub(*moment) < CUTS_WINDOW;
+        self.cuts.retain(is_recent);
+        self.cuts.push_back(now);
+        let is_due = self.cuts.len() >= CUTS_TO_WARN && !self.warned_at.iter().any(is_recent);
+        if is_due {
+            self.warned_at = Some(now);
+        }
+        is_due
+    }
+
+    pub(crate) fn cut(&mut self, endpoint: &str, reason: &str, now: Moment) {
+        if self.add(now) {
+            warn(format_args!(
+                "the stream to {endpoint} was cut {CUTS_TO_WARN} times in 10 minutes ({reason}); \
+                 a proxy may limit the size or duration of a request (nginx: set \
+                 client_max_body_size 0 and raise grpc_read_timeout)"
+            ));
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Severity {
+    Warning,
+    Error,
+}
+
+fn warn(message: Arguments<'_>) {
+    announce(Severity::Warning, message);
+}
+
+/// Logs what every program must see: through `tracing`, or to stderr if nothing there prints it.
+pub(crate) fn announce(severity: Severity, message: Arguments<'_>) {
+    let text = Tracked::new(message);
+    match severity {
+        Severity::Warning => tracing::warn!("{text}"),
+        Severity::Error => tracing::error!("{text}"),
+    }
+    text.print_if_unread(severity, message);
+}
+
+/// A field of an event that knows whether a subscriber formatted it.
+pub(crate) struct Tracked<T> {
+    value: T,
+    was_read: Cell<bool>,
+}
+
+impl<T: Display> Display for Tracked<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.was_read.set(true);
+        self.value.fmt(f)
+    }
+}
+
+impl<T> Tracked<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self { value, was_read: Cell::new(false) }
+    }
+
+    /// Prints to stderr if the program has no subscriber, or one that only captures attempts' logs.
+    pub(crate) fn print_if_unread(&self, severity: Severity, message: Arguments<'_>) {
+        let is_enabled = || match severity {
+            Severity::Warning => tracing::enabled!(Level::WARN),
+            Severity::Error => tracing::enabled!(Level::ERROR),
+        };
+        if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>)
+            || (IS_CAPTURING.load(Ordering::Relaxed) && !self.was_read.get() && is_enabled())
+        {
+            // Not `eprintln!`, which panics on a closed pipe.
+            let _ = std::io::stderr().write_all(format!("cronoq: {message}\n").as_bytes());
+        }
     }
 }
 
@@ -60,4 +139,17 @@ pub(crate) async fn if_slow<T>(
     }
     notify();
     work.await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn three_cuts_in_ten_minutes_warn_once() {
+        let mut log = CutLog::default();
+        let minutes = [0, 6, 12, 13, 14, 22, 23];
+        let warned = minutes.into_iter().filter(|it| log.add(Duration::from_secs(it * 60)));
+        assert_eq!(warned.collect::<Vec<_>>(), [13, 23]);
+    }
 }

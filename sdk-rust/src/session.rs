@@ -28,6 +28,8 @@ use crate::worker_host::SharedSession;
 
 #[path = "heartbeat.rs"]
 mod heartbeat;
+#[path = "stalls.rs"]
+mod stalls;
 
 #[cfg(test)]
 pub(crate) use heartbeat::{BEATS_PER_TTL, PROGRESS_INTERVAL};
@@ -61,10 +63,16 @@ pub(crate) struct Received {
 #[derive(Default)]
 struct Sent {
     reports: Vec<proto::Report>,
-    /// Lease and task of each attempt that it ends.
-    tasks: Vec<(u64, u64)>,
-    /// The steps that it records, by name.
-    steps: Vec<(Arc<RunningAttempt>, String)>,
+    /// One for each report.
+    origins: Vec<Origin>,
+}
+
+/// The attempt that a report came from.
+struct Origin {
+    lease: u64,
+    task: u64,
+    /// The attempt, if it goes on at the receipt; `None` if the report ends it.
+    waiter: Option<Arc<RunningAttempt>>,
 }
 
 pub(crate) type SendQueue = UnboundedSender<proto::WorkerMessage>;
@@ -83,6 +91,7 @@ pub(crate) struct Session {
     recent: VecDeque<u64>,
     recent_set: HashSet<u64>,
     sent: BTreeMap<u64, Sent>,
+    stalls: stalls::Stalls,
     held: Vec<(Arc<RunningAttempt>, Outcome)>,
     held_until: Moment,
     report_number: u64,
@@ -120,6 +129,7 @@ impl Session {
             recent: VecDeque::new(),
             recent_set: HashSet::new(),
             sent: BTreeMap::new(),
+            stalls: stalls::Stalls::default(),
             held: Vec::new(),
             held_until: Moment::MAX,
             report_number: 0,
@@ -148,7 +158,7 @@ impl Session {
     pub(crate) fn opening(&mut self, now: Moment) -> proto::WorkerMessage {
         let mut register = self.register.clone();
         if !self.token.is_empty() {
-            let finished = self.sent.values().flat_map(|sent| sent.tasks.iter().map(|task| task.0));
+            let finished = self.unconfirmed_ends().map(|origin| origin.lease);
             register.resume = Some(proto::Resume {
                 session_token: self.token.clone(),
                 leases: self.runs.keys().copied().chain(finished).collect(),
@@ -180,7 +190,7 @@ impl Session {
         self.is_registered = true;
         self.is_serving = !self.is_draining;
         let adopted: HashSet<u64> = answer.adopted.iter().copied().collect();
-        let lost = self.lose_unadopted(&adopted);
+        let mut lost = self.lose_unadopted(&adopted);
         self.update_timers();
         if adopted.is_empty() && answer.reports_seen == 0 {
             self.begin_anew();
@@ -190,6 +200,7 @@ impl Session {
             is_stopping: self.is_draining,
             max_bytes: self.max_message_bytes.saturating_sub(MESSAGE_ROOM),
         };
+        lost.extend(self.recover_from_stalls(answer.reports_seen));
         self.write_feeds(self.shared.feeds().connected(answer.feeds));
         self.send_again(answer.reports_seen);
         if self.is_draining {
@@ -293,6 +304,7 @@ impl Session {
             Some(FromServer::Abort(abort)) => self.abort(&[abort], &mut received),
             Some(FromServer::Shutdown(shutdown)) => {
                 self.saw_not_leader = shutdown.not_leader;
+                self.stalls.saw_shutdown = true;
                 self.is_serving = false; // WP-03, WP-45
                 received.shutdown = Some(shutdown);
             }
@@ -340,8 +352,11 @@ impl Session {
         self.confirmed_number = self.confirmed_number.max(receipt.reports);
         let unconfirmed = self.sent.split_off(&receipt.reports.saturating_add(1));
         let confirmed = std::mem::replace(&mut self.sent, unconfirmed);
-        for (run, name) in confirmed.values().flat_map(|sent| &sent.steps) {
-            run.journal().confirm(name);
+        for (report, origin) in confirmed.values().flat_map(|it| it.reports.iter().zip(&it.origins))
+        {
+            if let Some(run) = &origin.waiter {
+                run.journal().confirm(report);
+            }
         }
         self.shared.feeds().confirm(receipt);
         while let Some((number, sent_at)) = self.beats.front().copied() {
@@ -400,7 +415,8 @@ impl Session {
             if !is_ours {
                 continue; // Lost, or reported already by a stop that could not wait for it.
             }
-            if outcome.is_final() {
+            let is_final = outcome.is_final();
+            if is_final {
                 self.runs.remove(&lease);
                 self.remember(lease);
             } else if run.stop() == Some(Stop::Aborted) {
@@ -412,12 +428,8 @@ impl Session {
                 self.put_message(std::mem::take(&mut next));
                 left = room;
             }
-            match &report.report {
-                Some(proto::report::Report::Record(step)) => {
-                    next.steps.push((run, step.name.clone()));
-                }
-                _ => next.tasks.push((lease, run.message.task_id)),
-            }
+            let task = run.message.task_id;
+            next.origins.push(Origin { lease, task, waiter: (!is_final).then_some(run) });
             next.reports.push(report);
             left = left.saturating_sub(size);
         }
@@ -515,7 +527,11 @@ impl Session {
 
     /// The tasks whose report has no receipt yet.
     pub(crate) fn unconfirmed_tasks(&self) -> Vec<u64> {
-        self.sent.values().flat_map(|sent| sent.tasks.iter().map(|task| task.1)).collect()
+        self.unconfirmed_ends().map(|origin| origin.task).collect()
+    }
+
+    fn unconfirmed_ends(&self) -> impl Iterator<Item = &Origin> {
+        self.sent.values().flat_map(|sent| &sent.origins).filter(|origin| origin.waiter.is_none())
     }
 
     /// True when nothing runs and every report has its receipt.

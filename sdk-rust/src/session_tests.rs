@@ -367,3 +367,74 @@ fn a_shutdown_ends_readiness() {
     assert!(!bench.session.is_serving && bench.session.saw_not_leader);
     assert!(bench.session.is_registered);
 }
+
+impl Bench {
+    /// Resumes with a server that has read no report, and returns what is resent.
+    fn stall(&mut self, adopted: &[u64]) -> (Vec<FromWorker>, Vec<u64>) {
+        let answer = proto::Registered { adopted: adopted.to_vec(), feeds: true, ..accepted() };
+        let (_, stopped) = self.resume(&answer, at(1));
+        (self.take(), stopped)
+    }
+}
+
+/// The number of each Reports message, and the kinds of its reports.
+fn report_kinds(messages: &[FromWorker]) -> Vec<(u64, Vec<&'static str>)> {
+    let kind = |report: &proto::Report| match &report.report {
+        Some(Report::Fail(fail)) if fail.permanent => "permanent",
+        Some(Report::Record(_)) => "record",
+        Some(Report::Complete(_)) => "complete",
+        _ => "other",
+    };
+    let reports = messages.iter().filter_map(|message| match message {
+        FromWorker::Reports(it) => Some((it.number, it.reports.iter().map(kind).collect())),
+        _ => None,
+    });
+    reports.collect()
+}
+
+#[test]
+fn a_report_that_cuts_every_stream_fails_and_lets_the_others_through() {
+    let mut bench = Bench::open();
+    let runs = bench.lease(&[1, 2, 3, 4], at(0));
+    let output = vec![0; 2 << 20].into();
+    let record = Outcome::Recorded(proto::StepRecord { lease: 4, output, ..Default::default() });
+    let outcomes = [completed(1 << 20), completed(10), completed(100 << 10), record];
+    bench.session.report(runs.iter().cloned().zip(outcomes).collect(), at(0));
+    let mut stall = || {
+        let (messages, stopped) = bench.stall(&[1, 2, 3, 4]);
+        (report_kinds(&messages), stopped)
+    };
+    for _ in 0..2 {
+        assert_eq!(stall().0, [(1, vec!["complete", "complete", "complete", "record"])]);
+    }
+    let singly = |kinds: [&'static str; 4]| (1..).zip(kinds.map(|it| vec![it])).collect::<Vec<_>>();
+    assert_eq!(stall(), (singly(["complete", "complete", "complete", "record"]), vec![]));
+    assert_eq!(stall(), (singly(["permanent", "complete", "complete", "permanent"]), vec![4]));
+    assert_eq!(runs[3].stop(), Some(Stop::Lost));
+    bench.receipt(4, 0);
+    assert!(bench.session.is_settled());
+}
+
+#[test]
+fn small_reports_and_announced_ends_cost_no_report() {
+    for (size, is_announced) in [(stalls::SMALL_BYTES - 100, false), (1 << 20, true)] {
+        let mut bench = Bench::open();
+        let run = bench.lease(&[1], at(0)).remove(0);
+        bench.session.report(vec![(run, completed(size))], at(0));
+        for _ in 0..6 {
+            if is_announced {
+                bench.receive(FromServer::Shutdown(proto::Shutdown::default()), at(1));
+            }
+            assert_eq!(report_kinds(&bench.stall(&[1]).0), [(1, vec!["complete"])]);
+        }
+    }
+}
+
+#[test]
+fn feeds_that_cut_every_stream_are_dropped() {
+    let mut bench = Bench::new(&proto::Registered { feeds: true, ..accepted() });
+    let run = bench.lease(&[1], at(0)).remove(0);
+    bench.session.shared.feeds().add(&run, proto::Feed::Live, proto::FeedEntry::default());
+    bench.session.send_feeds(at(1));
+    assert_eq!([(); 3].map(|()| bench.stall(&[1]).0.len()), [1, 1, 0]);
+}

@@ -1,5 +1,6 @@
 //! Steps: functions whose result is recorded, so that later attempts do not run them again.
 
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use futures_util::FutureExt;
@@ -7,9 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-use crate::attempt::{Attempt, Ending, HandlerError};
+use crate::attempt::Attempt;
+use crate::delivery::Held;
+use crate::handler_error::{Ending, HandlerError};
 use crate::handlers::text_of;
-use crate::journal::{Begun, INSIDE_STEP, JournalError};
+use crate::journal::{Begun, INSIDE_STEP};
+use crate::journal_error::JournalError;
 use crate::outcome::clean_message;
 use crate::{payload, proto};
 
@@ -22,6 +26,9 @@ impl Attempt {
     /// other error fails the attempt, even if the handler ignores it, and the next attempt runs the
     /// step again. Steps may be joined, but not nested. A stopping worker suspends the attempt instead
     /// of beginning a step.
+    ///
+    /// An error is returned only once no other step is running, so `try_join!` drops none. A step
+    /// that is dropped otherwise, as by `select!` or `tokio::time::timeout`, fails the attempt.
     pub async fn step<T, Fut>(
         &self,
         name: impl AsRef<str>,
@@ -32,18 +39,18 @@ impl Attempt {
         Fut: Future<Output = Result<T, HandlerError>>,
     {
         let name = name.as_ref();
-        let step = match self.run.journal().begin_step(self, name) {
-            Ok(Begun::Recorded(entry)) => return self.replay(entry),
-            Ok(Begun::New { durable }) => RunningStep { attempt: self, name, durable },
-            Err(error) => return Err(self.park(error).await),
+        let (result, is_new) = match self.run.journal().begin_step(self, name) {
+            Ok(Begun::Recorded(entry)) => (self.replay(entry), false),
+            Ok(Begun::New { durable }) => {
+                (RunningStep::new(self, name, durable).run(function).await, true)
+            }
+            Err(error) => (Err(error), false),
         };
-        let work =
-            async { unpanicked(AssertUnwindSafe(async { function().await }).catch_unwind().await) };
-        #[cfg(feature = "otel")]
-        let work = crate::otel::step(self, name, work);
-        // On the heap, so that a handler's future does not hold a copy for each wrapper.
-        let result = Box::pin(INSIDE_STEP.scope((self.run.serial, name.to_owned()), work)).await;
-        step.record(result).await
+        let held = match result {
+            Ok(value) => return Ok(value),
+            Err(error) => Held::new(self, error).of_step(name, is_new),
+        };
+        Err(held.deliver().await)
     }
 
     /// [`step`](Self::step) for handlers that block their thread.
@@ -53,15 +60,11 @@ impl Attempt {
         function: impl FnOnce() -> Result<T, HandlerError>,
     ) -> Result<T, JournalError> {
         let name = name.as_ref();
-        let step = match self.run.journal().begin_step(self, name)? {
-            Begun::Recorded(entry) => return self.replay(entry),
-            Begun::New { durable } => RunningStep { attempt: self, name, durable },
-        };
-        let work = || unpanicked(catch_unwind(AssertUnwindSafe(function)));
-        #[cfg(feature = "otel")]
-        let work = || crate::otel::step_blocking(self, name, work);
-        let result = INSIDE_STEP.sync_scope((self.run.serial, name.to_owned()), work);
-        self.host.runtime().block_on(step.record(result))
+        let result = self.run.journal().begin_step(self, name).and_then(|begun| match begun {
+            Begun::Recorded(entry) => self.replay(entry),
+            Begun::New { durable } => RunningStep::new(self, name, durable).run_blocking(function),
+        });
+        result.map_err(|error| Held::new(self, error).deliver_blocking())
     }
 
     fn replay<T: DeserializeOwned + 'static>(
@@ -84,11 +87,54 @@ struct RunningStep<'a> {
     attempt: &'a Attempt,
     name: &'a str,
     durable: CancellationToken,
+    has_ended: bool,
 }
 
-impl RunningStep<'_> {
+impl<'a> RunningStep<'a> {
+    fn new(attempt: &'a Attempt, name: &'a str, durable: CancellationToken) -> Self {
+        Self { attempt, name, durable, has_ended: false }
+    }
+
+    async fn run<T, Fut>(mut self, function: impl FnOnce() -> Fut) -> Result<T, JournalError>
+    where
+        T: Serialize + DeserializeOwned + 'static,
+        Fut: Future<Output = Result<T, HandlerError>>,
+    {
+        let (run, name) = (&self.attempt.run, self.name);
+        // On the heap, so that a handler's future does not hold a copy for each wrapper.
+        let mut work = Box::pin(async {
+            let work = async {
+                unpanicked(AssertUnwindSafe(async { function().await }).catch_unwind().await)
+            };
+            #[cfg(feature = "otel")]
+            let work = crate::otel::step(self.attempt, name, work);
+            let result = INSIDE_STEP.scope((run.serial, name.to_owned()), work).await;
+            self.record(result).await
+        });
+        let result = poll_fn(move |context| {
+            run.journal().note_poll(name, context.waker());
+            work.as_mut().poll(context)
+        })
+        .await;
+        self.has_ended = true;
+        result
+    }
+
+    fn run_blocking<T: Serialize + DeserializeOwned + 'static>(
+        mut self,
+        function: impl FnOnce() -> Result<T, HandlerError>,
+    ) -> Result<T, JournalError> {
+        let Attempt { run, host } = self.attempt;
+        let work = || unpanicked(catch_unwind(AssertUnwindSafe(function)));
+        #[cfg(feature = "otel")]
+        let work = || crate::otel::step_blocking(self.attempt, self.name, work);
+        let result = INSIDE_STEP.sync_scope((run.serial, self.name.to_owned()), work);
+        self.has_ended = true;
+        host.runtime().block_on(self.record(result))
+    }
+
     async fn record<T: Serialize + DeserializeOwned + 'static>(
-        self,
+        &self,
         result: Result<T, HandlerError>,
     ) -> Result<T, JournalError> {
         let Attempt { run, host } = self.attempt;
@@ -137,6 +183,9 @@ impl RunningStep<'_> {
 
 impl Drop for RunningStep<'_> {
     fn drop(&mut self) {
+        if !self.has_ended {
+            self.attempt.run.journal().note_dropped(self.name);
+        }
         self.attempt.run.journal().end_step(self.name);
         self.attempt.run.handler_waker.wake();
     }

@@ -8,8 +8,10 @@ use serde::de::DeserializeOwned;
 
 use crate::attempt::Attempt;
 use crate::convert::{unix_ns, write_spec};
+use crate::delivery::Held;
 use crate::errors::TaskFailure;
-use crate::journal::{JournalError, NAME_RULE, is_name};
+use crate::journal::{NAME_RULE, is_name};
+use crate::journal_error::JournalError;
 use crate::proto::journal_wait::What;
 use crate::proto::{EntryKind, EntryState, JournalEntry, JournalWait};
 use crate::spec::{Numbered, TaskSpec, TaskStatus};
@@ -154,6 +156,11 @@ impl<T: 'static> Wait<T> {
     /// Takes the place of `.await` in handlers that block their thread. A wait that is not over gives
     /// [`JournalError::Suspended`]: pass it on with `?`.
     pub fn blocking(self) -> Result<T, JournalError> {
+        let attempt = self.attempt.clone();
+        self.begin().map_err(|error| Held::new(&attempt, error).deliver_blocking())
+    }
+
+    fn begin(self) -> Result<T, JournalError> {
         let journal = self.attempt.run.journal();
         if let Some(problem) = self.problem {
             return Err(journal.fail(problem));
@@ -169,11 +176,11 @@ impl<T: 'static> IntoFuture for Wait<T> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let attempt = self.attempt.clone();
-            let error = match self.blocking() {
+            let error = match self.begin() {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            Err(attempt.park(error).await)
+            Err(Held::new(&attempt, error).deliver().await)
         })
     }
 }

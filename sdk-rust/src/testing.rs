@@ -34,10 +34,11 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::attempt::{Attempt, HandlerError, Host};
+use crate::attempt::{Attempt, Host};
 use crate::convert::{missing, read_progress, unix_ns};
 use crate::endpoint::parse_configured;
 use crate::errors::{Error, ErrorKind, Result};
+use crate::handler_error::HandlerError;
 use crate::handlers::{Handler, Interceptor, execute};
 use crate::journal::Limits;
 use crate::options::{ConnectOptions, MESSAGE_ROOM, WorkerOptions};
@@ -361,7 +362,7 @@ impl Host for FakeHost {
     }
 
     fn record(&self, run: &Arc<RunningAttempt>, record: proto::StepRecord) {
-        run.journal().confirm(&record.name);
+        run.journal().confirm(&Outcome::Recorded(record.clone()).into_report(run.lease()));
         self.written().steps.push(record);
     }
 

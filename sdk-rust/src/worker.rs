@@ -10,8 +10,9 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
-use crate::attempt::{Attempt, HandlerError};
+use crate::attempt::Attempt;
 use crate::errors::{Error, ErrorKind, Result};
+use crate::handler_error::HandlerError;
 use crate::handlers::{Handlers, typed, typed_blocking};
 use crate::options::{ConnectOptions, WorkerOptions};
 use crate::shutdown::StopSignals;

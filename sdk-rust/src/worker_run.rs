@@ -19,7 +19,7 @@ use crate::attempt::{Attempt, Host};
 use crate::errors::{Error, ErrorKind, code_name};
 use crate::handlers::{Handlers, execute, text_of};
 use crate::options::{ConnectOptions, WorkerOptions};
-use crate::outage::{self, NO_ANSWER_YET, OutageLog, SLOW_CONNECT};
+use crate::outage::{CutLog, NO_ANSWER_YET, OutageLog, SLOW_CONNECT, Severity, Tracked};
 use crate::outcome::Outcome;
 use crate::proto;
 use crate::proto::server_message::Message as FromServer;
@@ -91,6 +91,7 @@ pub(crate) struct WorkerRun {
     policy: ReconnectPolicy,
     connection: WorkerConnection,
     outage: OutageLog,
+    cuts: CutLog,
     /// When a connection attempt that is still unanswered is logged.
     slow_at: Option<Moment>,
     progress: Arc<Notify>,
@@ -156,6 +157,7 @@ impl WorkerRun {
             unknown: VecDeque::new(),
             phase: Phase::Running,
             outage: OutageLog::default(),
+            cuts: CutLog::default(),
             slow_at: None,
         }
     }
@@ -279,6 +281,8 @@ impl WorkerRun {
     fn on_stream_end(&mut self, event: Event) {
         let endpoint = self.connection.endpoint();
         let was_registered = self.session.is_registered;
+        // A Shutdown or a stop ends the serving before the stream.
+        let was_cut = self.session.is_serving;
         self.session.broken();
         self.slow_at = None;
         self.publish();
@@ -286,6 +290,9 @@ impl WorkerRun {
             Event::Ended { code, not_leader, message } => {
                 let not_leader = not_leader || self.session.saw_not_leader;
                 self.note_end(&endpoint, was_registered, &message);
+                if was_cut {
+                    self.cuts.cut(&endpoint, &message, self.now());
+                }
                 if !was_registered && !FATAL_CODES.contains(&code) && self.phase == Phase::Running {
                     self.outage.failed(&endpoint, &message);
                 }
@@ -355,8 +362,12 @@ impl WorkerRun {
 
     fn give_up(&mut self, code: tonic::Code, message: &str) {
         let code = code_name(code);
-        tracing::error!(code, why = message, "giving up");
-        outage::print_if_unsubscribed(format_args!("the worker gives up: {code}: {message}"));
+        let why = Tracked::new(message);
+        tracing::error!(code, %why, "giving up");
+        why.print_if_unread(
+            Severity::Error,
+            format_args!("the worker gives up: {code}: {message}"),
+        );
         let details = [("code".to_owned(), code.to_owned())].into();
         let error = Error::new(ErrorKind::GaveUp, format!("{code}: {message}"));
         self.state.send_modify(|state| state.failure = Some(error.with_details(details)));
@@ -474,8 +485,16 @@ fn log_end(run: &RunningAttempt, outcome: &Outcome) {
     let task = run.message.task_id;
     match outcome {
         Outcome::Failed { message, is_permanent, .. } if run.stop().is_none() => {
-            tracing::warn!(task, why = message, permanent = is_permanent, "handler failed");
-            outage::print_if_unsubscribed(format_args!("handler of task {task} failed: {message}"));
+            let (why, kind) = (Tracked::new(message), &run.message.kind);
+            // Error trackers look at errors, so those are the failures that end a task.
+            let severity = if *is_permanent {
+                tracing::error!(task, kind, %why, permanent = is_permanent, "task failed");
+                Severity::Error
+            } else {
+                tracing::warn!(task, kind, %why, permanent = is_permanent, "handler failed");
+                Severity::Warning
+            };
+            why.print_if_unread(severity, format_args!("handler of task {task} failed: {message}"));
         }
         Outcome::Cancelled { reason } => tracing::info!(task, reason, "handler cancels its task"),
         _ => {}

@@ -1,0 +1,168 @@
+//! The error that a handler returns, and its conversion from and to other errors.
+
+use std::cell::RefCell;
+use std::error::Error as StdError;
+use std::fmt;
+use std::time::Duration;
+
+use crate::errors::Error;
+use crate::proto;
+
+/// How a handler ends its attempt without a value.
+///
+/// `?` converts into a retryable failure: any `Send + Sync` error, `anyhow::Error`,
+/// `Box<dyn Error + Send + Sync>`, `String` and `&str`. An error that wraps a `HandlerError` or a
+/// recorded [`JournalError`](crate::JournalError) keeps its meaning, as long as it displays the
+/// wrapped error or gives it as its source. `?` also converts this error into `anyhow::Error`.
+pub struct HandlerError(pub(crate) Ending);
+
+#[derive(Clone)]
+pub(crate) enum Ending {
+    Retryable {
+        message: String,
+        retry_after: Option<Duration>,
+    },
+    Permanent(String),
+    Cancel(String),
+    Reject(String),
+    /// The handler ended because it was told to stop.
+    Stopped,
+    Suspended(Vec<proto::JournalWait>),
+}
+
+impl HandlerError {
+    /// The attempt failed; another may succeed.
+    pub fn retryable(message: impl Into<String>) -> Self {
+        Self(Ending::Retryable { message: message.into(), retry_after: None })
+    }
+
+    /// The same, with a wait before the next attempt that replaces the backoff.
+    pub fn retry_after(wait: Duration, message: impl Into<String>) -> Self {
+        Self(Ending::Retryable { message: message.into(), retry_after: Some(wait) })
+    }
+
+    /// The task failed permanently; no further attempt.
+    pub fn permanent(message: impl Into<String>) -> Self {
+        Self(Ending::Permanent(message.into()))
+    }
+
+    /// The handler cancels its task; the reason is logged.
+    pub fn cancel(reason: impl Into<String>) -> Self {
+        Self(Ending::Cancel(reason.into()))
+    }
+
+    /// The handler returns the attempt without running it, for another worker.
+    pub fn reject(reason: impl Into<String>) -> Self {
+        Self(Ending::Reject(reason.into()))
+    }
+
+    /// The handler ends because it was told to stop; see [`Attempt::cancelled`].
+    #[must_use]
+    pub fn stopped() -> Self {
+        Self(Ending::Stopped)
+    }
+
+    /// For interceptors: true if the attempt ended to wait, which is no failure.
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        matches!(self.0, Ending::Suspended(_))
+    }
+}
+
+impl Ending {
+    pub(crate) fn message(&self) -> &str {
+        match self {
+            Self::Retryable { message, .. }
+            | Self::Permanent(message)
+            | Self::Cancel(message)
+            | Self::Reject(message) => message,
+            Self::Stopped => "stopped",
+            Self::Suspended(_) => "suspended",
+        }
+    }
+
+    fn with_message(mut self, text: String) -> Self {
+        if let Self::Retryable { message, .. }
+        | Self::Permanent(message)
+        | Self::Cancel(message)
+        | Self::Reject(message) = &mut self
+        {
+            *message = text;
+        }
+        self
+    }
+}
+
+thread_local! {
+    /// The endings inside the error that is being converted, outermost first.
+    ///
+    /// A boxed `anyhow::Error` cannot be downcast to its content, and a `HandlerError` can be no
+    /// source, since `From` for all errors rules out `impl Error`. But every wrapper displays what
+    /// it holds, so our errors report themselves here when they are displayed.
+    static WRAPPED: RefCell<Option<Vec<Ending>>> = const { RefCell::new(None) };
+}
+
+/// Called from `Display`. Returns false unless an error is being converted.
+pub(crate) fn report_wrapped(ending: impl FnOnce() -> Ending) -> bool {
+    let report = |found: &RefCell<Option<Vec<Ending>>>| {
+        found.borrow_mut().as_mut().map(|found| found.push(ending())).is_some()
+    };
+    WRAPPED.try_with(report).unwrap_or(false)
+}
+
+/// Joins the messages of an error and its sources.
+fn describe(error: &(dyn StdError + 'static)) -> String {
+    let mut message = error.to_string();
+    // Our own errors say all that is for people in their message.
+    let mut cause = if error.is::<Error>() { None } else { error.source() };
+    while let Some(inner) = cause {
+        let text = inner.to_string();
+        // Many errors already include their cause.
+        if !message.ends_with(&text) {
+            message.push_str(": ");
+            message.push_str(&text);
+        }
+        cause = inner.source();
+    }
+    message
+}
+
+impl<E: Into<Box<dyn StdError + Send + Sync>>> From<E> for HandlerError {
+    fn from(error: E) -> Self {
+        let error = error.into();
+        let outer = WRAPPED.replace(Some(Vec::new()));
+        let message = describe(error.as_ref());
+        match WRAPPED.replace(outer).into_iter().flatten().next() {
+            Some(ending) => Self(ending.with_message(message)),
+            None => Self::retryable(message),
+        }
+    }
+}
+
+impl From<HandlerError> for anyhow::Error {
+    fn from(error: HandlerError) -> Self {
+        Self::msg(error)
+    }
+}
+
+impl fmt::Debug for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Display for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if report_wrapped(|| self.0.clone()) {
+            return f.write_str(self.0.message());
+        }
+        match &self.0 {
+            Ending::Retryable { message, .. } => write!(f, "retryable: {message}"),
+            Ending::Permanent(message) => write!(f, "permanent: {message}"),
+            Ending::Cancel(reason) => write!(f, "cancel: {reason}"),
+            Ending::Reject(reason) => write!(f, "reject: {reason}"),
+            Ending::Stopped => f.write_str("stopped"),
+            Ending::Suspended(_) => f.write_str("suspended"),
+        }
+    }
+}

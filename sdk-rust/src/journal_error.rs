@@ -1,0 +1,56 @@
+//! The error of steps and waits.
+
+use std::error::Error as StdError;
+use std::fmt;
+
+use crate::errors::TaskFailure;
+use crate::handler_error::{Ending, report_wrapped};
+
+/// Why a step or wait has no value.
+///
+/// The first three are recorded results, which a handler may handle; passed on with `?` they fail the
+/// task permanently. After the others the attempt's end is decided, whatever the handler does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum JournalError {
+    /// The step's function returned [`HandlerError::permanent`] with this message.
+    StepFailed(String),
+    /// The signal of this name did not come in time.
+    ReceiveTimeout(String),
+    /// The subtask did not succeed.
+    SubtaskFailed(TaskFailure),
+    /// The server or its store keeps no journals.
+    Unsupported,
+    /// The attempt has failed or was told to stop, for this reason.
+    AttemptEnded(String),
+    /// The task goes on in a later attempt. Only blocking code and spawned tasks see this: the future
+    /// of an async handler is dropped instead.
+    Suspended,
+}
+
+impl JournalError {
+    /// True for a recorded result, which no retry can change.
+    pub(crate) const fn is_recorded(&self) -> bool {
+        matches!(self, Self::StepFailed(_) | Self::ReceiveTimeout(_) | Self::SubtaskFailed(_))
+    }
+}
+
+impl fmt::Display for JournalError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_recorded() {
+            report_wrapped(|| Ending::Permanent(String::new()));
+        }
+        match self {
+            Self::StepFailed(message) | Self::AttemptEnded(message) => f.write_str(message),
+            Self::ReceiveTimeout(signal) => write!(f, "the wait for signal {signal:?} timed out"),
+            Self::SubtaskFailed(TaskFailure { task_id, status, message }) => {
+                let colon = if message.is_empty() { "" } else { ": " };
+                write!(f, "subtask {task_id} {status}{colon}{message}")
+            }
+            Self::Unsupported => f.write_str("unsupported: this server keeps no journals"),
+            Self::Suspended => f.write_str("the attempt is suspended"),
+        }
+    }
+}
+
+impl StdError for JournalError {}

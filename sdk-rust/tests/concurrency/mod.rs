@@ -1,0 +1,176 @@
+//! Steps under Rust's own combinators, and errors inside wrappers. Time is paused in these tests.
+
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::Context;
+use cronoq::testing::{FakeAttempt, FakeJournal, HandlerOutcome, run_handler};
+use cronoq::{Attempt, HandlerError, JournalError};
+use futures_util::stream::{FuturesOrdered, StreamExt};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn slow(attempt: &Attempt, name: &str) -> Result<(), JournalError> {
+    attempt.step(name, || async { Ok(sleep(10 * SECOND).await) }).await
+}
+
+async fn failing(attempt: &Attempt, error: HandlerError) -> Result<(), JournalError> {
+    attempt.step("bad", || async { Err(error) }).await
+}
+
+async fn declined(attempt: &Attempt) -> Result<(), JournalError> {
+    failing(attempt, HandlerError::permanent("declined")).await
+}
+
+async fn run<Fut>(handler: fn(Attempt) -> Fut) -> HandlerOutcome
+where
+    Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+{
+    let running = run_handler(move |attempt, (): ()| handler(attempt), FakeAttempt::default());
+    timeout(3600 * SECOND, running).await.expect("the handler hangs").unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_join_finishes_the_other_steps_before_the_fallback() {
+    let handler = |attempt: Attempt, (): ()| async move {
+        let branch = async { slow(&attempt, "one").await.and(slow(&attempt, "two").await) };
+        if tokio::try_join!(declined(&attempt), branch).is_err() {
+            slow(&attempt, "fallback").await?;
+        }
+        Ok::<_, HandlerError>(())
+    };
+    let first = run_handler(handler, FakeAttempt::default()).await.unwrap();
+    assert_eq!(first.steps, ["bad", "one", "two", "fallback"]);
+    assert_eq!(first.failure, None);
+
+    let mut journal = FakeJournal::default();
+    let replay = journal.fail_step("bad", "declined").run(handler, FakeAttempt::default()).await;
+    assert_eq!(replay.unwrap().steps, ["one", "two", "fallback"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retryable_failure_waits_for_the_other_steps() {
+    let outcome = run(|attempt| async move {
+        tokio::try_join!(slow(&attempt, "slow"), failing(&attempt, "later".into()))?;
+        Ok(())
+    })
+    .await;
+    assert_eq!(outcome.steps, ["slow"]);
+    assert_eq!((outcome.failure.as_deref(), outcome.is_permanent), (Some("later"), false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_failures_in_try_join_allow_a_fallback() {
+    let outcome = run(|attempt| async move {
+        let other = attempt.step::<(), _>("other", || async { Err(HandlerError::permanent("no")) });
+        assert!(tokio::try_join!(declined(&attempt), other, slow(&attempt, "slow")).is_err());
+        Ok(slow(&attempt, "fallback").await?)
+    })
+    .await;
+    assert_eq!((outcome.steps.len(), outcome.failure), (4, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_join_set_aborts_no_step() {
+    let outcome = run(|attempt| async move {
+        let (mut tasks, other) = (JoinSet::new(), attempt.clone());
+        tasks.spawn(async move { slow(&other, "slow").await });
+        tasks.spawn(async move { declined(&attempt).await });
+        while let Some(result) = tasks.join_next().await {
+            result??;
+        }
+        Ok(())
+    })
+    .await;
+    assert_eq!(outcome.steps, ["bad", "slow"]);
+    assert!(outcome.is_permanent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_does_not_wait_for_steps_that_nobody_polls() {
+    let outcome = run(|attempt| async move {
+        let mut steps: FuturesOrdered<_> = [slow(&attempt, "unpolled")].into_iter().collect();
+        assert!(timeout(SECOND, steps.next()).await.is_err());
+        Ok(declined(&attempt).await?)
+    })
+    .await;
+    assert_eq!((outcome.failure.as_deref(), outcome.is_permanent), (Some("declined"), true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_step_fails_the_attempt_even_if_that_is_caught() {
+    let ignored = run(|attempt| async move {
+        let _ = timeout(SECOND, slow(&attempt, "slow")).await;
+        Ok(())
+    });
+    let with_fallback = run(|attempt| async move {
+        let _ = timeout(SECOND, slow(&attempt, "slow")).await;
+        slow(&attempt, "fallback").await.map_err(|_| HandlerError::permanent("no fallback"))
+    });
+    let raced = run(|attempt| async move {
+        tokio::select! {
+            result = slow(&attempt, "slow") => Ok(result?),
+            () = sleep(SECOND) => Ok(()),
+        }
+    });
+    let held = run(|attempt| async move {
+        let _ = tokio::join!(slow(&attempt, "slow"), timeout(SECOND, declined(&attempt)));
+        Ok(())
+    });
+    for outcome in [ignored.await, with_fallback.await, raced.await, held.await] {
+        assert!(!outcome.is_permanent && !outcome.steps.contains(&"fallback".to_owned()));
+        assert!(outcome.failure.unwrap().contains("step timeout"));
+    }
+    let own = run(|attempt| async move { Ok(timeout(SECOND, slow(&attempt, "slow")).await??) });
+    assert_eq!(own.await.failure.as_deref(), Some("deadline has elapsed"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_beside_a_step_fails_after_the_step_is_recorded() {
+    let outcome = run(|attempt| async move {
+        tokio::try_join!(slow(&attempt, "slow"), attempt.sleep("nap", SECOND).into_future())?;
+        Ok(())
+    })
+    .await;
+    assert_eq!(outcome.steps, ["slow"]);
+    assert!(outcome.is_permanent && outcome.failure.unwrap().contains("subtask"));
+}
+
+/// Shows what it wraps, but gives no source.
+#[derive(Debug)]
+struct Opaque<E>(E);
+
+impl<E: fmt::Display> fmt::Display for Opaque<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "saving: {}", self.0)
+    }
+}
+
+impl<E: fmt::Display + fmt::Debug> std::error::Error for Opaque<E> {}
+
+#[tokio::test]
+async fn wrapped_errors_keep_their_meaning() {
+    async fn wrapping(_: Attempt, how: u8) -> anyhow::Result<()> {
+        let permanent = HandlerError::permanent("no");
+        match how {
+            0 => Err(anyhow::Error::from(permanent).context("saving")),
+            1 => Err(std::io::Error::other("no")).context(HandlerError::permanent("saving")),
+            2 => Err(Opaque(permanent))?,
+            3 => Err(Opaque(JournalError::StepFailed("no".into())))?,
+            4 => Err(JournalError::StepFailed("no".into())).context("saving"),
+            5 => Err(HandlerError::cancel("no"))?,
+            _ => anyhow::bail!(HandlerError::retry_after(SECOND, "no")),
+        }
+    }
+    let run = async |how: u8| run_handler(wrapping, FakeAttempt::with_payload(how)).await.unwrap();
+    for how in 0..5 {
+        let outcome = run(how).await;
+        assert_eq!((outcome.failure.as_deref(), outcome.is_permanent), (Some("saving: no"), true));
+    }
+    assert!(run(5).await.is_cancelled);
+    assert_eq!(run(6).await.retry_after, Some(SECOND));
+    let lookalike = HandlerError::from(anyhow::anyhow!("permanent: no"));
+    assert_eq!(lookalike.to_string(), "retryable: permanent: no");
+}

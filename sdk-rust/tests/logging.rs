@@ -1,0 +1,59 @@
+//! What the process prints and what an attempt's log stores, with the subscribers that users install.
+
+#![allow(clippy::unwrap_used)]
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+use cronoq::testing::{FakeAttempt, run_handler};
+use cronoq::{Attempt, HandlerError, Worker, WorkerOptions};
+use tracing_subscriber::fmt::format::debug_fn;
+use tracing_subscriber::prelude::*;
+
+async fn log_in(_attempt: Attempt, (): ()) -> Result<(), HandlerError> {
+    tracing::info!(password = "hunter2", "logging in");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_writer_stores_redacted_lines() {
+    let redact = debug_fn(|writer, field, value| match field.name() {
+        "password" => write!(writer, "\x1b[3mpassword\x1b[0m=***"),
+        _ => write!(writer, "{value:?}"),
+    });
+    let _default = tracing_subscriber::fmt()
+        .without_time()
+        .with_target(false)
+        .fmt_fields(redact.delimited(" "))
+        .with_writer(std::io::sink.and(cronoq::log_writer()))
+        .set_default();
+    let outcome = run_handler(log_in, FakeAttempt::default()).await.unwrap();
+    assert_eq!(outcome.lines, ["INFO logging in password=***"]);
+}
+
+/// Runs itself as a child process, whose worker meets a listener that closes every connection.
+#[tokio::test]
+async fn the_layer_alone_does_not_silence_the_process() {
+    const ENDPOINT: &str = "LOGGING_TEST_ENDPOINT";
+    if let Ok(endpoint) = std::env::var(ENDPOINT) {
+        tracing_subscriber::registry().with(cronoq::log_layer()).init();
+        let mut worker = Worker::new(WorkerOptions { endpoint, ..Default::default() }).unwrap();
+        worker.handler("log-in", log_in).unwrap().start().unwrap();
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await; // The parent ends it sooner.
+        return;
+    }
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut child = Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "the_layer_alone_does_not_silence_the_process"])
+        .env(ENDPOINT, listener.local_addr().unwrap().to_string())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    std::thread::spawn(move || listener.incoming().for_each(drop));
+    let mut line = String::new();
+    BufReader::new(child.stderr.take().unwrap()).read_line(&mut line).unwrap();
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert!(line.starts_with("cronoq: cannot reach"), "{line}");
+}
