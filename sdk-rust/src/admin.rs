@@ -13,6 +13,7 @@ use crate::convert::{
 use crate::errors::Result;
 use crate::proto;
 use crate::proto::preview_recurring_request::Schedule;
+use crate::search::add_shards;
 use crate::spec::ScheduleSpec;
 use crate::views::{
     BackfillOutcome, Gathered, PoolSnapshot, ResourceInfo, ScheduleDetail, ScheduleInfo, Snapshot,
@@ -56,7 +57,18 @@ fn gathered<M, T>(
     read: impl Fn(M) -> T,
     unavailable_shards: Vec<String>,
 ) -> Gathered<T> {
-    Gathered { items: messages.into_iter().map(read).collect(), unavailable_shards }
+    Gathered { items: messages.into_iter().map(read).collect(), omitted: 0, unavailable_shards }
+}
+
+fn page_after(after: String) -> Option<proto::PageRequest> {
+    (!after.is_empty()).then(|| proto::PageRequest { after, ..Default::default() })
+}
+
+impl<T> Gathered<T> {
+    fn append(&mut self, page: Self) {
+        self.items.extend(page.items);
+        add_shards(&mut self.unavailable_shards, page.unavailable_shards);
+    }
 }
 
 impl Client {
@@ -71,14 +83,21 @@ impl Client {
             totals: read_totals(answer.totals.unwrap_or_default()),
             workers_connected: answer.workers_connected,
             unavailable_shards: answer.unavailable_shards,
+            values_omitted: answer.values_omitted,
             resources: answer.resources.into_iter().map(read_resource).collect(),
         })
     }
 
     /// Returns the connected workers.
     pub async fn workers(&self) -> Result<Gathered<WorkerInfo>> {
-        let answer = self.ask("workers", rpc!(admin, list_workers), proto::Empty {}, true).await?;
-        Ok(gathered(answer.workers, read_worker, answer.unavailable_shards))
+        let mut answer =
+            self.ask("workers", rpc!(admin, list_workers), proto::Empty {}, true).await?;
+        let mut all = gathered(answer.workers, read_worker, answer.unavailable_shards);
+        while let Some(request) = page_after(answer.next_after) {
+            answer = self.ask("workers", rpc!(admin, list_workers_page), request, true).await?;
+            all.append(gathered(answer.workers, read_worker, answer.unavailable_shards));
+        }
+        Ok(all)
     }
 
     /// Creates a schedule, or replaces the one of its name. Fails with
@@ -103,8 +122,13 @@ impl Client {
     /// Returns all schedules.
     pub async fn schedules(&self) -> Result<Gathered<ScheduleInfo>> {
         let request = proto::Empty {};
-        let answer = self.ask("schedules", rpc!(admin, list_recurring), request, true).await?;
-        Ok(gathered(answer.schedules, read_schedule, answer.unavailable_shards))
+        let mut answer = self.ask("schedules", rpc!(admin, list_recurring), request, true).await?;
+        let mut all = gathered(answer.schedules, read_schedule, answer.unavailable_shards);
+        while let Some(request) = page_after(answer.next_after) {
+            answer = self.ask("schedules", rpc!(admin, list_recurring_page), request, true).await?;
+            all.append(gathered(answer.schedules, read_schedule, answer.unavailable_shards));
+        }
+        Ok(all)
     }
 
     /// Returns all that is known about one schedule.
@@ -221,11 +245,12 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the resources at one moment.
+    /// Returns the resources at one moment, with their busiest values; `omitted` counts the others.
     pub async fn resources(&self) -> Result<Gathered<ResourceInfo>> {
         let request = proto::Empty {};
         let answer = self.ask("resources", rpc!(admin, list_resources), request, true).await?;
-        Ok(gathered(answer.resources, read_resource, answer.unavailable_shards))
+        let all = gathered(answer.resources, read_resource, answer.unavailable_shards);
+        Ok(Gathered { omitted: answer.values_omitted, ..all })
     }
 
     /// Changes the size of a resource until its configured size changes.

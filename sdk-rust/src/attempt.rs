@@ -19,6 +19,7 @@ use crate::payload::{self, Codec};
 use crate::proto;
 use crate::running_attempt::RunningAttempt;
 use crate::spec::{Numbered, Priority, TaskStatus};
+use crate::step_run::Returned;
 use crate::views::Progress;
 
 pub(crate) const PROGRESS_BYTES_MAX: usize = 1024;
@@ -40,6 +41,10 @@ pub(crate) trait Host: Send + Sync {
     fn write_feed(&self, run: &RunningAttempt, feed: proto::Feed, entry: proto::FeedEntry);
     /// Waits until the attempt's live output has room for a chunk.
     fn live_room<'a>(&'a self, run: &'a RunningAttempt) -> BoxFuture<'a, ()>;
+    /// For tests: what a step returns instead of calling its function.
+    fn replace_step(&self, _name: &str) -> Option<Returned> {
+        None
+    }
 }
 
 /// One execution of a task, while its handler runs. Cheap to clone.
@@ -99,16 +104,16 @@ impl Attempt {
         Priority::from_number(self.run.message.priority).unwrap_or(Priority::Normal)
     }
 
-    /// The raw payload.
+    /// The raw payload; after a [`restart`](Self::restart), the one given to it.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
-        &self.run.message.payload
+        self.run.payload().0
     }
 
     /// Content type of the payload.
     #[must_use]
     pub fn content_type(&self) -> &str {
-        &self.run.message.content_type
+        self.run.payload().1
     }
 
     /// The payload, decoded.
@@ -155,31 +160,37 @@ impl Attempt {
     /// True once the handler should stop.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
-        self.run.cancelled.is_cancelled()
+        self.cancellation_token().is_cancelled()
     }
 
     /// Why the handler should stop, empty while it need not.
     #[must_use]
     pub fn cancel_reason(&self) -> String {
-        self.run.stop_reason()
+        match self.run.stop() {
+            None if self.is_cancelled() => "the step timed out".to_owned(),
+            _ => self.run.stop_reason(),
+        }
     }
 
     /// Cancelled once the handler should stop: the task was cancelled or timed out, the lease was
     /// lost, or the worker stops. A handler that ignores it keeps its slot until it ends.
+    ///
+    /// Inside a step's function it is also cancelled by [`Step::timeout`](crate::Step::timeout). The
+    /// other methods on cancellation use this token.
     #[must_use]
     pub fn cancellation_token(&self) -> CancellationToken {
-        self.run.cancelled.clone()
+        self.current_step().and_then(|step| step.stop).unwrap_or_else(|| self.run.cancelled.clone())
     }
 
     /// Waits until the handler should stop.
     pub async fn cancelled(&self) {
-        self.run.cancelled.cancelled().await;
+        self.cancellation_token().cancelled().await;
     }
 
     /// Runs `work` until it ends or the handler should stop, which drops it:
     /// `attempt.until_cancelled(work).await?`.
     pub async fn until_cancelled<F: Future>(&self, work: F) -> Result<F::Output, HandlerError> {
-        let cancelled = self.run.cancelled.run_until_cancelled(work).await;
+        let cancelled = self.cancellation_token().run_until_cancelled(work).await;
         cancelled.ok_or_else(HandlerError::stopped)
     }
 
@@ -187,7 +198,7 @@ impl Attempt {
     /// Returns whether it should stop.
     #[must_use]
     pub fn wait_cancelled(&self, timeout: Duration) -> bool {
-        let waiting = tokio::time::timeout(timeout, self.run.cancelled.cancelled());
+        let waiting = tokio::time::timeout(timeout, self.cancelled());
         Handle::try_current().is_ok_and(|runtime| runtime.block_on(async { waiting.await.is_ok() }))
             || self.is_cancelled()
     }

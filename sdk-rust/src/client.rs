@@ -20,6 +20,7 @@ use crate::errors::{Error, ErrorReason, Result, TaskFailure};
 use crate::options::{ClientOptions, OnSubmitted, Submission};
 use crate::payload::{self, Payload};
 use crate::proto;
+use crate::redrive::CancelOptions;
 use crate::spec::{TaskRef, TaskSpec, TaskStatus, new_key};
 use crate::views::{TaskDetail, TaskInfo, TaskResult};
 use crate::waits::SharedWaits;
@@ -419,11 +420,10 @@ impl Client {
 
     // --- changing ----------------------------------------------------------------------------------
 
-    /// Cancels a task; true if it is cancelled, by whichever call.
+    /// Cancels a task; true if it is cancelled, by whichever call, or will be after its
+    /// compensations. See also [`cancel_with`](Self::cancel_with).
     pub async fn cancel(&self, target: impl Into<TaskRef>) -> Result<bool> {
-        let request = proto::CancelRequest { task: Some(write_ref(target.into())) };
-        let answer = self.ask("cancel", rpc!(tasks, cancel), request, true).await?;
-        Ok(answer.cancelled)
+        Ok(self.cancel_with(target, CancelOptions::default()).await?.cancelled)
     }
 
     /// Sends a signal for a [`receive`](crate::Attempt::receive) of a task, and returns once it is
@@ -457,7 +457,8 @@ impl Client {
         Ok(!self.ask("signal", rpc!(tasks, signal), request, has_id).await?.duplicate)
     }
 
-    /// Requeues a task that ended without success, with fresh attempts. Fails with
+    /// Requeues a task that ended without success, with fresh attempts. Its journal loses only the
+    /// failures that its handler has not acted on; see [`redrive`](Self::redrive). Fails with
     /// [`ErrorReason::KeyInUse`] when another live task has its key,
     /// [`ErrorReason::DependencyImpossible`] or [`ErrorReason::NotTerminal`].
     pub async fn retry(&self, target: impl Into<TaskRef>) -> Result<bool> {

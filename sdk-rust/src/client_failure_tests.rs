@@ -75,3 +75,43 @@ async fn every_watched_event_has_a_cursor() {
         assert_eq!(soon(watch.next()).await.unwrap().unwrap().cursor, cursor.as_bytes());
     }
 }
+
+#[tokio::test]
+async fn listings_follow_their_pages_and_count_what_is_left_out() {
+    let server = ScriptedServer::start().await;
+    let workers = |next_after: &str| proto::ListWorkersResponse {
+        workers: vec![proto::WorkerInfo::default()],
+        unavailable_shards: vec!["b".to_owned()],
+        next_after: next_after.to_owned(),
+    };
+    server.reply("list_workers", Ok(workers("1")));
+    server.reply("list_workers_page", Ok(workers("2")));
+    server.reply("list_workers_page", Ok(workers("")));
+    for (method, next_after) in [("list_recurring", "a"), ("list_recurring_page", "")] {
+        let (schedules, next_after) =
+            (vec![proto::RecurringInfo::default()], next_after.to_owned());
+        server.reply(
+            method,
+            Ok(proto::ListRecurringResponse { schedules, next_after, ..Default::default() }),
+        );
+    }
+    server.reply(
+        "list_resources",
+        Ok(proto::ListResourcesResponse { values_omitted: 9, ..Default::default() }),
+    );
+    let client = client_of(&server);
+    let listed = soon(client.workers()).await.unwrap();
+    assert_eq!((listed.len(), listed.unavailable_shards.len()), (3, 1));
+    assert_eq!(server.requests::<proto::PageRequest>("list_workers_page")[1].after, "2");
+    assert_eq!(soon(client.schedules()).await.unwrap().len(), 2);
+    assert_eq!(soon(client.resources()).await.unwrap().omitted, 9);
+}
+
+#[tokio::test]
+async fn a_redrive_from_an_empty_name_is_no_plain_redrive() {
+    let server = ScriptedServer::start().await;
+    let options =
+        crate::RedriveOptions { from: crate::RedriveFrom::Entry(String::new()), dry_run: false };
+    let error = soon(client_of(&server).redrive(1, options)).await.unwrap_err();
+    assert_eq!(error.reason(), Some(ErrorReason::InvalidField));
+}

@@ -137,7 +137,7 @@ pub(crate) fn write_spec(spec: &TaskSpec, codec: &dyn Codec) -> Result<proto::Ta
     })
 }
 
-fn write_retry(retry: RetryPolicy) -> proto::RetryPolicy {
+pub(crate) fn write_retry(retry: RetryPolicy) -> proto::RetryPolicy {
     proto::RetryPolicy {
         max_attempts: retry.max_attempts,
         initial_backoff_s: retry.initial_backoff.as_secs_f64(),
@@ -224,6 +224,7 @@ pub(crate) fn read_info(message: proto::TaskInfo) -> Result<TaskInfo> {
         starter: (message.starter != 0).then_some(message.starter),
         journal_rows: message.journal,
         worker: message.worker,
+        compensating: message.compensating,
     })
 }
 
@@ -309,7 +310,7 @@ pub(crate) fn read_detail(message: proto::TaskDetail) -> Result<TaskDetail> {
 }
 
 /// `None` for a kind or state of a newer server.
-fn read_entry(message: proto::JournalEntry) -> Option<JournalEntry> {
+pub(crate) fn read_entry(message: proto::JournalEntry) -> Option<JournalEntry> {
     Some(JournalEntry {
         name: message.name,
         kind: EntryKind::from_number(message.kind)?,
@@ -323,6 +324,11 @@ fn read_entry(message: proto::JournalEntry) -> Option<JournalEntry> {
         status: TaskStatus::from_number(message.status),
         message: message.message,
         signal: message.signal,
+        began_at: maybe_instant(message.began_unix_ns),
+        first: message.first,
+        tries: message.tries,
+        error_type: message.error_type,
+        generation: message.generation,
     })
 }
 
@@ -369,6 +375,7 @@ pub(crate) fn read_pool(message: proto::PoolSnapshot) -> PoolSnapshot {
         cost: message.cost,
         workers_connected: message.workers_connected,
         groups: message.groups.into_iter().map(read_group).collect(),
+        groups_omitted: message.groups_omitted,
         paused: message.paused,
         oldest_ready: duration_of(message.oldest_ready_s),
         ready: message.ready,
@@ -411,6 +418,7 @@ pub(crate) fn read_resource(message: proto::Resource) -> ResourceInfo {
         waiting: message.waiting,
         overridden: message.overridden,
         per_value: message.per_value,
+        values: message.values,
     }
 }
 
@@ -445,6 +453,7 @@ pub(crate) fn read_schedule(message: proto::RecurringInfo) -> ScheduleInfo {
         catch_up: CatchUp::from_number(message.catch_up).unwrap_or(CatchUp::Latest),
         skipped_at: maybe_instant(message.skipped_unix_ns),
         skip_reason: message.skip_reason,
+        quarantined: message.quarantined,
     }
 }
 

@@ -39,7 +39,7 @@ impl<'a> Held<'a> {
         if self.error == JournalError::Suspended && !run.is_blocking.load(Ordering::Relaxed) {
             // Held until the handler was dropped, so that it cannot be taken for a failure.
             run.cancelled.run_until_cancelled(run.journal().park(run)).await;
-        } else if !self.attempt.is_inside_step() {
+        } else if self.attempt.current_step().is_none() {
             // A replayed failure is ready at once, before the branches after it have begun.
             tokio::task::yield_now().await;
             run.cancelled.run_until_cancelled(until_idle(run.journal())).await;
@@ -49,7 +49,7 @@ impl<'a> Held<'a> {
 
     pub(crate) fn deliver_blocking(self) -> JournalError {
         let Attempt { run, host } = self.attempt;
-        if !run.journal().is_idle() && !self.attempt.is_inside_step() {
+        if !run.journal().is_idle() && self.attempt.current_step().is_none() {
             host.runtime().block_on(run.cancelled.run_until_cancelled(until_idle(run.journal())));
         }
         self.release()
@@ -66,10 +66,9 @@ impl Drop for Held<'_> {
     /// the failure. Being dropped for the error of another branch is no such case.
     fn drop(&mut self) {
         let journal = self.attempt.run.journal();
-        if let Some((name, is_new)) = self.step
-            && journal.deliveries() == self.deliveries
-            && (is_new || !journal.is_idle())
-        {
+        let Some((name, is_new)) = self.step else { return };
+        journal.ledger().deliver_step(name);
+        if journal.deliveries() == self.deliveries && (is_new || !journal.is_idle()) {
             journal.note_dropped(name);
         }
     }

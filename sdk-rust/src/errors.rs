@@ -176,6 +176,9 @@ reasons! {
     TaskEnded, "task_ended", Conflict, "The task has ended and takes no signals.";
     MailboxFull, "mailbox_full", Exhausted,
         "The task has too many unread signals, or its journal is full.";
+    NotRedrivable, "not_redrivable", Conflict,
+        "The task cannot be redriven this way; details name the cause and the task.";
+    DataDamaged, "data_damaged", Conflict, "The answer needs stored data that is damaged.";
 }
 
 impl ErrorReason {

@@ -10,7 +10,7 @@ use crate::attempt::Attempt;
 use crate::errors::Result;
 use crate::handler_error::HandlerError;
 use crate::handlers::{typed, typed_blocking};
-use crate::payload::{Codec, Payload};
+use crate::payload::{Codec, Encoded, Payload};
 use crate::proto::{self, EntryKind, EntryState, JournalEntry};
 use crate::spec::TaskStatus;
 
@@ -50,6 +50,19 @@ impl FakeJournal {
         result: T,
     ) -> &mut Self {
         self.put(WAIT, name, EntryState::Done, Payload::new(result));
+        self
+    }
+
+    /// Makes a wait the winner of a [`first`](Attempt::first), with a result as for
+    /// [`end_wait`](Self::end_wait).
+    pub fn win_first<T: Serialize + Send + Sync + 'static>(
+        &mut self,
+        first: &str,
+        winner: &str,
+        result: T,
+    ) -> &mut Self {
+        let entry = self.put(WAIT, first, EntryState::Done, Payload::new(result));
+        (entry.first, entry.name) = (first.to_owned(), winner.to_owned());
         self
     }
 
@@ -110,13 +123,15 @@ impl FakeJournal {
         &mut slot.0
     }
 
-    pub(super) fn add(&mut self, step: proto::StepRecord) {
-        if let Some(message) = step.failure {
-            self.fail_step(&step.name, &message);
-        } else {
-            let entry = self.put(EntryKind::Step, &step.name, EntryState::Done, Payload::nothing());
-            (entry.content, entry.content_type) = (step.output, step.content_type);
-        }
+    pub(super) fn add(&mut self, record: proto::StepRecord) {
+        let entry = entry_of(record);
+        self.entries.insert((entry.kind(), entry.name.clone()), (entry, Payload::nothing()));
+    }
+
+    pub(super) fn restart(&mut self, payload: Encoded) {
+        self.entries.clear();
+        let entry = self.put(EntryKind::Restart, "", EntryState::Done, Payload::nothing());
+        (entry.content, entry.content_type) = (payload.payload.into(), payload.content_type);
     }
 
     pub(super) fn encoded(&self, codec: &dyn Codec) -> Result<Vec<JournalEntry>> {
@@ -127,5 +142,26 @@ impl FakeJournal {
             Ok(entry)
         };
         self.entries.values().cloned().map(encode).collect()
+    }
+}
+
+/// The entry that a server makes of a record.
+pub(super) fn entry_of(record: proto::StepRecord) -> JournalEntry {
+    let (kind, state) = match record.failure {
+        _ if record.compensation.is_some() => (EntryKind::Compensation, EntryState::Open),
+        _ if record.will_retry => (EntryKind::Step, EntryState::Open),
+        Some(_) => (EntryKind::Step, EntryState::Failed),
+        None => (EntryKind::Step, EntryState::Done),
+    };
+    JournalEntry {
+        name: record.name,
+        kind: kind.into(),
+        state: state.into(),
+        content: record.output,
+        content_type: record.content_type,
+        message: record.failure.unwrap_or_default(),
+        error_type: record.error_type,
+        tries: record.tries,
+        ..Default::default()
     }
 }

@@ -1,11 +1,13 @@
 //! The error that a handler returns, and its conversion from and to other errors.
 
+use std::any::type_name;
 use std::cell::RefCell;
 use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
 use crate::errors::Error;
+use crate::payload::Encoded;
 use crate::proto;
 
 /// How a handler ends its attempt without a value.
@@ -21,24 +23,33 @@ pub(crate) enum Ending {
     Retryable {
         message: String,
         retry_after: Option<Duration>,
+        error_type: &'static str,
     },
     Permanent(String),
     Cancel(String),
     Reject(String),
     /// The handler ended because it was told to stop.
     Stopped,
-    Suspended(Vec<proto::JournalWait>),
+    Suspended(proto::Suspend),
+    Restarted(Encoded),
 }
+
+/// The error type of a failure that was made by a function of [`HandlerError`].
+const OWN_TYPE: &str = "cronoq::HandlerError";
 
 impl HandlerError {
     /// The attempt failed; another may succeed.
     pub fn retryable(message: impl Into<String>) -> Self {
-        Self(Ending::Retryable { message: message.into(), retry_after: None })
+        Self(Ending::Retryable { message: message.into(), retry_after: None, error_type: OWN_TYPE })
     }
 
     /// The same, with a wait before the next attempt that replaces the backoff.
     pub fn retry_after(wait: Duration, message: impl Into<String>) -> Self {
-        Self(Ending::Retryable { message: message.into(), retry_after: Some(wait) })
+        Self(Ending::Retryable {
+            message: message.into(),
+            retry_after: Some(wait),
+            error_type: OWN_TYPE,
+        })
     }
 
     /// The task failed permanently; no further attempt.
@@ -62,10 +73,10 @@ impl HandlerError {
         Self(Ending::Stopped)
     }
 
-    /// For interceptors: true if the attempt ended to wait, which is no failure.
+    /// For interceptors: true if the attempt ended to wait or to restart, which is no failure.
     #[must_use]
     pub fn is_suspended(&self) -> bool {
-        matches!(self.0, Ending::Suspended(_))
+        self.0.is_suspension()
     }
 }
 
@@ -78,7 +89,18 @@ impl Ending {
             | Self::Reject(message) => message,
             Self::Stopped => "stopped",
             Self::Suspended(_) => "suspended",
+            Self::Restarted(_) => "restarted",
         }
+    }
+
+    pub(crate) fn error_type(&self) -> &str {
+        let Self::Retryable { error_type, .. } = self else { return OWN_TYPE };
+        // Generic parameters can be long, and only the outer type says what went wrong.
+        error_type.split('<').next().unwrap_or(error_type)
+    }
+
+    pub(crate) const fn is_suspension(&self) -> bool {
+        matches!(self, Self::Suspended(_) | Self::Restarted(_))
     }
 
     fn with_message(mut self, text: String) -> Self {
@@ -100,6 +122,15 @@ thread_local! {
     /// source, since `From` for all errors rules out `impl Error`. But every wrapper displays what
     /// it holds, so our errors report themselves here when they are displayed.
     static WRAPPED: RefCell<Option<Vec<Ending>>> = const { RefCell::new(None) };
+}
+
+/// Ends a conversion, even if an error's `Display` panics.
+struct RestoreWrapped(Option<Vec<Ending>>);
+
+impl Drop for RestoreWrapped {
+    fn drop(&mut self) {
+        WRAPPED.set(self.0.take());
+    }
 }
 
 /// Called from `Display`. Returns false unless an error is being converted.
@@ -130,11 +161,13 @@ fn describe(error: &(dyn StdError + 'static)) -> String {
 impl<E: Into<Box<dyn StdError + Send + Sync>>> From<E> for HandlerError {
     fn from(error: E) -> Self {
         let error = error.into();
-        let outer = WRAPPED.replace(Some(Vec::new()));
+        let _restore = RestoreWrapped(WRAPPED.replace(Some(Vec::new())));
         let message = describe(error.as_ref());
-        match WRAPPED.replace(outer).into_iter().flatten().next() {
+        match WRAPPED.take().into_iter().flatten().next() {
             Some(ending) => Self(ending.with_message(message)),
-            None => Self::retryable(message),
+            None => {
+                Self(Ending::Retryable { message, retry_after: None, error_type: type_name::<E>() })
+            }
         }
     }
 }
@@ -161,8 +194,7 @@ impl fmt::Display for HandlerError {
             Ending::Permanent(message) => write!(f, "permanent: {message}"),
             Ending::Cancel(reason) => write!(f, "cancel: {reason}"),
             Ending::Reject(reason) => write!(f, "reject: {reason}"),
-            Ending::Stopped => f.write_str("stopped"),
-            Ending::Suspended(_) => f.write_str("suspended"),
+            other => f.write_str(other.message()),
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::attempt::Attempt;
 use crate::errors::{Error, ErrorKind, Result};
 use crate::handler_error::{Ending, HandlerError};
 use crate::journal::until_suspended;
+use crate::journal_entries::Entries;
 use crate::outcome::Outcome;
 use crate::payload::{self, Encoded};
 use crate::running_attempt::{RunningAttempt, Stop};
@@ -179,7 +180,7 @@ pub(crate) async fn execute(
     if run.message.journal > 0 {
         // WP-50
         match run.cancelled.run_until_cancelled(attempt.host.fetch_journal(run)).await {
-            Some(Ok(entries)) => run.journal().load(entries),
+            Some(Ok(entries)) => run.load_journal(entries),
             Some(Err(error)) => {
                 tracing::warn!(task = attempt.task_id(), %error, "cannot fetch a journal");
                 return Outcome::nacked(format!("cannot fetch the journal: {error}"));
@@ -192,6 +193,13 @@ pub(crate) async fn execute(
         journal.close(run).await;
         let verdict = journal.verdict(matches!(outcome, Outcome::Completed(_)));
         outcome = verdict.map_or(outcome, |verdict| meaning_of(run, Err(verdict)));
+        if let Outcome::Failed { is_permanent, details, .. } = &mut outcome
+            && (*is_permanent || run.stop().is_none())
+        {
+            let room = attempt.host.limits().max_bytes;
+            *details = Some(Box::new(journal.ledger().describe_failure(*is_permanent, room)));
+        }
+        journal.with_entries(Entries::end_replay);
     }
     attempt.log_failure(&outcome);
     outcome
@@ -259,11 +267,12 @@ fn meaning_of(run: &RunningAttempt, ended: Ended) -> Outcome {
         {
             Outcome::Interrupted
         }
-        Ending::Retryable { message, retry_after } => {
-            Outcome::Failed { message, is_permanent: false, retry_after }
+        Ending::Retryable { message, retry_after, .. } => {
+            Outcome::Failed { message, is_permanent: false, retry_after, details: None }
         }
         Ending::Permanent(message) => Outcome::permanent(message),
-        Ending::Suspended(waits) => Outcome::Suspended(waits),
+        Ending::Suspended(open) => Outcome::Suspended(open),
+        Ending::Restarted(payload) => Outcome::Restarted(payload),
         Ending::Cancel(reason) => Outcome::Cancelled { reason },
         Ending::Reject(reason) => Outcome::nacked(reason),
         Ending::Stopped => {

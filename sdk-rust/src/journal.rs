@@ -3,7 +3,7 @@
 //! The first failed step, misuse or suspension becomes the attempt's verdict: every later call
 //! repeats it, and it replaces whatever the handler returns (WP-53 to WP-55).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -17,15 +17,20 @@ use tokio_util::sync::CancellationToken;
 
 use crate::attempt::Attempt;
 use crate::handler_error::{Ending, HandlerError};
+use crate::journal_entries::{Entries, Key, Namespace, call_name, is_open_step};
 use crate::journal_error::JournalError;
-use crate::payload;
+use crate::ledger::Ledger;
+use crate::payload::{self, Encoded};
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryKind, EntryState, JournalEntry};
 use crate::running_attempt::RunningAttempt;
 use crate::running_steps::RunningSteps;
 
+/// The protocol version with steps and waits.
+pub(crate) const JOURNALS_SINCE: u32 = 5;
+/// The protocol version with step retries, `first`, compensations and restarts.
+pub(crate) const WORKFLOWS_SINCE: u32 = 6;
 pub(crate) const NAME_RULE: &str = "a name has 1 to 256 characters and no control characters";
-
 const BRANCH_ADVICE: &str = "to wait in concurrent branches, use a subtask for each branch";
 
 pub(crate) fn is_name(name: &str) -> bool {
@@ -35,22 +40,31 @@ pub(crate) fn is_name(name: &str) -> bool {
 /// What the session allows at the moment.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Limits {
-    pub(crate) is_supported: bool,
+    pub(crate) version: u32,
     pub(crate) is_stopping: bool,
+    /// Of one report.
     pub(crate) max_bytes: usize,
+    pub(crate) journal_rows: u32,
+    pub(crate) journal_bytes: u64,
 }
 
-tokio::task_local! {
-    /// Serial number of the attempt and name of the step whose function is running.
-    pub(crate) static INSIDE_STEP: (u64, String);
+/// A call of the handler, for the checks that each begins with.
+#[derive(Clone, Copy)]
+pub(crate) struct Call<'a> {
+    /// What messages call it.
+    pub(crate) what: &'static str,
+    pub(crate) name: &'a str,
+    /// The protocol version that it needs.
+    pub(crate) since: u32,
 }
-
-/// A namespace, "step" or "wait", and a name.
-type Key = (&'static str, String);
 
 #[derive(Default)]
 pub(crate) struct Journal {
     state: Mutex<State>,
+    /// May be locked while `state` is, not the other way round.
+    ledger: Mutex<Ledger>,
+    /// Held while a record is counted and queued, so that both have the same order.
+    sending: Mutex<()>,
     /// Cancelled once the handler has returned or will not be polled again.
     closed: CancellationToken,
     /// Notified when the last running step ends.
@@ -59,7 +73,7 @@ pub(crate) struct Journal {
 
 #[derive(Default)]
 struct State {
-    entries: HashMap<Key, JournalEntry>,
+    entries: Entries,
     used: HashSet<Key>,
     running: RunningSteps,
     verdict: Option<Ending>,
@@ -69,62 +83,95 @@ struct State {
     deliveries: u64,
     /// A wait is pending until the handler is dropped.
     is_parked: bool,
+    /// Some call waits for the handler to be dropped, whatever the verdict has become since.
+    has_parked_calls: bool,
 }
 
 impl State {
     fn decide(&mut self, verdict: Ending) -> JournalError {
         match self.verdict.get_or_insert(verdict) {
-            Ending::Suspended(_) => JournalError::Suspended,
+            Ending::Suspended(_) | Ending::Restarted(_) => JournalError::Suspended,
             other => JournalError::AttemptEnded(HandlerError(other.clone()).to_string()),
         }
     }
 
-    fn fail(&mut self, message: String) -> JournalError {
-        self.decide(Ending::Permanent(message))
+    fn refuse(&mut self, call: Call<'_>, problem: &str) -> JournalError {
+        self.decide(Ending::Permanent(format!("{} {:?} {problem}", call.what, call.name)))
     }
 
-    /// The checks that every call begins with. Returns the recorded entry.
-    fn claim(
-        &mut self,
-        attempt: &Attempt,
-        what: &'static str,
-        name: &str,
-    ) -> Result<Option<JournalEntry>, JournalError> {
-        let (run, key) = (&attempt.run, (what, name.to_owned()));
-        let outer = INSIDE_STEP.try_with(Clone::clone).ok().filter(|step| step.0 == run.serial);
+    fn admit(&mut self, attempt: &Attempt, call: Call<'_>) -> Result<(), JournalError> {
         if let Some(dropped) = self.dropped.take() {
             self.verdict.get_or_insert(dropped);
         }
         let problem = if self.is_parked {
             // Otherwise `select!` over two waits would silently wait for the first alone.
             self.verdict = None;
-            format!("began beside a wait: one wait at a time, or several in all(); {BRANCH_ADVICE}")
-        } else if self.verdict.is_some() || run.stop().is_some() {
+            format!(
+                "began beside a wait: one wait at a time, or several in all() or first(); {BRANCH_ADVICE}"
+            )
+        } else if self.verdict.is_some() || attempt.run.stop().is_some() {
             return Err(self.decide(Ending::Stopped));
-        } else if run.journal().closed.is_cancelled() {
+        } else if attempt.run.journal().closed.is_cancelled() {
             return Err(JournalError::AttemptEnded("the handler has returned".to_owned()));
-        } else if !attempt.host.limits().is_supported {
-            self.fail(format!("{what} {name:?}: {}", JournalError::Unsupported));
+        } else if attempt.host.limits().version < call.since {
+            self.refuse(call, &format!("is {}", JournalError::Unsupported));
             return Err(JournalError::Unsupported);
-        } else if !is_name(name) {
+        } else if !is_name(call.name) {
             format!("is invalid: {NAME_RULE}")
-        } else if let Some((_, outer)) = outer {
-            format!("is inside step {outer:?}: steps do not nest")
-        } else if self.used.insert(key.clone()) {
-            return Ok(self.entries.remove(&key));
+        } else if let Some(outer) = attempt.current_step() {
+            format!("is inside step {:?}: steps do not nest", outer.name)
         } else {
-            "is used twice; in a loop, add the index to its name".to_owned()
+            return Ok(());
         };
-        Err(self.fail(format!("{what} {name:?} {problem}")))
+        Err(self.refuse(call, &problem))
+    }
+
+    /// Begins a call that has an entry, and returns that if it is recorded.
+    fn claim(
+        &mut self,
+        attempt: &Attempt,
+        namespace: Namespace,
+        call: Call<'_>,
+    ) -> Result<Option<JournalEntry>, JournalError> {
+        self.admit(attempt, call)?;
+        let key = (namespace, call.name.to_owned());
+        let entry = self.entries.take(&key);
+        if !self.used.insert(key) {
+            return Err(self.refuse(call, "is used twice; in a loop, add the index to its name"));
+        }
+        attempt.run.journal().ledger().begin_call();
+        Ok(entry)
+    }
+
+    fn refuse_other_kind(&mut self, call: Call<'_>) -> JournalError {
+        self.refuse(call, "is recorded as another kind; give it a new name")
+    }
+
+    fn suspend(&mut self, attempt: &Attempt, call: Call<'_>, open: proto::Suspend) -> JournalError {
+        let (size, limit) = (open.encoded_len(), attempt.host.limits().max_bytes);
+        if let Some(step) = self.running.any_name() {
+            let problem = format!("began while step {step:?} is running; {BRANCH_ADVICE}");
+            self.refuse(call, &problem)
+        } else if size > limit {
+            self.decide(Ending::Permanent(format!("waits too large ({size} > {limit})")))
+        } else {
+            self.decide(Ending::Suspended(open))
+        }
     }
 }
 
 pub(crate) enum Begun {
-    Recorded(JournalEntry),
+    Recorded(Box<JournalEntry>),
     /// The caller runs the step, then calls [`Journal::end_step`].
-    New {
-        durable: CancellationToken,
-    },
+    New(NewStep),
+}
+
+pub(crate) struct NewStep {
+    /// Cancelled by the step's receipt.
+    pub(crate) durable: CancellationToken,
+    /// Receipts that the attempt had when the step began.
+    pub(crate) receipts: u32,
+    pub(crate) failed_tries: u32,
 }
 
 impl Journal {
@@ -132,13 +179,15 @@ impl Journal {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn load(&self, entries: Vec<JournalEntry>) {
-        let mut state = self.state();
-        for entry in entries.into_iter().filter(|entry| entry.kind() != EntryKind::Signal) {
-            let what = if entry.kind() == EntryKind::Step { "step" } else { "wait" };
-            state.entries.insert((what, entry.name.clone()), entry);
-        }
+    pub(crate) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    pub(crate) fn with_entries<T>(&self, read: impl FnOnce(&mut Entries) -> T) -> T {
+        read(&mut self.state().entries)
+    }
+
+    // --- the verdict -------------------------------------------------------------------------------
 
     /// Sets the verdict unless there is one, and returns the error for the one that counts.
     pub(crate) fn decide(&self, verdict: Ending) -> JournalError {
@@ -146,7 +195,33 @@ impl Journal {
     }
 
     pub(crate) fn fail(&self, message: String) -> JournalError {
-        self.state().fail(message)
+        self.decide(Ending::Permanent(message))
+    }
+
+    /// A step's function has failed the attempt. That replaces a restart or a stop's suspension
+    /// that was waiting for the step.
+    pub(crate) fn fail_step(
+        &self,
+        name: &str,
+        ending: Ending,
+        retry: Option<proto::StepRetry>,
+    ) -> JournalError {
+        let mut state = self.state();
+        self.ledger().note_failed_step(name, retry);
+        state
+            .verdict
+            .take_if(|verdict| verdict.is_suspension() && !matches!(ending, Ending::Stopped));
+        state.decide(ending)
+    }
+
+    /// A step was dropped, so the handler has not seen what a replay would return.
+    pub(crate) fn note_dropped(&self, name: &str) {
+        let message = format!(
+            "step {name:?} was dropped before it ended, as by select! or a timeout around it; to \
+             limit its time, use the step timeout (Step::timeout)"
+        );
+        self.state().dropped.get_or_insert(HandlerError::retryable(message).0);
+        self.ledger().note_failed_step(name, None);
     }
 
     /// What replaces the handler's own result, if anything does.
@@ -156,21 +231,59 @@ impl Journal {
         state.verdict.as_ref().or(dropped).cloned().map(HandlerError)
     }
 
-    /// A step was dropped, so the handler has not seen what a replay would return.
-    pub(crate) fn note_dropped(&self, name: &str) {
-        let message = format!(
-            "step {name:?} was dropped before it ended, as by select! or a timeout around it; to \
-             limit its time, use the step timeout"
-        );
-        self.state().dropped.get_or_insert(HandlerError::retryable(message).0);
-    }
-
     pub(crate) fn deliveries(&self) -> u64 {
         self.state().deliveries
     }
 
     pub(crate) fn note_delivery(&self) {
         self.state().deliveries += 1;
+    }
+
+    // --- steps -------------------------------------------------------------------------------------
+
+    /// Begins a step or a compensation.
+    pub(crate) fn begin_step(
+        &self,
+        attempt: &Attempt,
+        call: Call<'_>,
+        kind: EntryKind,
+    ) -> Result<Begun, JournalError> {
+        let mut state = self.state();
+        let failed_tries = match state.claim(attempt, Namespace::Step, call)? {
+            Some(entry) if entry.kind() != kind => return Err(state.refuse_other_kind(call)),
+            Some(entry) if is_open_step(&entry) => entry.tries,
+            Some(entry) => {
+                if kind == EntryKind::Step && entry.state() == EntryState::Failed {
+                    self.ledger().withhold(call.name, &entry.error_type);
+                }
+                return Ok(Begun::Recorded(Box::new(entry)));
+            }
+            None => 0,
+        };
+        if attempt.host.limits().is_stopping {
+            return Err(state.decide(Ending::Suspended(proto::Suspend::default()))); // WP-57
+        }
+        let receipts = self.ledger().receipts;
+        Ok(Begun::New(NewStep { durable: state.running.begin(call.name), receipts, failed_tries }))
+    }
+
+    pub(crate) fn send(&self, attempt: &Attempt, step: &NewStep, mut record: proto::StepRecord) {
+        let _in_order = self.sending.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ledger().add_record(&mut record, step.receipts);
+        attempt.host.record(&attempt.run, record);
+    }
+
+    /// A record is durable.
+    pub(crate) fn confirm(&self, record: &proto::StepRecord) {
+        self.ledger().confirm(record);
+        self.state().running.confirm(&record.name);
+    }
+
+    pub(crate) fn end_step(&self, name: &str) {
+        self.state().running.end(name);
+        if self.is_idle() {
+            self.became_idle.notify_waiters();
+        }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -186,30 +299,7 @@ impl Journal {
         self.state().running.probe()
     }
 
-    pub(crate) fn begin_step(&self, attempt: &Attempt, name: &str) -> Result<Begun, JournalError> {
-        let mut state = self.state();
-        if let Some(entry) = state.claim(attempt, "step", name)? {
-            return Ok(Begun::Recorded(entry));
-        }
-        if attempt.host.limits().is_stopping {
-            return Err(state.decide(Ending::Suspended(Vec::new()))); // WP-57
-        }
-        Ok(Begun::New { durable: state.running.begin(name) })
-    }
-
-    /// The record of a step is durable.
-    pub(crate) fn confirm(&self, report: &proto::Report) {
-        if let Some(proto::report::Report::Record(step)) = &report.report {
-            self.state().running.confirm(&step.name);
-        }
-    }
-
-    pub(crate) fn end_step(&self, name: &str) {
-        self.state().running.end(name);
-        if self.is_idle() {
-            self.became_idle.notify_waiters();
-        }
-    }
+    // --- waits -------------------------------------------------------------------------------------
 
     /// Returns the entries if all waits are over, and otherwise suspends the attempt.
     pub(crate) fn begin_waits(
@@ -220,30 +310,65 @@ impl Journal {
         let mut state = self.state();
         let (mut over, mut open) = (Vec::new(), proto::Suspend::default());
         for wait in waits {
-            match state.claim(attempt, "wait", &wait.name)? {
-                // The entries of a fake journal have no kind.
-                Some(entry) if entry.kind != 0 && entry.kind() != kind_of(&wait) => {
-                    let text = format!("wait {:?} is recorded as another kind", wait.name);
-                    return Err(state.fail(text + "; give it a new name"));
+            let call = Call { what: "wait", name: &wait.name, since: JOURNALS_SINCE };
+            match state.claim(attempt, Namespace::Wait, call)? {
+                Some(entry) if !entry.first.is_empty() || !is_entry_of(&entry, &wait) => {
+                    return Err(state.refuse_other_kind(call));
                 }
                 Some(entry) if entry.state() != EntryState::Open => over.push(entry),
                 _ => open.waits.push(wait),
             }
         }
-        let Some(first) = open.waits.first() else { return Ok(over) };
-        let (size, limit) = (open.encoded_len(), attempt.host.limits().max_bytes);
-        let verdict = if let Some(step) = state.running.any_name() {
-            let name = &first.name;
-            Ending::Permanent(format!(
-                "wait {name:?} began while step {step:?} is running; {BRANCH_ADVICE}"
-            ))
-        } else if size > limit {
-            Ending::Permanent(format!("waits too large ({size} > {limit})"))
-        } else {
-            Ending::Suspended(open.waits)
+        let Some(name) = open.waits.first().map(|wait| wait.name.clone()) else {
+            self.deliver_waits(&over);
+            return Ok(over);
         };
-        Err(state.decide(verdict))
+        Err(state.suspend(attempt, Call { what: "wait", name: &name, since: JOURNALS_SINCE }, open))
     }
+
+    /// Returns the winner's entry if there is one, and otherwise suspends the attempt (WP-85).
+    pub(crate) fn begin_first(
+        &self,
+        attempt: &Attempt,
+        name: &str,
+        waits: Vec<proto::JournalWait>,
+    ) -> Result<Vec<JournalEntry>, JournalError> {
+        let mut state = self.state();
+        let call = Call { what: "first", name, since: WORKFLOWS_SINCE };
+        let entry = state.claim(attempt, Namespace::Wait, call)?;
+        let Some(winner) = entry.filter(|entry| entry.state() != EntryState::Open) else {
+            let open = proto::Suspend { waits, first: name.to_owned(), lease: 0 };
+            return Err(state.suspend(attempt, call, open));
+        };
+        if winner.first.is_empty() {
+            return Err(state.refuse_other_kind(call));
+        }
+        if !waits.iter().any(|wait| is_entry_of(&winner, wait)) {
+            let problem = format!("was won by {:?}, which is not among its waits", winner.name);
+            return Err(state.refuse(call, &problem));
+        }
+        let over = vec![winner];
+        self.deliver_waits(&over);
+        Ok(over)
+    }
+
+    fn deliver_waits(&self, over: &[JournalEntry]) {
+        for entry in over.iter().filter(|entry| entry.state() != EntryState::Done) {
+            self.ledger().deliver_wait(call_name(entry));
+        }
+    }
+
+    /// Ends the attempt with a restart, once no step is running (WP-87).
+    pub(crate) fn restart(&self, attempt: &Attempt, payload: Encoded) -> JournalError {
+        let mut state = self.state();
+        let call = Call { what: "call", name: "restart", since: WORKFLOWS_SINCE };
+        match state.admit(attempt, call) {
+            Ok(()) => state.decide(Ending::Restarted(payload)),
+            Err(error) => error,
+        }
+    }
+
+    // --- the end -----------------------------------------------------------------------------------
 
     /// Lets no further call begin, and waits for steps that outlive the handler, so that no retry
     /// runs beside them.
@@ -252,7 +377,7 @@ impl Journal {
         self.closed.cancel();
         let idle = poll_fn(|context| {
             run.handler_waker.register(context.waker());
-            if self.state().running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            if self.is_idle() { Poll::Ready(()) } else { Poll::Pending }
         });
         run.cancelled.run_until_cancelled(idle).await;
     }
@@ -261,8 +386,9 @@ impl Journal {
     pub(crate) async fn park(&self, run: &RunningAttempt) {
         {
             let mut state = self.state();
+            state.has_parked_calls = true;
             state.is_parked |= !self.closed.is_cancelled()
-                && matches!(&state.verdict, Some(Ending::Suspended(waits)) if !waits.is_empty());
+                && matches!(&state.verdict, Some(Ending::Suspended(open)) if !open.waits.is_empty());
         }
         run.handler_waker.wake();
         self.closed.cancelled().await;
@@ -271,8 +397,9 @@ impl Journal {
     /// True if the handler is to be dropped now. Calls from its destructors are then no misuse.
     fn begins_unwinding(&self) -> bool {
         let mut state = self.state();
+        let is_suspended = state.verdict.as_ref().is_some_and(Ending::is_suspension);
         let unwinds = std::mem::take(&mut state.is_parked)
-            || (state.running.is_empty() && matches!(state.verdict, Some(Ending::Suspended(_))));
+            || (state.running.is_empty() && (is_suspended || state.has_parked_calls));
         if unwinds {
             self.closed.cancel();
         }
@@ -280,7 +407,12 @@ impl Journal {
     }
 }
 
-fn kind_of(wait: &proto::JournalWait) -> EntryKind {
+fn is_entry_of(entry: &JournalEntry, wait: &proto::JournalWait) -> bool {
+    // The entries of a fake journal have no kind.
+    entry.name == wait.name && (entry.kind == 0 || entry.kind() == kind_of(wait))
+}
+
+pub(crate) fn kind_of(wait: &proto::JournalWait) -> EntryKind {
     match wait.what {
         Some(What::Signal(_)) => EntryKind::Receive,
         Some(What::Subtask(_)) => EntryKind::Subtask,
@@ -311,23 +443,21 @@ pub(crate) async fn until_suspended<T>(
 }
 
 impl Attempt {
-    pub(crate) fn is_inside_step(&self) -> bool {
-        INSIDE_STEP.try_with(|step| step.0 == self.run.serial).unwrap_or(false)
-    }
-
     /// Decodes the content of an entry, or fails the task.
     pub(crate) fn decode_entry<T: DeserializeOwned + 'static>(
         &self,
         entry: &JournalEntry,
     ) -> Result<T, JournalError> {
         payload::decode(self.host.codec(), &entry.content, &entry.content_type).map_err(|error| {
-            let name = &entry.name;
-            // WP-54: a redrive recognizes the wording for a signal.
-            let what = match entry.kind() {
-                EntryKind::Receive => format!("the signal for '{name}'"),
-                _ => format!("the result of {name:?}"),
+            let (journal, name) = (self.run.journal(), &entry.name);
+            let what = if entry.kind() == EntryKind::Receive {
+                journal.ledger().note_undecodable_signal(call_name(entry));
+                // WP-54: servers below version 6 recognize this wording.
+                format!("the signal for '{name}'")
+            } else {
+                format!("the result of {name:?}")
             };
-            self.run.journal().fail(format!("{what} is not decodable: {error}"))
+            journal.fail(format!("{what} is not decodable: {error}"))
         })
     }
 }

@@ -13,13 +13,15 @@ use crate::handler_error::{Ending, report_wrapped};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JournalError {
-    /// The step's function returned [`HandlerError::permanent`] with this message.
+    /// The step's function returned [`HandlerError::permanent`](crate::HandlerError::permanent), or
+    /// its last try failed, with this message. [`step_error_type`](crate::Attempt::step_error_type)
+    /// names the error's type.
     StepFailed(String),
     /// The signal of this name did not come in time.
     ReceiveTimeout(String),
     /// The subtask did not succeed.
     SubtaskFailed(TaskFailure),
-    /// The server or its store keeps no journals.
+    /// The server is too old for this call, or its store keeps no journals.
     Unsupported,
     /// The attempt has failed or was told to stop, for this reason.
     AttemptEnded(String),
@@ -47,7 +49,7 @@ impl fmt::Display for JournalError {
                 let colon = if message.is_empty() { "" } else { ": " };
                 write!(f, "subtask {task_id} {status}{colon}{message}")
             }
-            Self::Unsupported => f.write_str("unsupported: this server keeps no journals"),
+            Self::Unsupported => f.write_str("unsupported by this server or its store"),
             Self::Suspended => f.write_str("the attempt is suspended"),
         }
     }

@@ -26,6 +26,7 @@
 //! | submitting, waiting, listing, watching, schedules | [`Client`] |
 //! | running handlers | [`Worker`], [`Attempt`], [`HandlerError`] |
 //! | steps, sleeps, signals, subtasks | [`Attempt::step`], [`Wait`], [`Client::signal`] |
+//! | compensation, restarts, repair | [`Attempt::compensate`], [`Attempt::restart`], [`Client::redrive`] |
 //! | logs and live output | [`Attempt::log`], [`Attempt::emit`], [`Feed`] |
 //! | submitting in a database transaction | [`outbox_text`] |
 //! | errors | [`Error`], [`ErrorKind`], [`ErrorReason`] |
@@ -53,7 +54,9 @@ mod fuzz_tests;
 mod handler_error;
 mod handlers;
 mod journal;
+mod journal_entries;
 mod journal_error;
+mod ledger;
 mod log;
 #[cfg(feature = "log-layer")]
 mod log_layer;
@@ -68,6 +71,8 @@ mod outcome;
 mod payload;
 mod random;
 mod reconnect;
+mod redrive;
+mod restart;
 mod running_attempt;
 mod running_steps;
 #[cfg(test)]
@@ -77,6 +82,8 @@ mod session;
 mod shutdown;
 mod spec;
 mod step;
+mod step_options;
+mod step_run;
 mod submit_member;
 mod suspend;
 #[cfg(feature = "testing")]
@@ -127,12 +134,14 @@ pub use payload::{
     Codec, Encoded, JsonCodec, MsgpackCodec, Payload, ReadTyped, Slot, Transform,
     TransformingCodec, Value, ZlibTransform, payload_error,
 };
+pub use redrive::{CancelOptions, CancelOutcome, RedriveFrom, RedriveOptions, RedriveOutcome};
 pub use search::TaskSearch;
 pub use spec::{
     BulkAction, CatchUp, Dep, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, RetryPolicy,
     ScheduleSpec, TaskFilter, TaskRef, TaskSpec, TaskStatus, new_key,
 };
-pub use suspend::Wait;
+pub use step_options::Step;
+pub use suspend::{Wait, Winner};
 pub use tokio_util::sync::CancellationToken;
 pub use views::{
     AttemptRecord, BackfillOutcome, BulkOutcome, EntryKind, EntryState, Gathered, JournalEntry,

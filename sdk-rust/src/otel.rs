@@ -210,6 +210,7 @@ fn outcome_of(ending: &Ending) -> &'static str {
         Ending::Reject(_) => "rejected",
         Ending::Stopped => "stopped",
         Ending::Suspended(_) => "suspended",
+        Ending::Restarted(_) => "restarted",
     }
 }
 

@@ -17,7 +17,13 @@ pub(crate) enum Outcome {
     /// The handler returned a value.
     Completed(Encoded),
     /// The attempt failed; `is_permanent` means that it is not retried.
-    Failed { message: String, is_permanent: bool, retry_after: Option<Duration> },
+    Failed {
+        message: String,
+        is_permanent: bool,
+        retry_after: Option<Duration>,
+        /// What the journal adds to the report.
+        details: Option<Box<proto::Fail>>,
+    },
     /// The worker's own stop ended the attempt (WP-42).
     Interrupted,
     /// The attempt was returned without being run.
@@ -25,18 +31,30 @@ pub(crate) enum Outcome {
     /// The handler cancelled its task, or ended after the server cancelled it.
     Cancelled { reason: String },
     /// The attempt ended to wait.
-    Suspended(Vec<proto::JournalWait>),
+    Suspended(proto::Suspend),
+    /// The task continues with this payload and an empty journal.
+    Restarted(Encoded),
     /// The attempt finished a step and goes on.
-    Recorded(proto::StepRecord),
+    Recorded(Box<proto::StepRecord>),
 }
 
 impl Outcome {
     pub(crate) fn retryable(message: impl Into<String>) -> Self {
-        Self::Failed { message: message.into(), is_permanent: false, retry_after: None }
+        Self::Failed {
+            message: message.into(),
+            is_permanent: false,
+            retry_after: None,
+            details: None,
+        }
     }
 
     pub(crate) fn permanent(message: impl Into<String>) -> Self {
-        Self::Failed { message: message.into(), is_permanent: true, retry_after: None }
+        Self::Failed {
+            message: message.into(),
+            is_permanent: true,
+            retry_after: None,
+            details: None,
+        }
     }
 
     pub(crate) fn nacked(reason: impl Into<String>) -> Self {
@@ -53,13 +71,15 @@ impl Outcome {
             Self::Completed(Encoded { payload, content_type }) => {
                 Report::Complete(proto::Complete { lease, output: payload.into(), content_type })
             }
-            Self::Failed { message, is_permanent, retry_after } => Report::Fail(proto::Fail {
-                lease,
-                message: clean_message(&message).into_owned(),
-                permanent: is_permanent,
-                retry_after_s: retry_after.map(|wait| wait.as_secs_f64()),
-                interrupted: false,
-            }),
+            Self::Failed { message, is_permanent, retry_after, details } => {
+                Report::Fail(proto::Fail {
+                    lease,
+                    message: clean_message(&message).into_owned(),
+                    permanent: is_permanent,
+                    retry_after_s: retry_after.map(|wait| wait.as_secs_f64()),
+                    ..details.map(|details| *details).unwrap_or_default()
+                })
+            }
             Self::Interrupted => Report::Fail(proto::Fail {
                 lease,
                 message: Stop::Stopped.text().to_owned(),
@@ -70,8 +90,11 @@ impl Outcome {
                 Report::Nack(proto::Nack { lease, reason: clean_message(&reason).into_owned() })
             }
             Self::Cancelled { .. } => Report::Cancelled(proto::Cancelled { lease }),
-            Self::Suspended(waits) => Report::Suspend(proto::Suspend { lease, waits }),
-            Self::Recorded(record) => Report::Record(record),
+            Self::Suspended(open) => Report::Suspend(proto::Suspend { lease, ..open }),
+            Self::Restarted(Encoded { payload, content_type }) => {
+                Report::Restart(proto::Restart { lease, payload: payload.into(), content_type })
+            }
+            Self::Recorded(record) => Report::Record(*record),
         };
         proto::Report { report: Some(told) }
     }
@@ -101,7 +124,9 @@ pub(crate) fn single_message(report: proto::Report) -> Option<proto::WorkerMessa
         Report::Fail(fail) => Message::Fail(fail),
         Report::Nack(nack) => Message::Nack(nack),
         Report::Cancelled(cancelled) => Message::Cancelled(cancelled),
-        Report::Record(_) | Report::Suspend(_) | Report::Completes(_) => return None,
+        Report::Record(_) | Report::Suspend(_) | Report::Restart(_) | Report::Completes(_) => {
+            return None;
+        }
     };
     Some(proto::WorkerMessage { message: Some(message) })
 }

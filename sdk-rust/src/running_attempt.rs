@@ -43,6 +43,8 @@ pub(crate) struct RunningAttempt {
     pub(crate) cancelled: CancellationToken,
     shared: Mutex<SharedState>,
     journal: OnceLock<Box<Journal>>,
+    /// The last restart, whose content replaces the payload (WP-87).
+    restart: OnceLock<Box<proto::JournalEntry>>,
     pub(crate) journal_batch: OnceLock<Arc<JournalBatch>>,
     /// Woken when the attempt is suspended or a step ends, which may happen in another task.
     pub(crate) handler_waker: AtomicWaker,
@@ -76,6 +78,7 @@ impl RunningAttempt {
             cancelled: CancellationToken::new(),
             shared: Mutex::default(),
             journal: OnceLock::new(),
+            restart: OnceLock::new(),
             journal_batch: OnceLock::new(),
             handler_waker: AtomicWaker::new(),
             is_blocking: false.into(),
@@ -97,6 +100,38 @@ impl RunningAttempt {
 
     pub(crate) fn used_journal(&self) -> Option<&Journal> {
         self.journal.get().map(Box::as_ref)
+    }
+
+    pub(crate) fn load_journal(&self, entries: Vec<proto::JournalEntry>) {
+        self.journal().with_entries(|loaded| {
+            for entry in entries {
+                if entry.kind() == proto::EntryKind::Restart {
+                    self.restart.get_or_init(|| Box::new(entry));
+                } else {
+                    loaded.add(entry);
+                }
+            }
+        });
+    }
+
+    /// The handler's input and its content type.
+    pub(crate) fn payload(&self) -> (&[u8], &str) {
+        match self.restart.get() {
+            Some(entry) => (&entry.content, &entry.content_type),
+            None => (&self.message.payload, &self.message.content_type),
+        }
+    }
+
+    /// True while log lines and chunks repeat those of an earlier attempt (WP-64).
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.used_journal().is_some_and(|journal| journal.with_entries(|it| it.is_replaying()))
+    }
+
+    /// Whether a retryable failure now, inside this step or none, would end the task (WP-83).
+    pub(crate) fn is_last(&self, step: Option<&str>) -> bool {
+        self.message.last_attempt.as_ref().is_some_and(|last| {
+            self.used_journal().is_none_or(|journal| journal.ledger().is_last(last, step))
+        })
     }
 
     pub(crate) fn lease(&self) -> u64 {

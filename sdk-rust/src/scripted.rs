@@ -404,6 +404,8 @@ play! {
     list_failures(ListTasksRequest) -> proto::ListFailuresResponse;
     cancel(CancelRequest) -> proto::CancelResponse;
     retry(RetryRequest) -> proto::RetryResponse;
+    redrive(RedriveRequest) -> proto::RedriveResponse;
+    redrive_many(RedriveManyRequest) -> proto::BulkResponse;
     bulk(BulkRequest) -> proto::BulkResponse;
     delete(DeleteRequest) -> proto::DeleteResponse;
     get(GetRequest) -> proto::TaskInfo;
@@ -422,6 +424,8 @@ play! {
     remove_recurring(RemoveRecurringRequest) -> proto::RemoveRecurringResponse;
     list_workers(Empty) -> proto::ListWorkersResponse;
     list_recurring(Empty) -> proto::ListRecurringResponse;
+    list_workers_page(PageRequest) -> proto::ListWorkersResponse;
+    list_recurring_page(PageRequest) -> proto::ListRecurringResponse;
     get_recurring(GetRecurringRequest) -> proto::RecurringDetail;
     pause_recurring(PauseRecurringRequest) -> proto::Empty;
     trigger_recurring(TriggerRecurringRequest) -> proto::TriggerRecurringResponse;

@@ -20,7 +20,7 @@ use crate::watch::{ListOptions, TaskPages};
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 #[must_use]
-pub struct TaskSearch(proto::TaskFilter);
+pub struct TaskSearch(pub(crate) proto::TaskFilter);
 
 impl From<TaskFilter> for TaskSearch {
     fn from(filter: TaskFilter) -> Self {
@@ -80,6 +80,22 @@ impl Client {
     /// Lists the tasks that a search finds, in id order.
     #[must_use]
     pub fn search(&self, wanted: &TaskSearch, options: ListOptions) -> TaskPages {
+        self.pages(wanted, 0, options)
+    }
+
+    /// Lists the subtasks and compensations of a task, in id order.
+    #[must_use]
+    pub fn list_subtasks(
+        &self,
+        starter: u64,
+        wanted: &TaskFilter,
+        options: ListOptions,
+    ) -> TaskPages {
+        // On the wire 0 means any task, and no task has the highest id.
+        self.pages(&wanted.clone().into(), if starter == 0 { u64::MAX } else { starter }, options)
+    }
+
+    fn pages(&self, wanted: &TaskSearch, starter: u64, options: ListOptions) -> TaskPages {
         let filter = wanted.0.clone();
         let request = proto::ListTasksRequest {
             pools: filter.pools,
@@ -97,6 +113,7 @@ impl Client {
             signature: filter.signature,
             resource: filter.resource,
             newest_first: options.newest_first,
+            starter,
         };
         TaskPages::new(Arc::clone(&self.caller), request, wanted.is_search(), self.deadline)
     }
@@ -119,7 +136,16 @@ impl Client {
         wanted: &TaskSearch,
         options: BulkOptions,
     ) -> Result<BulkOutcome> {
-        self.change_all(action.number(), wanted, options).await
+        self.change_all(action.number(), false, wanted, options).await
+    }
+
+    /// Cancels the tasks that a search finds at once, skipping their compensations.
+    pub async fn bulk_force_cancel(
+        &self,
+        wanted: &TaskSearch,
+        options: BulkOptions,
+    ) -> Result<BulkOutcome> {
+        self.change_all(BulkAction::Cancel.number(), true, wanted, options).await
     }
 
     /// Deletes the finished tasks that a search finds, unless a live task depends on them.
@@ -128,42 +154,54 @@ impl Client {
         wanted: &TaskSearch,
         options: BulkOptions,
     ) -> Result<BulkOutcome> {
-        self.change_all(proto::BulkAction::Delete.into(), wanted, options).await
+        self.change_all(proto::BulkAction::Delete.into(), false, wanted, options).await
     }
 
     async fn change_all(
         &self,
         action: i32,
+        force: bool,
         wanted: &TaskSearch,
         options: BulkOptions,
     ) -> Result<BulkOutcome> {
         // A server that would ignore the search sees no action, and refuses.
         let (action, search_action) = if wanted.is_search() { (0, action) } else { (action, 0) };
-        let mut request = proto::BulkRequest {
-            filter: Some(wanted.0.clone()),
-            action,
-            search_action,
-            limit: options.limit,
-            after: options.after,
-            dry_run: options.dry_run,
-        };
-        let mut total =
-            BulkOutcome { matched: 0, changed: 0, next_after: 0, unavailable_shards: Vec::new() };
-        loop {
-            let answer =
-                self.ask("bulk", rpc!(tasks, bulk), request.clone(), options.dry_run).await?;
-            total.matched += answer.matched;
-            total.changed += answer.changed;
-            total.next_after = answer.next_after;
-            for shard in answer.unavailable_shards {
-                if !total.unavailable_shards.contains(&shard) {
-                    total.unavailable_shards.push(shard);
-                }
-            }
-            if options.limit > 0 || answer.next_after <= request.after {
-                return Ok(total);
-            }
-            request.after = answer.next_after;
+        let BulkOptions { limit, dry_run, .. } = options;
+        all_pages(options, |after| {
+            let filter = Some(wanted.0.clone());
+            let request =
+                proto::BulkRequest { filter, action, limit, after, dry_run, search_action, force };
+            self.ask("bulk", rpc!(tasks, bulk), request, dry_run)
+        })
+        .await
+    }
+}
+
+/// Sums the pages of a bulk call; with a limit there is only one.
+pub(crate) async fn all_pages<Fut: Future<Output = Result<proto::BulkResponse>>>(
+    options: BulkOptions,
+    page_after: impl Fn(u64) -> Fut,
+) -> Result<BulkOutcome> {
+    let (mut total, mut after) = (BulkOutcome::default(), options.after);
+    loop {
+        let answer = page_after(after).await?;
+        total.matched += answer.matched;
+        total.changed += answer.changed;
+        total.skipped_subtasks += answer.skipped_subtasks;
+        total.refused += answer.refused;
+        total.next_after = answer.next_after;
+        add_shards(&mut total.unavailable_shards, answer.unavailable_shards);
+        if options.limit > 0 || answer.next_after <= after {
+            return Ok(total);
+        }
+        after = answer.next_after;
+    }
+}
+
+pub(crate) fn add_shards(known: &mut Vec<String>, shards: Vec<String>) {
+    for shard in shards {
+        if !known.contains(&shard) {
+            known.push(shard);
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::columns::{pack_reports, unpack_leases};
 use crate::convert::duration_of;
 use crate::journal::Limits;
 use crate::options::MESSAGE_ROOM;
+use crate::outage::{self, Severity};
 use crate::outcome::{Outcome, single_message};
 use crate::proto;
 use crate::proto::server_message::Message as FromServer;
@@ -34,8 +35,7 @@ mod stalls;
 #[cfg(test)]
 pub(crate) use heartbeat::{BEATS_PER_TTL, PROGRESS_INTERVAL};
 
-pub(crate) const PROTOCOL_VERSION: u32 = 5;
-const JOURNALS_SINCE: u32 = 5;
+pub(crate) const PROTOCOL_VERSION: u32 = 6;
 /// Older servers know no batches, receipts or resume.
 pub(crate) const RECEIPTS_SINCE: u32 = 4;
 /// What a server that names none means.
@@ -196,7 +196,9 @@ impl Session {
             self.begin_anew();
         }
         *self.shared.limits() = Limits {
-            is_supported: self.version >= JOURNALS_SINCE,
+            version: self.version,
+            journal_rows: answer.max_journal_rows,
+            journal_bytes: answer.max_journal_bytes,
             is_stopping: self.is_draining,
             max_bytes: self.max_message_bytes.saturating_sub(MESSAGE_ROOM),
         };
@@ -354,8 +356,10 @@ impl Session {
         let confirmed = std::mem::replace(&mut self.sent, unconfirmed);
         for (report, origin) in confirmed.values().flat_map(|it| it.reports.iter().zip(&it.origins))
         {
-            if let Some(run) = &origin.waiter {
-                run.journal().confirm(report);
+            if let Some(run) = &origin.waiter
+                && let Some(proto::report::Report::Record(record)) = &report.report
+            {
+                run.journal().confirm(record);
             }
         }
         self.shared.feeds().confirm(receipt);
@@ -454,7 +458,10 @@ impl Session {
                 let size = encoded.payload.len();
                 if size > limit {
                     // WP-18
-                    return Outcome::permanent(format!("output too large ({size} > {limit})"));
+                    let (task, text) =
+                        (run.message.task_id, format!("output too large ({size} > {limit})"));
+                    outage::announce(Severity::Error, format_args!("task {task} failed: {text}"));
+                    return Outcome::permanent(text);
                 }
                 Outcome::Completed(encoded)
             }

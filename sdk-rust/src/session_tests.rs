@@ -397,7 +397,8 @@ fn a_report_that_cuts_every_stream_fails_and_lets_the_others_through() {
     let mut bench = Bench::open();
     let runs = bench.lease(&[1, 2, 3, 4], at(0));
     let output = vec![0; 2 << 20].into();
-    let record = Outcome::Recorded(proto::StepRecord { lease: 4, output, ..Default::default() });
+    let record =
+        Outcome::Recorded(Box::new(proto::StepRecord { lease: 4, output, ..Default::default() }));
     let outcomes = [completed(1 << 20), completed(10), completed(100 << 10), record];
     bench.session.report(runs.iter().cloned().zip(outcomes).collect(), at(0));
     let mut stall = || {

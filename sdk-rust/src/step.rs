@@ -1,21 +1,18 @@
 //! Steps: functions whose result is recorded, so that later attempts do not run them again.
 
-use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
-use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio_util::sync::CancellationToken;
 
 use crate::attempt::Attempt;
+use crate::convert::write_spec;
 use crate::delivery::Held;
-use crate::handler_error::{Ending, HandlerError};
-use crate::handlers::text_of;
-use crate::journal::{Begun, INSIDE_STEP};
+use crate::handler_error::HandlerError;
+use crate::journal::{Begun, Call, JOURNALS_SINCE, WORKFLOWS_SINCE};
 use crate::journal_error::JournalError;
-use crate::outcome::clean_message;
-use crate::{payload, proto};
+use crate::proto::{self, EntryKind};
+use crate::spec::TaskSpec;
+use crate::step_options::Step;
+use crate::step_run::StepRun;
 
 impl Attempt {
     /// Returns the result recorded under a name. If there is none, runs the function, records its
@@ -24,11 +21,12 @@ impl Attempt {
     ///
     /// [`HandlerError::permanent`] is recorded too, and returned as [`JournalError::StepFailed`]. Any
     /// other error fails the attempt, even if the handler ignores it, and the next attempt runs the
-    /// step again. Steps may be joined, but not nested. A stopping worker suspends the attempt instead
-    /// of beginning a step.
+    /// step again. Steps may be joined, but not nested, not even through a spawned task. A stopping
+    /// worker suspends the attempt instead of beginning a step.
     ///
     /// An error is returned only once no other step is running, so `try_join!` drops none. A step
-    /// that is dropped otherwise, as by `select!` or `tokio::time::timeout`, fails the attempt.
+    /// that is dropped otherwise, as by `select!` or `tokio::time::timeout`, fails the attempt; use
+    /// [`Step::timeout`].
     pub async fn step<T, Fut>(
         &self,
         name: impl AsRef<str>,
@@ -38,19 +36,33 @@ impl Attempt {
         T: Serialize + DeserializeOwned + 'static,
         Fut: Future<Output = Result<T, HandlerError>>,
     {
-        let name = name.as_ref();
-        let (result, is_new) = match self.run.journal().begin_step(self, name) {
-            Ok(Begun::Recorded(entry)) => (self.replay(entry), false),
-            Ok(Begun::New { durable }) => {
-                (RunningStep::new(self, name, durable).run(function).await, true)
+        self.step_with(Step::new(name.as_ref()), function).await
+    }
+
+    /// [`step`](Self::step) with a retry policy or a timeout.
+    pub async fn step_with<T, Fut>(
+        &self,
+        step: Step,
+        function: impl FnOnce() -> Fut,
+    ) -> Result<T, JournalError>
+    where
+        T: Serialize + DeserializeOwned + 'static,
+        Fut: Future<Output = Result<T, HandlerError>>,
+    {
+        let begun = self.begin_step(&step);
+        let is_new = matches!(begun, Ok(Begun::New(_)));
+        let running = async {
+            match begun? {
+                Begun::Recorded(entry) => self.replay(*entry),
+                // On the heap, so that a handler's future does not hold a copy for each wrapper.
+                Begun::New(new) => Box::pin(StepRun::new(self, &step, new).call(function)).await,
             }
-            Err(error) => (Err(error), false),
         };
-        let held = match result {
+        let error = match running.await {
             Ok(value) => return Ok(value),
-            Err(error) => Held::new(self, error).of_step(name, is_new),
+            Err(error) => error,
         };
-        Err(held.deliver().await)
+        Err(Held::new(self, error).of_step(&step.name, is_new).deliver().await)
     }
 
     /// [`step`](Self::step) for handlers that block their thread.
@@ -59,12 +71,127 @@ impl Attempt {
         name: impl AsRef<str>,
         function: impl FnOnce() -> Result<T, HandlerError>,
     ) -> Result<T, JournalError> {
-        let name = name.as_ref();
-        let result = self.run.journal().begin_step(self, name).and_then(|begun| match begun {
-            Begun::Recorded(entry) => self.replay(entry),
-            Begun::New { durable } => RunningStep::new(self, name, durable).run_blocking(function),
+        self.step_with_blocking(Step::new(name.as_ref()), function)
+    }
+
+    /// [`step_with`](Self::step_with) for handlers that block their thread.
+    #[expect(clippy::needless_pass_by_value, reason = "the signature of step_with")]
+    pub fn step_with_blocking<T: Serialize + DeserializeOwned + 'static>(
+        &self,
+        step: Step,
+        function: impl FnOnce() -> Result<T, HandlerError>,
+    ) -> Result<T, JournalError> {
+        let result = self.begin_step(&step).and_then(|begun| match begun {
+            Begun::Recorded(entry) => self.replay(*entry),
+            Begun::New(new) => StepRun::new(self, &step, new).call_blocking(function),
         });
-        result.map_err(|error| Held::new(self, error).deliver_blocking())
+        result.map_err(|error| Held::new(self, error).of_step(&step.name, false).deliver_blocking())
+    }
+
+    /// Registers a subtask that runs if this task does not succeed: if it fails, uses up its
+    /// attempts or is cancelled. Returns once the registration is durable, without suspending.
+    ///
+    /// Call it before the step whose effect it undoes, and write the subtask so that it does nothing
+    /// if that effect never happened. Compensations run one at a time, the last registered first.
+    /// They share the names of steps, and their specs follow the rules of a
+    /// [`subtask`](Self::subtask).
+    pub async fn compensate(
+        &self,
+        name: impl AsRef<str>,
+        spec: TaskSpec,
+    ) -> Result<(), JournalError> {
+        let step = Step::new(name.as_ref());
+        let call = Call { what: "compensation", name: &step.name, since: WORKFLOWS_SINCE };
+        let journal = self.run.journal();
+        let registering = async {
+            let Begun::New(new) = journal.begin_step(self, call, EntryKind::Compensation)? else {
+                return Ok(());
+            };
+            let record = write_spec(&spec, self.host.codec())
+                .map(|spec| proto::StepRecord { compensation: Some(spec), ..Default::default() })
+                .map_err(|error| journal.fail(format!("compensation {:?}: {error}", step.name)));
+            StepRun::new(self, &step, new).record_only(record).await
+        };
+        self.delivered(registering.await).await
+    }
+
+    /// [`compensate`](Self::compensate) for handlers that block their thread.
+    pub fn compensate_blocking(
+        &self,
+        name: impl AsRef<str>,
+        spec: TaskSpec,
+    ) -> Result<(), JournalError> {
+        self.host.runtime().block_on(self.compensate(name, spec))
+    }
+
+    /// Guards new code: returns false if the task had already reached the step or wait named
+    /// `before` when it first came here, and true otherwise. The answer is recorded as a step.
+    ///
+    /// ```
+    /// # async fn handler(attempt: cronoq::Attempt) -> Result<(), cronoq::HandlerError> {
+    /// if attempt.changed("audit-added", "ship").await? {
+    ///     attempt.step("audit", || async { Ok(()) }).await?;
+    /// }
+    /// attempt.step("ship", || async { Ok(()) }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn changed(
+        &self,
+        name: impl AsRef<str>,
+        before: impl AsRef<str>,
+    ) -> Result<bool, JournalError> {
+        let step = Step::new(name.as_ref());
+        let journal = self.run.journal();
+        let is_new = !journal.with_entries(|entries| entries.contains(before.as_ref()));
+        // WP-89: the answer bypasses the codec.
+        let deciding = async {
+            match self.begin_step(&step)? {
+                Begun::Recorded(entry) => serde_json::from_slice(&entry.content).map_err(|_| {
+                    journal.fail(format!(
+                        "{:?} is recorded as another step; give it a new name",
+                        step.name
+                    ))
+                }),
+                Begun::New(new) => {
+                    let record = proto::StepRecord {
+                        output: is_new.to_string().into(),
+                        content_type: "application/json".to_owned(),
+                        ..Default::default()
+                    };
+                    StepRun::new(self, &step, new).record_only(Ok(record)).await.map(|()| is_new)
+                }
+            }
+        };
+        self.delivered(deciding.await).await
+    }
+
+    /// [`changed`](Self::changed) for handlers that block their thread.
+    pub fn changed_blocking(
+        &self,
+        name: impl AsRef<str>,
+        before: impl AsRef<str>,
+    ) -> Result<bool, JournalError> {
+        self.host.runtime().block_on(self.changed(name, before))
+    }
+
+    async fn delivered<T>(&self, result: Result<T, JournalError>) -> Result<T, JournalError> {
+        match result {
+            Ok(value) => Ok(value),
+            Err(error) => Err(Held::new(self, error).deliver().await),
+        }
+    }
+
+    fn begin_step(&self, step: &Step) -> Result<Begun, JournalError> {
+        let (journal, name) = (self.run.journal(), step.name.as_str());
+        if let Some(problem) = step.problem() {
+            return Err(journal.fail(format!("step {name:?} is invalid: {problem}")));
+        }
+        let call = match step.retry {
+            Some(_) => Call { what: "retried step", name, since: WORKFLOWS_SINCE },
+            None => Call { what: "step", name, since: JOURNALS_SINCE },
+        };
+        journal.begin_step(self, call, EntryKind::Step)
     }
 
     fn replay<T: DeserializeOwned + 'static>(
@@ -75,118 +202,5 @@ impl Attempt {
             return Err(JournalError::StepFailed(entry.message));
         }
         self.decode_entry(&entry)
-    }
-}
-
-fn unpanicked<T>(result: std::thread::Result<Result<T, HandlerError>>) -> Result<T, HandlerError> {
-    result.map_err(|thrown| format!("panic: {}", text_of(thrown.as_ref())))?
-}
-
-/// A step from its start until its receipt, or until its future is dropped.
-struct RunningStep<'a> {
-    attempt: &'a Attempt,
-    name: &'a str,
-    durable: CancellationToken,
-    has_ended: bool,
-}
-
-impl<'a> RunningStep<'a> {
-    fn new(attempt: &'a Attempt, name: &'a str, durable: CancellationToken) -> Self {
-        Self { attempt, name, durable, has_ended: false }
-    }
-
-    async fn run<T, Fut>(mut self, function: impl FnOnce() -> Fut) -> Result<T, JournalError>
-    where
-        T: Serialize + DeserializeOwned + 'static,
-        Fut: Future<Output = Result<T, HandlerError>>,
-    {
-        let (run, name) = (&self.attempt.run, self.name);
-        // On the heap, so that a handler's future does not hold a copy for each wrapper.
-        let mut work = Box::pin(async {
-            let work = async {
-                unpanicked(AssertUnwindSafe(async { function().await }).catch_unwind().await)
-            };
-            #[cfg(feature = "otel")]
-            let work = crate::otel::step(self.attempt, name, work);
-            let result = INSIDE_STEP.scope((run.serial, name.to_owned()), work).await;
-            self.record(result).await
-        });
-        let result = poll_fn(move |context| {
-            run.journal().note_poll(name, context.waker());
-            work.as_mut().poll(context)
-        })
-        .await;
-        self.has_ended = true;
-        result
-    }
-
-    fn run_blocking<T: Serialize + DeserializeOwned + 'static>(
-        mut self,
-        function: impl FnOnce() -> Result<T, HandlerError>,
-    ) -> Result<T, JournalError> {
-        let Attempt { run, host } = self.attempt;
-        let work = || unpanicked(catch_unwind(AssertUnwindSafe(function)));
-        #[cfg(feature = "otel")]
-        let work = || crate::otel::step_blocking(self.attempt, self.name, work);
-        let result = INSIDE_STEP.sync_scope((run.serial, self.name.to_owned()), work);
-        self.has_ended = true;
-        host.runtime().block_on(self.record(result))
-    }
-
-    async fn record<T: Serialize + DeserializeOwned + 'static>(
-        &self,
-        result: Result<T, HandlerError>,
-    ) -> Result<T, JournalError> {
-        let Attempt { run, host } = self.attempt;
-        let name = self.name.to_owned();
-        let mut record = proto::StepRecord { lease: run.lease(), name, ..Default::default() };
-        let result = match result {
-            Ok(value) => {
-                let entry = self.encode(&value)?;
-                let decoded = self.attempt.decode_entry(&entry)?;
-                (record.output, record.content_type) = (entry.content, entry.content_type);
-                Ok(decoded)
-            }
-            Err(HandlerError(Ending::Permanent(message))) => {
-                let message = clean_message(if message.is_empty() { "failed" } else { &message });
-                Err(JournalError::StepFailed(record.failure.insert(message.into_owned()).clone()))
-            }
-            Err(other) => return Err(run.journal().decide(other.0)),
-        };
-        host.record(run, record);
-        run.cancelled.run_until_cancelled(self.durable.cancelled()).await;
-        // WP-52: after an abort, a receipt does not mean that the record was taken.
-        if run.stop().is_some() { Err(run.journal().decide(Ending::Stopped)) } else { result }
-    }
-
-    fn encode<T: Serialize + 'static>(
-        &self,
-        value: &T,
-    ) -> Result<proto::JournalEntry, JournalError> {
-        let Attempt { run, host } = self.attempt;
-        let limit = host.limits().max_bytes;
-        let problem = match payload::encode(host.codec(), value) {
-            Ok(encoded) if encoded.payload.len() <= limit => {
-                return Ok(proto::JournalEntry {
-                    name: self.name.to_owned(),
-                    content: encoded.payload.into(),
-                    content_type: encoded.content_type,
-                    ..Default::default()
-                });
-            }
-            Ok(encoded) => format!("too large ({} > {limit})", encoded.payload.len()),
-            Err(error) => format!("not encodable: {error}"),
-        };
-        Err(run.journal().fail(format!("step {:?}: result {problem}", self.name)))
-    }
-}
-
-impl Drop for RunningStep<'_> {
-    fn drop(&mut self) {
-        if !self.has_ended {
-            self.attempt.run.journal().note_dropped(self.name);
-        }
-        self.attempt.run.journal().end_step(self.name);
-        self.attempt.run.handler_waker.wake();
     }
 }

@@ -1,5 +1,7 @@
 //! Test helpers: run a handler without a server, or start a server with a manual clock.
 //!
+//! [`run_task`] runs a task to its end, through its steps and waits. [`run_handler`] runs one attempt.
+//!
 //! ```
 //! # use cronoq::{Attempt, HandlerError};
 //! use cronoq::testing::{FakeAttempt, run_handler};
@@ -22,40 +24,44 @@ use std::future::Future;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::attempt::{Attempt, Host};
-use crate::convert::{missing, read_progress, unix_ns};
+use crate::attempt::Attempt;
+use crate::convert::unix_ns;
 use crate::endpoint::parse_configured;
 use crate::errors::{Error, ErrorKind, Result};
 use crate::handler_error::HandlerError;
-use crate::handlers::{Handler, Interceptor, execute};
-use crate::journal::Limits;
-use crate::options::{ConnectOptions, MESSAGE_ROOM, WorkerOptions};
+use crate::handlers::{Handler, Interceptor};
+use crate::options::{ConnectOptions, WorkerOptions};
 use crate::outcome::Outcome;
 use crate::payload::{self, Codec, Content, JsonCodec, Payload};
 use crate::proto;
 use crate::proto::testing_client::TestingClient;
-use crate::running_attempt::{RunningAttempt, Stop};
-use crate::session::LEASE_TTL_DEFAULT;
+use crate::running_attempt::Stop;
 use crate::spec::TaskStatus;
 use crate::transport::{call_error, dial};
 use crate::views::Progress;
 
+#[path = "fake_host.rs"]
+mod fake_host;
 #[path = "fake_journal.rs"]
 mod fake_journal;
+#[path = "task_driver.rs"]
+mod task_driver;
+#[path = "task_script.rs"]
+mod task_script;
 
+use fake_host::{Written, play};
 pub use fake_journal::FakeJournal;
+pub use task_driver::{Submitted, TaskOutcome, run_task, run_task_blocking};
+pub use task_script::TaskScript;
 
 /// The attempt that a handler under test receives; the default is the first attempt of task 1, of
 /// kind `test` in pool `default`, without payload.
@@ -189,7 +195,9 @@ pub struct HandlerOutcome {
     pub rejection: Option<String>,
     /// Names of the waits that suspended the attempt.
     pub waiting_for: Vec<String>,
-    /// Names of the steps that this attempt recorded.
+    /// Whether the handler restarted its task.
+    pub is_restarted: bool,
+    /// Names of the steps and compensations that this attempt recorded.
     pub steps: Vec<String>,
     /// The attempt's log.
     pub lines: Vec<String>,
@@ -236,7 +244,13 @@ impl HandlerOutcome {
             is_cancelled: false,
             rejection: None,
             waiting_for: Vec::new(),
-            steps: written.steps.into_iter().map(|step| step.name).collect(),
+            is_restarted: false,
+            steps: written
+                .records
+                .into_iter()
+                .filter(|step| !step.will_retry)
+                .map(|step| step.name)
+                .collect(),
             lines: written.lines,
             chunks: written.chunks,
             codec,
@@ -246,7 +260,7 @@ impl HandlerOutcome {
                 told.output = Some(encoded.payload);
                 told.content_type = encoded.content_type;
             }
-            Outcome::Failed { message, is_permanent, retry_after } => {
+            Outcome::Failed { message, is_permanent, retry_after, .. } => {
                 told.failure = Some(message);
                 told.is_permanent = is_permanent;
                 told.retry_after = retry_after;
@@ -254,9 +268,10 @@ impl HandlerOutcome {
             Outcome::Interrupted => told.failure = Some(Stop::Stopped.text().to_owned()),
             Outcome::Nacked { reason } => told.rejection = Some(reason),
             Outcome::Cancelled { .. } => told.is_cancelled = true,
-            Outcome::Suspended(waits) => {
-                told.waiting_for = waits.into_iter().map(|wait| wait.name).collect();
+            Outcome::Suspended(open) => {
+                told.waiting_for = open.waits.into_iter().map(|wait| wait.name).collect();
             }
+            Outcome::Restarted(_) => told.is_restarted = true,
             Outcome::Recorded(_) => {}
         }
         told
@@ -299,110 +314,15 @@ async fn run(
 ) -> Result<HandlerOutcome> {
     let entries = journal.encoded(fake.codec.as_ref())?;
     let lease = proto::Lease { journal: (!entries.is_empty()).into(), ..fake.lease()? };
-    let run = RunningAttempt::new(lease, Duration::ZERO, LEASE_TTL_DEFAULT);
     let codec = Arc::clone(&fake.codec);
-    let interceptors = fake.interceptors.as_slice().into();
-    let cancelled = fake.cancelled.clone();
-    let runtime = Handle::try_current().ok();
-    let host = Arc::new(FakeHost { fake, entries, runtime, written: Mutex::default() });
-    let attempt = Attempt { run: Arc::clone(&run), host: host.clone() };
-    let work = execute(handler, attempt, interceptors);
-    tokio::pin!(work);
-    let outcome = tokio::select! {
-        biased;
-        () = cancelled.cancelled() => {
-            run.tell(Stop::Aborted, "");
-            work.await
-        }
-        outcome = &mut work => outcome,
-    };
-    let written = std::mem::take(&mut *host.written());
-    for step in &written.steps {
-        journal.add(step.clone());
+    let (outcome, written) = play(handler, fake, lease, entries, None).await;
+    for record in &written.records {
+        journal.add(record.clone());
+    }
+    if let Outcome::Restarted(payload) = &outcome {
+        journal.restart(payload.clone());
     }
     Ok(HandlerOutcome::new(outcome, codec, written))
-}
-
-/// Stands in for worker and server.
-struct FakeHost {
-    fake: FakeAttempt,
-    entries: Vec<proto::JournalEntry>,
-    runtime: Option<Handle>,
-    written: Mutex<Written>,
-}
-
-#[derive(Default)]
-struct Written {
-    steps: Vec<proto::StepRecord>,
-    lines: Vec<String>,
-    chunks: Vec<proto::FeedEntry>,
-}
-
-impl FakeHost {
-    fn written(&self) -> MutexGuard<'_, Written> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Host for FakeHost {
-    fn runtime(&self) -> Handle {
-        self.runtime.clone().unwrap_or_else(Handle::current)
-    }
-
-    fn fetch_journal<'a>(
-        &'a self,
-        _run: &'a RunningAttempt,
-    ) -> BoxFuture<'a, Result<Vec<proto::JournalEntry>>> {
-        Box::pin(async { Ok(self.entries.clone()) })
-    }
-
-    fn limits(&self) -> Limits {
-        let max_bytes = WorkerOptions::default().max_message_bytes - MESSAGE_ROOM;
-        Limits { is_supported: true, is_stopping: false, max_bytes }
-    }
-
-    fn record(&self, run: &Arc<RunningAttempt>, record: proto::StepRecord) {
-        run.journal().confirm(&Outcome::Recorded(record.clone()).into_report(run.lease()));
-        self.written().steps.push(record);
-    }
-
-    fn write_feed(&self, _run: &RunningAttempt, feed: proto::Feed, entry: proto::FeedEntry) {
-        if feed == proto::Feed::Log {
-            self.written().lines.push(String::from_utf8_lossy(&entry.content).into_owned());
-        } else {
-            self.written().chunks.push(entry);
-        }
-    }
-
-    fn live_room<'a>(&'a self, _run: &'a RunningAttempt) -> BoxFuture<'a, ()> {
-        Box::pin(async {})
-    }
-
-    fn codec(&self) -> &dyn Codec {
-        self.fake.codec.as_ref()
-    }
-
-    fn note_progress(&self, progress: &proto::Progress) {
-        if let Some(hear) = &self.fake.on_progress {
-            hear(read_progress(progress.clone()));
-        }
-    }
-
-    fn fetch_output(&self, _lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>> {
-        let found = self.fake.outputs.get(&task_id).ok_or_else(|| missing("that parent's output"));
-        let status = match found {
-            Ok(Payload(Content::Absent(status))) => *status,
-            _ => TaskStatus::Succeeded,
-        };
-        let encoded = found.and_then(|output| output.encode(self.codec()));
-        let answer = encoded.map(|encoded| {
-            let (output, content_type) = encoded
-                .map(|made| (Some(made.payload.into()), made.content_type))
-                .unwrap_or_default();
-            proto::Output { output, content_type, status: status.number() }
-        });
-        futures_util::future::ready(answer).boxed()
-    }
 }
 
 /// A server of a test's own, in memory, whose time stands still until the test moves it.
@@ -463,7 +383,8 @@ impl TestServer {
         &self.endpoint
     }
 
-    /// Moves the server's clock forward.
+    /// Moves the server's clock forward. It pauses for the attempts that start on the way, each time
+    /// for at most 2 seconds of real time.
     pub async fn advance(&self, by: Duration) -> Result<()> {
         let request = proto::AdvanceRequest { seconds: by.as_secs_f64() };
         let answer = self.clock.clone().advance(request).await;
@@ -474,6 +395,20 @@ impl TestServer {
     pub async fn settle(&self) -> Result<()> {
         let answer = self.clock.clone().settle(proto::Empty {}).await;
         answer.map(|_| ()).map_err(|status| call_error(&status, None))
+    }
+
+    /// [`settle`](Self::settle), which also waits until no handler runs. Fails with
+    /// [`ErrorKind::Deadline`] if some still do after `timeout` of real time.
+    pub async fn settle_attempts(&self, timeout: Duration) -> Result<()> {
+        // On the wire 0 means the default.
+        let request = proto::SettleAttemptsRequest { timeout_s: timeout.as_secs_f64().max(1e-9) };
+        let answer = self.clock.clone().settle_attempts(request).await;
+        match answer.map_err(|status| call_error(&status, None))?.into_inner().running {
+            0 => Ok(()),
+            running => {
+                Err(Error::new(ErrorKind::Deadline, format!("attempts still running: {running}")))
+            }
+        }
     }
 }
 

@@ -71,6 +71,8 @@ pub struct TaskInfo {
     pub journal_rows: u32,
     /// Name of the worker that runs it; empty if it is not running.
     pub worker: String,
+    /// Whether it will not succeed, and stays live until its compensations have ended.
+    pub compensating: bool,
 }
 
 /// How a task ended.
@@ -171,6 +173,10 @@ wire_enum! {
         Subtask = 4, "subtask";
         /// A signal that was sent to the task.
         Signal = 5, "signal";
+        /// A subtask that is registered to run if the task does not succeed.
+        Compensation = 6, "compensation";
+        /// The last restart; its content replaces the task's payload.
+        Restart = 7, "restart";
     }
 }
 
@@ -178,7 +184,7 @@ wire_enum! {
     /// The state of a journal entry.
     #[non_exhaustive]
     EntryState {
-        /// A wait that is not over, or an unread signal.
+        /// A wait or compensation that is not over, an unread signal, or a step with tries left.
         Open = 1, "open";
         /// It has its result.
         Done = 2, "done";
@@ -186,6 +192,8 @@ wire_enum! {
         TimedOut = 3, "timed_out";
         /// The step failed permanently, or the subtask did not succeed.
         Failed = 4, "failed";
+        /// Another wait of its `first` won.
+        Lost = 5, "lost";
     }
 }
 
@@ -217,6 +225,16 @@ pub struct JournalEntry {
     pub message: String,
     /// The signal that a receive waits for.
     pub signal: String,
+    /// When the step's function was called, the wait opened or the compensation was submitted.
+    pub began_at: Option<SystemTime>,
+    /// The `first` that the wait is part of; empty if none.
+    pub first: String,
+    /// Tries of a step with its own retry policy.
+    pub tries: u32,
+    /// Type of the error that failed the step or its last try.
+    pub error_type: String,
+    /// The generation in the step's [idempotency key](crate::Attempt::idempotency_key).
+    pub generation: u32,
 }
 
 /// One change of a task's status.
@@ -244,13 +262,17 @@ pub struct StatusEvent {
 }
 
 /// What a bulk call did.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BulkOutcome {
     /// Tasks that the filter found.
     pub matched: u64,
     /// Tasks that were changed.
     pub changed: u64,
+    /// Subtasks that a redrive found and skipped; `matched` leaves them out.
+    pub skipped_subtasks: u64,
+    /// Matched tasks whose redrive was refused.
+    pub refused: u64,
     /// Pass it as `after` to continue; 0 when there is no more.
     pub next_after: u64,
     /// Shards that did not answer.
@@ -263,6 +285,8 @@ pub struct BulkOutcome {
 pub struct Gathered<T> {
     /// What they told.
     pub items: Vec<T>,
+    /// Items that were left out for the size of the answer.
+    pub omitted: u64,
     /// Shards that the list lacks.
     pub unavailable_shards: Vec<String>,
 }
@@ -338,8 +362,10 @@ pub struct PoolSnapshot {
     pub cost: f64,
     /// Workers that are connected.
     pub workers_connected: u64,
-    /// They by labels.
+    /// Its workers by labels; at most the 100 groups with the most slots.
     pub groups: Vec<WorkerGroup>,
+    /// Groups that were left out.
+    pub groups_omitted: u64,
     /// Whether the pool is paused.
     pub paused: bool,
     /// How long the longest waiting ready task has waited.
@@ -408,6 +434,8 @@ pub struct ResourceInfo {
     pub overridden: bool,
     /// Whether each value counts alone.
     pub per_value: bool,
+    /// Values in use, if each counts alone.
+    pub values: u64,
 }
 
 /// Everything at one moment.
@@ -428,8 +456,10 @@ pub struct Snapshot {
     pub workers_connected: u64,
     /// Shards that did not answer.
     pub unavailable_shards: Vec<String>,
-    /// The resources.
+    /// The resources, with their busiest values.
     pub resources: Vec<ResourceInfo>,
+    /// Values of resources that were left out.
+    pub values_omitted: u64,
 }
 
 /// A connected worker.
@@ -490,6 +520,8 @@ pub struct ScheduleInfo {
     pub skipped_at: Option<SystemTime>,
     /// Why it was skipped.
     pub skip_reason: String,
+    /// Whether its stored row cannot be read. It does not fire until it is put again.
+    pub quarantined: bool,
 }
 
 /// All that is known about a schedule. The payload in its template is bytes.

@@ -286,7 +286,10 @@ impl Listing {
                 Ok(page) => page,
                 Err(error) => return Some((Err(error), self)),
             };
-            self.tasks.extend(page.tasks);
+            // Older servers ignore the starter.
+            let is_wanted =
+                |task: &proto::TaskInfo| request.starter == 0 || task.starter == request.starter;
+            self.tasks.extend(page.tasks.into_iter().filter(is_wanted));
             self.unavailable_shards
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)

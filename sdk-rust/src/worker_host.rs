@@ -75,11 +75,11 @@ impl Host for WorkerHost {
 
     fn record(&self, run: &Arc<RunningAttempt>, record: proto::StepRecord) {
         // A worker that is over has told its attempts to stop.
-        let _ = self.reports.send((Arc::clone(run), Outcome::Recorded(record)));
+        let _ = self.reports.send((Arc::clone(run), Outcome::Recorded(Box::new(record))));
     }
 
     fn write_feed(&self, run: &RunningAttempt, feed: proto::Feed, entry: proto::FeedEntry) {
-        if self.session.feeds().add(run, feed, entry) {
+        if !run.is_replaying() && self.session.feeds().add(run, feed, entry) {
             self.session.feeds_due.notify_one();
         }
     }

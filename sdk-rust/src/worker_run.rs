@@ -402,6 +402,7 @@ impl WorkerRun {
                 self.active.insert(run.serial, task.abort_handle());
             } else {
                 let outcome = self.unknown_kind(&run);
+                log_end(&run, &outcome);
                 unrun.push((run, outcome));
             }
         }
@@ -487,7 +488,7 @@ fn log_end(run: &RunningAttempt, outcome: &Outcome) {
         Outcome::Failed { message, is_permanent, .. } if run.stop().is_none() => {
             let (why, kind) = (Tracked::new(message), &run.message.kind);
             // Error trackers look at errors, so those are the failures that end a task.
-            let severity = if *is_permanent {
+            let severity = if *is_permanent || run.is_last(None) {
                 tracing::error!(task, kind, %why, permanent = is_permanent, "task failed");
                 Severity::Error
             } else {

@@ -4,9 +4,12 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
-use cronoq::testing::{FakeAttempt, run_handler};
-use cronoq::{Attempt, HandlerError, Worker, WorkerOptions};
+use cronoq::testing::{FakeAttempt, TestServer, run_handler};
+use cronoq::{
+    Attempt, Client, ClientOptions, HandlerError, RetryPolicy, TaskSpec, Worker, WorkerOptions,
+};
 use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::prelude::*;
 
@@ -31,6 +34,17 @@ async fn the_writer_stores_redacted_lines() {
     assert_eq!(outcome.lines, ["INFO logging in password=***"]);
 }
 
+#[tokio::test]
+async fn the_writer_stores_lines_without_colours() {
+    // docs: writer
+    use tracing_subscriber::fmt::writer::MakeWriterExt;
+
+    tracing_subscriber::fmt().with_writer(std::io::stderr.and(cronoq::log_writer())).init();
+    // docs: end
+    let outcome = run_handler(log_in, FakeAttempt::default()).await.unwrap();
+    assert!(outcome.lines[0].contains("logging in") && !outcome.lines[0].contains('\x1b'));
+}
+
 /// Runs itself as a child process, whose worker meets a listener that closes every connection.
 #[tokio::test]
 async fn the_layer_alone_does_not_silence_the_process() {
@@ -39,7 +53,7 @@ async fn the_layer_alone_does_not_silence_the_process() {
         tracing_subscriber::registry().with(cronoq::log_layer()).init();
         let mut worker = Worker::new(WorkerOptions { endpoint, ..Default::default() }).unwrap();
         worker.handler("log-in", log_in).unwrap().start().unwrap();
-        tokio::time::sleep(std::time::Duration::from_secs(60)).await; // The parent ends it sooner.
+        tokio::time::sleep(Duration::from_secs(60)).await; // The parent ends it sooner.
         return;
     }
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -56,4 +70,34 @@ async fn the_layer_alone_does_not_silence_the_process() {
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(line.starts_with("cronoq: cannot reach"), "{line}");
+}
+
+#[tokio::test]
+async fn only_the_failure_that_ends_a_task_is_an_error() {
+    const CHILD: &str = "LOGGING_TEST_LEVELS";
+    if std::env::var_os(CHILD).is_none() {
+        let name = "only_the_failure_that_ends_a_task_is_an_error";
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", name]).env(CHILD, "1").output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        let failures = printed.lines().filter(|line| line.contains("why=busy"));
+        let levels: Vec<_> = failures.filter_map(|line| line.split_whitespace().next()).collect();
+        assert_eq!(levels, ["WARN", "ERROR"], "{output:?}");
+        return;
+    }
+    tracing_subscriber::fmt().without_time().with_writer(std::io::stderr).init();
+    let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../.venv/bin/cronoq-server");
+    let program = std::env::var("CRONOQ_SERVER").unwrap_or(beside.to_owned());
+    let server = TestServer::start_program(program).await.unwrap();
+    let endpoint = server.endpoint().to_owned();
+    let mut worker =
+        Worker::new(WorkerOptions { endpoint: endpoint.clone(), ..Default::default() }).unwrap();
+    let busy =
+        async |_: Attempt, (): ()| Err::<(), _>(HandlerError::retry_after(Duration::ZERO, "busy"));
+    worker.handler("busy", busy).unwrap().start().unwrap();
+    let client = Client::new(ClientOptions { endpoint, ..Default::default() }).unwrap();
+    let retry = Some(RetryPolicy { max_attempts: 2, ..Default::default() });
+    let task = client.submit(TaskSpec { retry, ..TaskSpec::of("busy") }).await.unwrap();
+    client.wait_within(&task, Duration::from_secs(60)).await.unwrap();
+    worker.stop().await;
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod concurrency;
+mod driver;
 mod steps;
 
 use std::path::{Path, PathBuf};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use cronoq::testing::{FakeAttempt, FakeJournal, HandlerOutcome, run_handler};
 use cronoq::{Attempt, HandlerError, JournalError};
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -13,7 +14,7 @@ use tokio::time::{sleep, timeout};
 const SECOND: Duration = Duration::from_secs(1);
 
 async fn slow(attempt: &Attempt, name: &str) -> Result<(), JournalError> {
-    attempt.step(name, || async { Ok(sleep(10 * SECOND).await) }).await
+    attempt.step(name, || sleep(10 * SECOND).map(Ok)).await
 }
 
 async fn failing(attempt: &Attempt, error: HandlerError) -> Result<(), JournalError> {

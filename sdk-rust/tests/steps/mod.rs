@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use cronoq::testing::{FakeAttempt, FakeJournal, run_handler};
-use cronoq::{Attempt, BulkOptions, HandlerError, JournalError, TaskSearch, TaskSpec, TaskStatus};
+use cronoq::{
+    Attempt, BulkOptions, HandlerError, JournalError, RedriveFrom, RedriveOptions, TaskSearch,
+    TaskSpec, TaskStatus,
+};
 
 use crate::{Bench, soon};
 
@@ -77,6 +80,44 @@ async fn order_and_follow(client: &cronoq::Client) -> cronoq::Result<()> {
 }
 
 #[tokio::test]
+async fn a_failed_task_is_redriven_from_a_step() -> cronoq::Result<()> {
+    let Some(bench) = Bench::new().await else { return Ok(()) };
+    let client = &bench.client;
+    let task = client.submit(TaskSpec::new("order", "tea")).await?;
+    client.signal(&task, "address", 4).await?;
+    assert_eq!(soon(task.wait()).await?.status, TaskStatus::Failed);
+    // docs: redrive
+    let from = RedriveFrom::Entry("charge".into());
+    let preview =
+        client.redrive(&task, RedriveOptions { from: from.clone(), dry_run: true }).await?;
+    assert_eq!(preview.repeated_steps, ["charge"]);
+    client.redrive(&task, RedriveOptions { from, dry_run: false }).await?;
+    // docs: end
+    bench.server.settle_attempts(crate::PATIENCE).await?;
+    assert_eq!(client.get(&task).await?.status, TaskStatus::Blocked);
+    client.signal(&task, "address", "dock 4").await?;
+    assert_eq!(soon(task.result::<String>()).await?, "paid tea to dock 4");
+    bench.end().await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_fake_journal_follows_firsts_and_restarts() -> cronoq::Result<()> {
+    let handler = |attempt: Attempt, round: u8| async move {
+        if round > 0 {
+            return Ok(round);
+        }
+        let winner = attempt.first("race", ["a", "b"].map(|it| attempt.receive::<u8>(it))).await?;
+        attempt.restart(winner.value + u8::try_from(winner.index)?).await
+    };
+    let (mut journal, fake) = (FakeJournal::default(), || FakeAttempt::with_payload(0));
+    assert_eq!(journal.run(handler, fake()).await?.waiting_for, ["a", "b"]);
+    assert!(journal.win_first("race", "b", 6).run(handler, fake()).await?.is_restarted);
+    assert_eq!(journal.run(handler, fake()).await?.value::<u8>()?, 7);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_fake_journal_carries_steps_from_run_to_run() -> cronoq::Result<()> {
     // docs: journal
     let mut journal = FakeJournal::default();
@@ -135,11 +176,9 @@ async fn a_wait_in_a_spawned_task_suspends_the_handler_and_lets_the_task_end() {
 #[cfg(feature = "log-layer")]
 #[tokio::test]
 async fn the_layer_captures_handlers_only() -> cronoq::Result<()> {
-    // docs: layer
     use tracing_subscriber::{filter::LevelFilter, prelude::*};
 
     tracing_subscriber::registry().with(cronoq::log_layer().with_filter(LevelFilter::INFO)).init();
-    // docs: end
     let handler = |attempt: Attempt, (): ()| {
         tracing::info!(size = 3, "blocking");
         tracing::debug!("filtered");

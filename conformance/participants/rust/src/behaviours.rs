@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use cronoq::{Attempt, HandlerError, Payload};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -24,6 +25,8 @@ type Gate = (mpsc::UnboundedSender<Value>, Arc<tokio::sync::Mutex<mpsc::Unbounde
 pub struct Behaviours {
     /// Where handlers wait until they are told how to end, by task.
     gates: Mutex<HashMap<u64, Gate>>,
+    /// How often `by_run` was reached, by task and counter.
+    runs: Mutex<HashMap<(u64, String), usize>>,
 }
 
 /// Tells that an attempt has really ended, however it did.
@@ -44,6 +47,11 @@ impl Behaviours {
             (sender, Arc::new(tokio::sync::Mutex::new(receiver)))
         };
         gates.entry(task).or_insert_with(made).clone()
+    }
+
+    fn count_run(&self, task: u64, counter: String) -> usize {
+        let mut runs = self.runs.lock().expect("never poisoned");
+        *runs.entry((task, counter)).and_modify(|count| *count += 1).or_insert(1)
     }
 
     /// Tells the oldest attempt of a task that waits how to go on, or the next that will.
@@ -82,7 +90,17 @@ impl Behaviours {
                     };
                     return self.act(&next, attempt, payload).await;
                 }
-                "script" => return Script { behaviours: self, attempt, payload }.run(does).await,
+                "script" => return Script::new(self, attempt, payload).run(does).await,
+                "payload" => return self.act(&json!(payload), attempt, payload).await,
+                "wrapped" => {
+                    let ended = self.act(&does["does"], attempt, payload).await;
+                    return Ok(ended.map_err(anyhow::Error::from).context("wrapped")?);
+                }
+                "by_run" => {
+                    let choices = does["runs"].as_array().expect("a list of behaviours");
+                    let run = self.count_run(attempt.task_id(), text_in(does, "counter"));
+                    return self.act(&choices[run.min(choices.len()) - 1], attempt, payload).await;
+                }
                 "busy" => {
                     let until = Instant::now() + seconds_in(does, "seconds").unwrap_or_default();
                     while Instant::now() < until {

@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 
 use cronoq::{
-    BulkAction, BulkOptions, CancellationToken, Client, ClientOptions, Error, ListOptions, Payload,
-    TaskHandle, WatchOptions,
+    BulkAction, BulkOptions, CancelOptions, CancellationToken, Client, ClientOptions, Error,
+    ListOptions, Payload, RedriveOptions, TaskHandle, WatchOptions,
 };
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use crate::values::{
     flag_in, id_of, impossible_duration, list_in, number_in, payload_in, seconds_in, set_options,
-    sized, target_in, text_in, to_filter, to_schedule, to_spec, told_detail, told_error,
-    told_event, told_info, told_result, told_schedule,
+    sized, target_in, text_in, to_filter, to_redrive_from, to_schedule, to_spec, told_bulk,
+    told_detail, told_error, told_event, told_info, told_redrive, told_result, told_schedule,
 };
 use crate::{Failure, emit};
 
@@ -119,14 +119,33 @@ impl ClientCalls {
             "cancel" => json!({"changed": client.cancel(target()).await?}),
             "retry" => json!({"changed": client.retry(target()).await?}),
             "delete" => json!({"changed": client.delete(target()).await?}),
-            "bulk" => {
-                let action = BulkAction::from_word(&text_in(fields, "action"));
+            "cancel_with" => {
+                let options = CancelOptions { force: flag_in(fields, "force") };
+                let done = client.cancel_with(target(), options).await?;
+                json!({"cancelled": done.cancelled, "compensating": done.compensating})
+            }
+            "redrive" => {
+                let options = RedriveOptions {
+                    from: to_redrive_from(fields),
+                    dry_run: flag_in(fields, "dry_run"),
+                };
+                told_redrive(&client.redrive(target(), options).await?)
+            }
+            "bulk" | "redrive_many" => {
                 let (limit, dry_run) = (number_in(fields, "limit"), flag_in(fields, "dry_run"));
                 let options = BulkOptions { limit, dry_run, ..BulkOptions::default() };
                 let wanted = to_filter(&fields["filter"]);
-                let done = client.bulk(action.expect("an action"), &wanted, options).await?;
-                let next_after = done.next_after.to_string();
-                json!({"matched": done.matched, "changed": done.changed, "next_after": next_after})
+                told_bulk(&match BulkAction::from_word(&text_in(fields, "action")) {
+                    Some(BulkAction::Cancel) if flag_in(fields, "force") => {
+                        client.bulk_force_cancel(&wanted.into(), options).await?
+                    }
+                    Some(action) => client.bulk(action, &wanted, options).await?,
+                    None => {
+                        client
+                            .redrive_many(&wanted.into(), to_redrive_from(fields), options)
+                            .await?
+                    }
+                })
             }
             "list" => {
                 let options = ListOptions {
@@ -134,7 +153,11 @@ impl ClientCalls {
                     newest_first: flag_in(fields, "newest_first"),
                     ..ListOptions::default()
                 };
-                let mut pages = client.list(&to_filter(&fields["filter"]), options);
+                let wanted = to_filter(&fields["filter"]);
+                let mut pages = match fields.get("starter") {
+                    Some(starter) => client.list_subtasks(id_of(starter), &wanted, options),
+                    None => client.list(&wanted, options),
+                };
                 let mut tasks = Vec::new();
                 while let Some(task) = pages.next().await {
                     tasks.push(told_info(&task?));

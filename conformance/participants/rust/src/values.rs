@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cronoq::{
-    CatchUp, ClientOptions, Dep, EdgeCond, Error, ErrorKind, Fold, Gap, MissPolicy, Overlap,
-    Payload, Priority, Progress, RetryPolicy, ScheduleInfo, ScheduleSpec, StatusEvent, TaskDetail,
-    TaskFilter, TaskInfo, TaskRef, TaskResult, TaskSpec, TaskStatus, WorkerOptions,
+    BulkOutcome, CatchUp, ClientOptions, Dep, EdgeCond, Error, ErrorKind, Fold, Gap, JournalEntry,
+    MissPolicy, Overlap, Payload, Priority, Progress, RedriveFrom, RedriveOutcome, RetryPolicy,
+    ScheduleInfo, ScheduleSpec, StatusEvent, TaskDetail, TaskFilter, TaskInfo, TaskRef, TaskResult,
+    TaskSpec, TaskStatus, WorkerOptions,
 };
 use serde_json::{Map, Value, json};
 
@@ -89,14 +90,17 @@ pub fn impossible_duration(task: &Value) -> Option<&'static str> {
     durations.into_iter().find(|name| task[name].as_f64().is_some_and(f64::is_sign_negative))
 }
 
-pub fn to_spec(fields: &Value) -> TaskSpec {
-    let retry = fields.get("retry").map(|retry| RetryPolicy {
+pub fn to_retry(retry: &Value) -> RetryPolicy {
+    RetryPolicy {
         max_attempts: number_in(retry, "max_attempts"),
         initial_backoff: seconds_in(retry, "initial_backoff").unwrap_or_default(),
         multiplier: retry["multiplier"].as_f64().unwrap_or_default(),
         max_backoff: seconds_in(retry, "max_backoff").unwrap_or_default(),
         jitter: retry["jitter"].as_bool().unwrap_or(RetryPolicy::default().jitter),
-    });
+    }
+}
+
+pub fn to_spec(fields: &Value) -> TaskSpec {
     let amounts = fields["resources"].as_object().into_iter().flatten();
     let amounts = amounts.map(|(name, _)| (name.clone(), number_in(&fields["resources"], name)));
     TaskSpec {
@@ -114,7 +118,7 @@ pub fn to_spec(fields: &Value) -> TaskSpec {
         on_miss: MissPolicy::from_word(&text_in(fields, "on_miss")),
         duration_hint: seconds_in(fields, "duration_hint"),
         timeout: seconds_in(fields, "timeout"),
-        retry,
+        retry: fields.get("retry").map(to_retry),
         deps: list_in(fields, "deps").iter().map(dep_of).collect(),
         resources: amounts.collect(),
         tags: pairs_in(fields, "tags"),
@@ -137,6 +141,14 @@ pub fn to_filter(fields: &Value) -> TaskFilter {
         tags: pairs_in(fields, "tags"),
         tenants: texts_in(fields, "tenants"),
         schedule: text_in(fields, "schedule"),
+    }
+}
+
+pub fn to_redrive_from(fields: &Value) -> RedriveFrom {
+    match fields["from_entry"].as_str() {
+        Some(name) => RedriveFrom::Entry(name.to_owned()),
+        None if flag_in(fields, "from_start") => RedriveFrom::Start,
+        None => RedriveFrom::Failure,
     }
 }
 
@@ -277,6 +289,40 @@ pub fn told_info(task: &TaskInfo) -> Value {
         "finished_at": task.finished_at.map(told_instant),
         "next_run_at": task.next_run_at.map(told_instant),
         "progress": task.progress.as_ref().map(told_progress),
+        "starter": task.starter.map(|id| id.to_string()), "compensating": task.compensating,
+    })
+}
+
+fn told_ids(ids: &[u64]) -> Value {
+    ids.iter().map(u64::to_string).collect()
+}
+
+fn told_entries(entries: &[JournalEntry]) -> Value {
+    let told = |entry: &JournalEntry| {
+        json!({
+            "name": entry.name, "kind": entry.kind.word(), "state": entry.state.word(),
+            "task_id": entry.task_id.map(|id| id.to_string()), "first": entry.first,
+            "tries": entry.tries, "error_type": entry.error_type,
+        })
+    };
+    entries.iter().map(told).collect()
+}
+
+pub fn told_redrive(done: &RedriveOutcome) -> Value {
+    json!({
+        "redriven": done.redriven, "forgotten": told_entries(&done.forgotten),
+        "forgotten_count": done.forgotten_count, "repeated_steps": done.repeated_steps,
+        "dropped_signals": done.dropped_signals, "unread_signals": done.unread_signals,
+        "redriven_subtasks": told_ids(&done.redriven_subtasks),
+        "cancelled_subtasks": told_ids(&done.cancelled_subtasks),
+        "repeats_failure": done.repeats_failure,
+    })
+}
+
+pub fn told_bulk(done: &BulkOutcome) -> Value {
+    json!({
+        "matched": done.matched, "changed": done.changed, "next_after": done.next_after.to_string(),
+        "skipped_subtasks": done.skipped_subtasks, "refused": done.refused,
     })
 }
 
@@ -318,7 +364,7 @@ pub fn told_detail(detail: &TaskDetail) -> Value {
     json!({
         "task": told_info(&detail.task), "spec": told_spec(&detail.spec),
         "attempts": attempts.collect::<Vec<_>>(), "parents": parents.collect::<Vec<_>>(),
-        "children": detail.children.iter().map(u64::to_string).collect::<Vec<_>>(),
+        "children": told_ids(&detail.children), "entries": told_entries(&detail.entries),
     })
 }
 

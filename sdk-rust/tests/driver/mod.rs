@@ -1,0 +1,273 @@
+//! `run_task`, and through it the calls of workflows.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cronoq::testing::{TaskOutcome, TaskScript, run_task, run_task_blocking};
+use cronoq::{Attempt, HandlerError, JournalError, Step, TaskSpec, TaskStatus};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+async fn reserve(_show: &str, _key: &str) -> Result<u32, HandlerError> {
+    tokio::task::yield_now().await;
+    Ok(12)
+}
+
+async fn charge(_seat: u32, _key: &str) -> Result<(), HandlerError> {
+    tokio::task::yield_now().await;
+    Ok(())
+}
+
+// docs: booking
+async fn booking(attempt: Attempt, show: String) -> Result<u32, HandlerError> {
+    // Registered before the effect; runs if this task fails or is cancelled.
+    attempt.compensate("release", TaskSpec::new("release", show.clone())).await?;
+    let key = attempt.idempotency_key("reserve");
+    let seat = attempt.step("reserve", || reserve(&show, &key)).await?;
+
+    let answer = attempt.receive::<bool>("confirmed");
+    let expiry = attempt.sleep("expiry", DAY).map(|()| false);
+    if !attempt.first("confirmation", [answer, expiry]).await?.value {
+        return Err(HandlerError::permanent("not confirmed"));
+    }
+
+    let pay = Step::new("pay").retries(5).timeout(Duration::from_secs(30));
+    let key = attempt.idempotency_key("pay");
+    attempt.step_with(pay, async || attempt.until_cancelled(charge(seat, &key)).await?).await?;
+    Ok(seat)
+}
+// docs: end
+
+async fn run<Fut>(handler: fn(Attempt) -> Fut, script: TaskScript) -> cronoq::Result<TaskOutcome>
+where
+    Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+{
+    run_task(move |attempt, (): ()| handler(attempt), script).await
+}
+
+#[tokio::test]
+async fn a_booking_is_paid_or_released() -> cronoq::Result<()> {
+    // docs: driver
+    let confirmed = || TaskScript::with_payload("opera").signal("confirmed", true);
+    let outcome = run_task(booking, confirmed().step("reserve", 7)).await?;
+    assert_eq!(outcome.value::<u32>()?, 7);
+
+    let outcome = run_task(booking, confirmed().fail_step("pay", "bank is down".into())).await?;
+    assert_eq!(outcome.status, TaskStatus::Failed);
+    assert_eq!(outcome.compensations[0].name, "release");
+    // docs: end
+    assert_eq!(outcome.compensations[0].payload::<String>()?, "opera");
+    assert_eq!(outcome.message, "bank is down");
+
+    let mut flaky = confirmed();
+    for _ in 0..5 {
+        flaky = flaky.fail_step("pay", "busy".into());
+    }
+    let outcome = run_task(booking, flaky.step("pay", ()).max_attempts(1)).await?;
+    assert!(outcome.status == TaskStatus::Succeeded && outcome.compensations.is_empty());
+    assert_eq!(outcome.steps, ["reserve", "pay"]);
+
+    assert_eq!(
+        run_task(booking, TaskScript::with_payload("opera")).await?.message,
+        "not confirmed"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_wrong_script_is_an_error() {
+    let misspelt = TaskScript::with_payload("opera").signal("confirmd", true).step("pai", ());
+    let error = run_task(booking, misspelt).await.unwrap_err().to_string();
+    assert!(
+        error.contains(r#"step "pai", signal "confirmd""#) && error.contains("not confirmed"),
+        "{error}"
+    );
+    let stuck =
+        run(|attempt| async move { Ok(attempt.receive("go").await?) }, TaskScript::default());
+    assert!(stuck.await.unwrap_err().message().contains(r#"for ever at "go""#));
+}
+
+#[tokio::test]
+async fn code_that_breaks_on_replay_is_exposed() {
+    let handler = |attempt: Attempt, (): ()| async move {
+        let has_run = AtomicBool::new(false);
+        attempt.step("only", || async { Ok(has_run.swap(true, Ordering::Relaxed)) }).await?;
+        if has_run.into_inner() { Ok(()) } else { Err(HandlerError::permanent("state was lost")) }
+    };
+    assert_eq!(run_task(handler, TaskScript::default()).await.unwrap().message, "state was lost");
+}
+
+#[tokio::test]
+async fn replays_repeat_no_line_and_no_chunk() -> cronoq::Result<()> {
+    let handler = |attempt: Attempt, (): ()| {
+        for name in ["a", "b"] {
+            attempt.log(name);
+            attempt.step_blocking(name, || Ok(attempt.emit_blocking(name.to_owned())?))?;
+        }
+        attempt.log("c");
+        attempt.sleep("nap", DAY).blocking()?;
+        attempt.log("d");
+        Ok::<_, HandlerError>(attempt.number())
+    };
+    let outcome = run_task_blocking(handler, TaskScript::default()).await?;
+    assert_eq!(outcome.lines, ["a", "b", "c", "d"]);
+    assert_eq!(outcome.chunks::<String>()?, ["a", "b"]);
+    assert_eq!(outcome.value::<u32>()?, 4);
+    Ok(())
+}
+
+#[tokio::test]
+async fn progress_renews_the_budget_and_the_last_attempt_knows_it() -> cronoq::Result<()> {
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let noted = Arc::clone(&seen);
+    let handler = move |attempt: Attempt, (): ()| {
+        let noted = Arc::clone(&noted);
+        async move {
+            for name in ["a", "b", "c"] {
+                attempt.step(name, || async { Ok(()) }).await?;
+            }
+            let stuck = async || {
+                noted.lock().unwrap().push(attempt.is_last());
+                Err::<(), _>("stuck".into())
+            };
+            Ok::<_, HandlerError>(attempt.step("d", stuck).await?)
+        }
+    };
+    let mut script = TaskScript::default().max_attempts(2);
+    for name in ["a", "b", "c"] {
+        script = script.fail_step(name, "busy".into()).step(name, ());
+    }
+    let outcome = run_task(handler, script).await?;
+    assert_eq!((outcome.status, outcome.steps.len()), (TaskStatus::DeadLettered, 3));
+    assert_eq!(*seen.lock().unwrap(), [false, true]);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn used_up_tries_name_their_error() -> cronoq::Result<()> {
+    let handler = |attempt: Attempt, (): ()| async move {
+        let parse =
+            attempt.step_with(Step::new("parse").retries(1), async || Ok("x".parse::<u8>()?));
+        assert!(matches!(parse.await, Err(JournalError::StepFailed(_))));
+        let hang = async || attempt.until_cancelled(std::future::pending::<()>()).await;
+        let slow = attempt.step_with(Step::new("slow").retries(0).timeout(DAY), hang).await;
+        Ok::<_, HandlerError>((attempt.step_error_type("parse"), slow.unwrap_err().to_string()))
+    };
+    let outcome = run_task(handler, TaskScript::default()).await?;
+    let (error_type, slow): (String, String) = outcome.value()?;
+    assert!(
+        error_type.ends_with("ParseIntError") && slow.contains("step timeout"),
+        "{error_type} {slow}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn subtasks_are_scripted_by_name_or_kind() -> cronoq::Result<()> {
+    let handler = |attempt: Attempt, (): ()| async move {
+        let weigh =
+            |name: &str| attempt.subtask::<u8>(TaskSpec::new("weigh", name.to_owned())).named(name);
+        let weights = attempt.all_settled(["a", "b", "c"].map(weigh)).await?;
+        let early = attempt.receive::<u8>("go").named("early").timeout(DAY).await;
+        let late = attempt.receive::<u8>("go").await;
+        Ok::<Vec<_>, HandlerError>(
+            weights.into_iter().chain([early, late]).map(Result::ok).collect(),
+        )
+    };
+    let script = TaskScript::default().subtask("weigh", 2).fail_subtask("b", "too heavy");
+    let outcome = run_task(handler, script.time_out("early").signal("go", 9)).await?;
+    assert_eq!(outcome.value::<Vec<Option<u8>>>()?, [Some(2), None, Some(2), None, Some(9)]);
+    assert_eq!(outcome.subtasks[2].payload::<String>()?, "c");
+    Ok(())
+}
+
+// docs: restart
+async fn billing(attempt: Attempt, month: u32) -> Result<(), HandlerError> {
+    let key = attempt.idempotency_key("charge");
+    attempt.step("charge", || charge(month, &key)).await?;
+    attempt.sleep("month", 30 * DAY).await?;
+    attempt.restart(month + 1).await
+}
+// docs: end
+
+#[tokio::test]
+async fn an_endless_task_stops_at_a_restart() -> cronoq::Result<()> {
+    let outcome = run_task(billing, TaskScript::with_payload(1).stop_at_restart(3)).await?;
+    assert_eq!((outcome.status, outcome.restarts::<u32>()?), (TaskStatus::Ready, vec![2, 3, 4]));
+    assert_eq!(outcome.steps, ["charge"; 3]);
+    let endless = run(|attempt| async move { attempt.restart(()).await }, TaskScript::default());
+    assert!(endless.await.unwrap_err().message().contains("stop_at_restart"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_failed_step_prevents_the_restart_beside_it() -> cronoq::Result<()> {
+    let handler = |attempt: Attempt| async move {
+        let failing = attempt.step::<(), _>("bad", async || {
+            tokio::task::yield_now().await;
+            Err("busy".into())
+        });
+        tokio::join!(failing, attempt.restart(())).1
+    };
+    assert_eq!(run(handler, TaskScript::default()).await?.status, TaskStatus::DeadLettered);
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_limits_and_rules_of_a_server_apply() -> cronoq::Result<()> {
+    async fn excess(attempt: Attempt, how: u8) -> Result<(), HandlerError> {
+        let nap = |name: u32| attempt.sleep(name.to_string(), DAY);
+        match how {
+            0 => drop(attempt.all((0..1001).map(nap)).await?),
+            1 => {
+                for round in 0..6 {
+                    attempt.all((round * 1000..(round + 1) * 1000).map(nap)).await?;
+                }
+            }
+            2 => {
+                for index in 0..9 {
+                    attempt.step(index.to_string(), async || Ok(vec![0u8; 2 << 20])).await?;
+                }
+            }
+            3 => attempt.sleep("long", 400 * DAY).await?,
+            4 => attempt.compensate("undo", TaskSpec::of("undo").key("k")).await?,
+            5 => drop(tokio::join!(attempt.step("a", async || Ok(())), nap(1).into_future())),
+            6 => drop(attempt.all([attempt.first("inner", [nap(1)])]).await?),
+            _ => attempt.step_with(Step::new("a").timeout(Duration::ZERO), async || Ok(())).await?,
+        }
+        Ok(())
+    }
+    let expected = [
+        "at most 1000",
+        "10000 rows",
+        "bytes",
+        "a year",
+        "no key",
+        "while step",
+        "combined",
+        "positive",
+    ];
+    for (how, text) in (0u8..).zip(expected) {
+        let outcome = run_task(excess, TaskScript::with_payload(how)).await?;
+        assert!(
+            outcome.status == TaskStatus::Failed && outcome.message.contains(text),
+            "{outcome:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_suspended_attempt_frees_the_variables_of_its_handler() -> cronoq::Result<()> {
+    let shared = Arc::new(());
+    let handler = move |attempt: Attempt, (): ()| {
+        let held = Arc::clone(&shared);
+        async move {
+            attempt.sleep("nap", DAY).await?;
+            Ok::<_, HandlerError>(Arc::strong_count(&held))
+        }
+    };
+    assert_eq!(run_task(handler, TaskScript::default()).await?.value::<usize>()?, 2);
+    Ok(())
+}
