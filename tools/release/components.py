@@ -12,6 +12,8 @@ import importlib.metadata
 import json
 import re
 import subprocess
+import sys
+import tempfile
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,22 +45,36 @@ def _output(*command: str, cwd: Path) -> str:
 # --- Python ---------------------------------------------------------------------------------------
 
 
-def locked_python() -> dict[str, str]:
+def locked_python(lock: str = "requirements/dev.txt") -> dict[str, str]:
     """Return the versions in the lock file by name."""
-    text = (ROOT / "requirements/dev.txt").read_text(encoding="utf-8")
+    text = (ROOT / lock).read_text(encoding="utf-8")
     pairs = re.findall(r"^([A-Za-z0-9._-]+)==([^\s;\\]+)", text, re.MULTILINE)
     return {canonicalize_name(name): version for name, version in pairs}
 
 
 def python(package: str, extras: Iterable[str] = ()) -> list[Component]:
     """Return what an installed package of ours needs, directly or not."""
-    locked = locked_python()
+    return _python_needs(package, extras, locked_python(), sys.path)
+
+
+def python_framework(package: str, extra: str) -> list[Component]:
+    """Return what a package needs with an extra that the development environment leaves out."""
+    lock = "requirements/frameworks-newest.txt"
+    uv = (sys.executable, "-m", "uv", "--quiet", "--system-certs")
+    with tempfile.TemporaryDirectory() as place:
+        _output(*uv, "pip", "install", "--target", place, "-r", lock, cwd=ROOT)
+        return _python_needs(package, (extra,), locked_python(lock), [place, *sys.path])
+
+
+def _python_needs(
+    package: str, extras: Iterable[str], locked: dict[str, str], path: list[str]
+) -> list[Component]:
     seen: set[str] = set()
     wanted = [(package, frozenset(extras))]
     found = []
     while wanted:
         name, chosen = wanted.pop()
-        distribution = importlib.metadata.distribution(name)
+        distribution = next(iter(importlib.metadata.distributions(name=name, path=path)))
         if name not in seen and name != package:
             found.append(_python_component(distribution, locked[name]))
         seen.add(name)
@@ -167,6 +183,7 @@ def everything() -> dict[str, list[Component]]:
     return {
         "server": python("cronoq-server"),
         "sdk-python": python("cronoq", ("cli", "otel", "pydantic")),
+        "sdk-python-pydantic-ai": python_framework("cronoq", "pydantic-ai"),
         "sdk-go": go(ROOT / "sdk-go"),
         "sdk-go-otel": go(ROOT / "sdk-go/cronoqotel"),
         "sdk-typescript": npm(ROOT / "sdk-typescript/package-lock.json"),

@@ -1,0 +1,146 @@
+"""`CronoqDurability`: connects an agent to the journal of the task that runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic_ai import AgentRunResult, DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai import durable_exec as durable
+from pydantic_ai.agent import EventStreamHandler
+from pydantic_ai.capabilities import ValidatedToolArgs, WrapRunHandler, WrapToolExecuteHandler
+from pydantic_ai.messages import ToolCallPart
+from pydantic_ai.models import Model
+from pydantic_ai.tools import ToolDefinition
+from pydantic_ai.toolsets import AbstractToolset
+
+from cronoq.attempt import CURRENT
+from cronoq.options import Seconds
+from cronoq.outcomes import Permanent, Suspended
+
+from ._backend import METADATA_KEY, StepBackend, StepOptions, checked, marking_permanent
+from ._live_output import emit_text
+from ._names import current_names, scope
+from ._waits import OnPending, SignalWaiter, resolve_calls
+
+
+class CronoqDurability(durable.BaseDurabilityCapability[Any]):
+    """Records an agent's model requests and tool calls as steps of the task that runs it.
+
+    Outside a handler, and inside a step, the agent runs unrecorded.
+    """
+
+    engine_spec = durable.DurabilityEngineSpec(
+        engine_name="cronoq",
+        durable_unit_noun="step",
+        durable_container_noun="task",
+        codec=durable.JSON_CODEC,
+        serialization_failure=lambda error: Permanent(f"result not encodable: {error}"),
+        # A replay then connects to no MCP server, and a failed connection is a step's failure.
+        toolset_lifecycles={
+            "function": "enter-always",
+            "mcp": "enter-in-durable-unit",
+            "dynamic": "enter-never",
+        },
+        # Their calls would not be recorded.
+        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+        tool_config_key=METADATA_KEY,
+        control_flow_error_types=(Suspended,),
+    )
+
+    def __init__(
+        self,
+        *,
+        name: str | None = None,
+        models: Mapping[str, Model] | None = None,
+        model_step: StepOptions | None = None,
+        tool_step: StepOptions | None = None,
+        on_pending: OnPending | None = None,
+        pending_timeout: Seconds | None = None,
+        event_stream_handler: EventStreamHandler[Any] | None = emit_text,
+    ) -> None:
+        """Configures the steps and waits of an agent.
+
+        Args:
+            name: Begins the names of its steps; by default the agent's name.
+            models: Further model objects that a run may select, by id.
+            model_step: Retries and timeout of each model request.
+            tool_step: The same for each tool call, unless the tool has `metadata={"cronoq": ...}`.
+            on_pending: Called in a step for each call that needs an approval or an external result.
+                A plain function runs in a thread.
+            pending_timeout: After this time such a call is denied or failed; no limit when None.
+            event_stream_handler: Gets the events that are not replayed; None turns streaming off.
+
+        Raises:
+            UserError: The step options are invalid.
+        """
+        super().__init__(name=name, models=models, event_stream_handler=event_stream_handler)
+        self._model_step = checked(model_step or {}, "model_step")
+        self._tool_step = checked(tool_step or {}, "tool_step")
+        self._on_pending = on_pending
+        self._pending_timeout = pending_timeout
+
+    @property
+    def in_durable_context(self) -> bool:
+        """Whether the caller can begin a step."""
+        attempt = CURRENT.get()
+        return attempt is not None and attempt._step is None
+
+    def get_durable_operation_backend(self) -> StepBackend:
+        """Returns what runs operations as steps."""
+        return StepBackend(self.name, self._model_step, self._tool_step)
+
+    def external_event_waiter(self) -> SignalWaiter:
+        """Returns what turns resume tokens into signals."""
+        return SignalWaiter()
+
+    def get_default_run_id(self) -> str | None:
+        """Returns an id that is the same in every attempt."""
+        return current_names().new_run_id(self.name) if self.in_durable_context else None
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:
+        """Returns an id that is the same in every attempt."""
+        return durable.conversation_id_from_run_id(run_id) if self.in_durable_context else None
+
+    async def wrap_run(
+        self, ctx: RunContext[Any], *, handler: WrapRunHandler
+    ) -> AgentRunResult[Any]:
+        """Names the run, and marks the errors that every replay would raise again."""
+        if not self.in_durable_context:
+            return await handler()
+        with marking_permanent(), current_names().running(self.name, ctx):
+            return await super().wrap_run(ctx, handler=handler)
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
+        """Wraps the toolsets. One that cannot be recorded is refused here, before `wrap_run`."""
+        if not self.in_durable_context:
+            return super().get_wrapper_toolset(toolset)
+        with marking_permanent():
+            return super().get_wrapper_toolset(toolset)
+
+    async def wrap_tool_execute(
+        self,
+        ctx: RunContext[Any],
+        *,
+        call: ToolCallPart,
+        tool_def: ToolDefinition,
+        args: ValidatedToolArgs,
+        handler: WrapToolExecuteHandler,
+    ) -> Any:
+        """Names the agent runs inside a tool after that call."""
+        if not self.in_durable_context:
+            return await handler(args)
+        with scope(current_names().call(self.name, ctx, call.tool_name, call.tool_call_id)):
+            return await super().wrap_tool_execute(
+                ctx, call=call, tool_def=tool_def, args=args, handler=handler
+            )
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        """Waits for a signal for each call that no other capability has resolved."""
+        if not self.in_durable_context:
+            return None
+        return await resolve_calls(
+            self.name, ctx, requests, self._on_pending, self._pending_timeout
+        )

@@ -1,0 +1,118 @@
+"""Names the journal entries of agent runs, the same way in every attempt.
+
+A name is a path: `support/2/refund` is the call of `refund` that the second model response of the
+agent `support` asked for. Repetitions end in `#2`, `#3` and so on. Running tasks depend on these
+names, so they must not change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import weakref
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from pydantic_ai import RunContext
+from pydantic_ai.messages import ModelResponse
+
+from cronoq.attempt import CURRENT, Attempt
+from cronoq.outcomes import Permanent
+from cronoq.steps._journal import Journal
+
+# The path of the run or tool call that the caller is in, with a trailing slash.
+SCOPE: contextvars.ContextVar[str] = contextvars.ContextVar("cronoq_agent_scope", default="")
+
+_BY_JOURNAL: weakref.WeakKeyDictionary[Journal, Names] = weakref.WeakKeyDictionary()
+
+
+def current_attempt() -> Attempt:
+    """Returns the attempt whose handler the caller is in."""
+    if (attempt := CURRENT.get()) is None:
+        raise RuntimeError("not inside a task handler")
+    return attempt
+
+
+def current_names() -> Names:
+    """Returns the names that the current attempt has given out."""
+    return _BY_JOURNAL.setdefault(current_attempt()._journal, Names())
+
+
+@contextlib.contextmanager
+def scope(path: str) -> Iterator[None]:
+    """Places the runs and waits that begin in the block below `path`."""
+    token = SCOPE.set(f"{path}/")
+    try:
+        yield
+    finally:
+        SCOPE.reset(token)
+
+
+class Names:
+    """The names of one attempt."""
+
+    def __init__(self) -> None:
+        self._uses: Counter[str] = Counter()
+        self._runs: dict[str | None, str] = {}
+        self._unnumbered: dict[str | None, str] = {}
+        self._active: set[str] = set()
+
+    def unique(self, path: str) -> str:
+        """Returns `path`, numbered from its second use."""
+        self._uses[path] += 1
+        return _numbered(path, self._uses[path])
+
+    def new_run_id(self, agent: str) -> str:
+        """Names a run without a `run_id` by the order in which it starts, and returns an id."""
+        unnumbered = SCOPE.get() + agent
+        path = self.unique(unnumbered)
+        run_id = current_attempt().idempotency_key(path)
+        self._runs[run_id], self._unnumbered[run_id] = path, unnumbered
+        return run_id
+
+    def run(self, agent: str, ctx: RunContext[Any]) -> str:
+        """Returns the path of a run."""
+        return self._runs.setdefault(ctx.run_id, f"{SCOPE.get()}{agent}:{ctx.run_id}")
+
+    @contextlib.contextmanager
+    def running(self, agent: str, ctx: RunContext[Any]) -> Iterator[None]:
+        """Surrounds a run. Refuses overlapping ones that could swap their results on replay."""
+        path = self.run(agent, ctx)
+        key = self._unnumbered.get(ctx.run_id, path)
+        if key in self._active:
+            raise Permanent(
+                f"agent {agent!r} runs twice at once: give each run its own run_id=, "
+                "the same in every attempt"
+            )
+        self._active.add(key)
+        try:
+            with scope(path):
+                yield
+        finally:
+            self._active.remove(key)
+
+    def turn(self, agent: str, ctx: RunContext[Any]) -> str:
+        """Returns the path of the run's current model request and its tool calls."""
+        return f"{self.run(agent, ctx)}/{ctx.run_step}"
+
+    def call(self, agent: str, ctx: RunContext[Any], tool: str, call_id: str | None) -> str:
+        """Returns the path of a tool call.
+
+        Calls of one tool are numbered by their position in the recorded response, because parallel
+        calls need not start in the same order on replay.
+        """
+        responses = (one for one in reversed(ctx.messages) if isinstance(one, ModelResponse))
+        response = next(responses, None)
+        calls = response.tool_calls if response else []
+        path = f"{self.turn(agent, ctx)}/"
+        for call in calls:
+            if call.tool_call_id == call_id:
+                ids = [one.tool_call_id for one in calls if one.tool_name == call.tool_name]
+                return path + _numbered(call.tool_name, ids.index(call_id) + 1)
+        # Another tool made this call, so only its id tells it apart.
+        return f"{path}{tool}:{call_id}"
+
+
+def _numbered(path: str, number: int) -> str:
+    return path if number == 1 else f"{path}#{number}"

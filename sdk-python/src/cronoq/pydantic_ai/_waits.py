@@ -1,0 +1,155 @@
+"""Waits for signals: approvals, results of external tools, and resume tokens."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import inspect
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
+from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.messages import ToolCallPart
+from pydantic_ai.tools import ToolApproved, ToolDenied
+
+from cronoq.options import Seconds
+from cronoq.outcomes import ReceiveTimeoutError
+
+from ._backend import run_step
+from ._names import SCOPE, current_attempt, current_names
+
+
+@dataclass(frozen=True)
+class PendingCall:
+    """A tool call that waits for a signal.
+
+    Attributes:
+        task_id: The task to signal.
+        signal: The name of the signal, which answers this call alone.
+        tool: The name of the tool.
+        args: The arguments that the tool would get.
+        needs_approval: Whether the signal is a bool or a `Decision`, and not the call's result.
+        metadata: What the tool passed to `ApprovalRequired` or `CallDeferred`.
+    """
+
+    task_id: int
+    signal: str
+    tool: str
+    args: dict[str, Any]
+    needs_approval: bool
+    metadata: dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Decision:
+    """An answer to an approval that says more than true or false.
+
+    Attributes:
+        approved: Whether the tool may run.
+        reason: What the model is told after a denial.
+        args: Replaces the arguments of an approved call.
+    """
+
+    approved: bool
+    reason: str = ""
+    args: dict[str, Any] | None = None
+
+
+OnPending = Callable[[PendingCall], object]
+
+
+async def resolve_calls(
+    agent: str,
+    ctx: RunContext[Any],
+    requests: DeferredToolRequests,
+    on_pending: OnPending | None,
+    timeout: Seconds | None,
+) -> DeferredToolResults:
+    """Announces each deferred call in a step, and waits until all are answered or timed out."""
+    task = current_attempt()
+    pending: dict[str, PendingCall] = {}
+    # Sorted, because calls that a tool deferred are listed as they finished.
+    for part in sorted([*requests.approvals, *requests.calls], key=lambda one: one.tool_call_id):
+        call = pending[part.tool_call_id] = _pending_call(agent, ctx, requests, part)
+        await _announce(call, on_pending)
+    answers = await task.all_settled(
+        *(
+            task.receive(
+                call.signal, bool | Decision if call.needs_approval else Any, timeout=timeout
+            )
+            for call in pending.values()
+        )
+    )
+    results = DeferredToolResults()
+    for (call_id, call), answer in zip(pending.items(), answers, strict=True):
+        if call.needs_approval:
+            results.approvals[call_id] = _approval(answer)
+        elif isinstance(answer, ReceiveTimeoutError):
+            results.calls[call_id] = ToolFailed("No result arrived in time.")
+        else:
+            results.calls[call_id] = answer
+    return results
+
+
+def _pending_call(
+    agent: str, ctx: RunContext[Any], requests: DeferredToolRequests, part: ToolCallPart
+) -> PendingCall:
+    names, call_id = current_names(), part.tool_call_id
+    needs_approval = requests.kind(call_id) == "approval"
+    path = names.call(agent, ctx, part.tool_name, call_id)
+    return PendingCall(
+        task_id=current_attempt().task_id,
+        signal=names.unique(f"{path}/{'approval' if needs_approval else 'result'}"),
+        tool=part.tool_name,
+        args=requests.validated_args.get(call_id, part.args_as_dict()),
+        needs_approval=needs_approval,
+        metadata=requests.metadata.get(call_id, {}),
+    )
+
+
+async def _announce(call: PendingCall, on_pending: OnPending | None) -> None:
+    async def announce() -> dict[str, Any]:
+        if inspect.iscoroutinefunction(on_pending):
+            await on_pending(call)
+        elif on_pending is not None:
+            result = await asyncio.to_thread(on_pending, call)
+            if inspect.isawaitable(result):
+                await result
+        return dataclasses.asdict(call)
+
+    await run_step(f"{call.signal}.ask", {}, announce)
+
+
+def _approval(answer: object) -> ToolApproved | ToolDenied:
+    match answer:
+        case True:
+            return ToolApproved()
+        case Decision(approved=True):
+            return ToolApproved(override_args=answer.args)
+        case Decision() if answer.reason:
+            return ToolDenied(answer.reason)
+        case ReceiveTimeoutError():
+            return ToolDenied("Nobody approved the call in time.")
+        case _:
+            return ToolDenied()
+
+
+class SignalWaiter(ExternalEventWaiter):
+    """Serves `wait_for_external_event`. A token is `TASK_ID:SIGNAL`."""
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[Any]], timeout: timedelta | None
+    ) -> Any:
+        task = current_attempt()
+        signal = current_names().unique(SCOPE.get() + name)
+        answer = await run_step(f"{signal}.ask", {}, lambda: ask(f"{task.task_id}:{signal}"))
+        if answer is not None:
+            return answer
+        try:
+            return await task.receive(signal, timeout=timeout)
+        except ReceiveTimeoutError:
+            raise ExternalEventError(f"No answer arrived within {timeout}.") from None
