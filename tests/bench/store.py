@@ -7,8 +7,6 @@ moved along, so many seconds for so many lives, and pruning follows it as in a s
 live for up to four retentions, and a trickle of one task a second follows the full load.
 `overdue_rows` counts the ends that are stored three prune intervals past their grace
 period, and should be 0.
-`--layouts` compares ways to lay out PostgreSQL tables. How long a new leader takes is measured by
-`recovery`.
 """
 
 from __future__ import annotations
@@ -46,7 +44,6 @@ from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite.file import SqliteSettings
 from tests.bench import picture
 from tests.bench.environment import RESULTS, describe, print_result, save
-from tests.bench.layouts import LAYOUTS, measure
 from tests.bench.processes import TICKS_PER_S
 from tests.stores.pg import running_cluster
 
@@ -307,14 +304,6 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
     """Everything that was asked for, on one store."""
     result = describe("store") | {"store": options.store}
     sizes = [int(size) for size in options.batches.split(",")]
-    if options.layouts:
-        with running_cluster(fsync=True) as cluster:
-            result["layouts"] = [
-                await measure(cluster.url, layout, options.lives, size)
-                for size in sizes
-                for layout in LAYOUTS
-            ]
-        return result
     async with opened(options.store, options.segment_rows) as bench:
         result["keys"] = bench.keys = not options.no_keys
         result["lives"] = [await bench.lives(options.lives, size) for size in sizes]
@@ -365,9 +354,6 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "--segment-rows", type=int, default=500_000, help="tasks in a segment (PostgreSQL)"
     )
-    parser.add_argument(
-        "--layouts", action="store_true", help="compare layouts of PostgreSQL tables instead"
-    )
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument("--save", action="store_true", help="keep the result for the documentation")
     options = parser.parse_args(arguments)
@@ -375,7 +361,7 @@ def main(arguments: Sequence[str]) -> int:
     if options.save:
         save(result, f"churn-{options.store}")
         draw_churn()
-    measured = result["layouts"] if options.layouts else result["lives"]
+    measured = result["lives"]
     rows: list[tuple[str, ...]] = [tuple(measured[0])]
     rows += [tuple(str(value) for value in row.values()) for row in measured]
     print_result(result, rows, as_json=options.json or bool(options.churn))
