@@ -28,32 +28,32 @@ def check(engine: Engine) -> None:
 
 
 def _check_counts(state: State) -> None:
-    by_status = Counter((t.spec.pool, t.status) for t in state.tasks.values())
+    by_status = Counter((t.spec.pool, t.status) for t in state.tasks.live.values())
     by_class = Counter(
-        (t.spec.pool, t.priority) for t in state.tasks.values() if t.status in PENDING
+        (t.spec.pool, t.priority) for t in state.tasks.live.values() if t.status in PENDING
     )
-    for name, pool in state.pools.items():
+    for name, pool in state.capacity.pools.items():
         for status in (*PENDING, Status.RUNNING):
             assert pool.counts[status] == by_status[name, status], (name, status)
         assert pool.pending == sum(by_status[name, status] for status in PENDING)
         for priority in (1, 2, 3, 4):
             assert pool.pending_by_class[priority] == by_class[name, priority]
-    assert state.pending == sum(pool.pending for pool in state.pools.values())
-    assert all(t.status in (*PENDING, Status.RUNNING) for t in state.tasks.values())
+    assert state.capacity.pending == sum(pool.pending for pool in state.capacity.pools.values())
+    assert all(t.status in (*PENDING, Status.RUNNING) for t in state.tasks.live.values())
 
 
 def _check_leases(state: State) -> None:
-    held = [a for session in state.sessions.values() for a in session.leases.values()]
-    running = {t.id: t for t in state.tasks.values() if t.status == Status.RUNNING}
+    held = [a for session in state.workers.sessions.values() for a in session.leases.values()]
+    running = {t.id: t for t in state.tasks.live.values() if t.status == Status.RUNNING}
     assert len(held) == len(running)
-    for session in state.sessions.values():
+    for session in state.workers.sessions.values():
         for lease, attempt in session.leases.items():
             task = attempt.task
             assert running[task.id] is task
             assert attempt.lease == lease == task.lease
             assert task.session == session.number
             assert session.pool == task.spec.pool
-    for task in state.tasks.values():
+    for task in state.tasks.live.values():
         assert (task.lease != 0) == (task.status == Status.RUNNING)
         assert task.attempt <= task.attempts_max
         assert len(task.history) <= 20
@@ -62,7 +62,7 @@ def _check_leases(state: State) -> None:
 
 def _check_clocks(state: State, held: list[Attempt]) -> None:
     ticking: dict[int, Attempt] = {}
-    for expiries in state.lease_lists.values():
+    for expiries in state.workers.lease_lists.values():
         node, last = expiries._head, 0
         while node is not None:
             assert node.at >= last
@@ -72,7 +72,7 @@ def _check_clocks(state: State, held: list[Attempt]) -> None:
             node = node.after
     assert ticking == {a.lease: a for a in held if a.released}
     timed = 0
-    for timeouts in state.timeout_lists.values():
+    for timeouts in state.workers.timeout_lists.values():
         node = timeouts._head
         while node is not None:
             timed += 1
@@ -82,74 +82,79 @@ def _check_clocks(state: State, held: list[Attempt]) -> None:
 
 def _check_sessions(state: State) -> None:
     granted: Counter[str] = Counter()
-    for number, session in state.sessions.items():
+    for number, session in state.workers.sessions.items():
         assert session.number == number
         assert session.connected or session.leases or any(session.stuck.values())
         assert session.connected or session.granted == 0
         granted[session.pool] += session.granted
         assert not session.stuck.keys() & session.leases.keys()
-    for name, pool in state.pools.items():
+    for name, pool in state.capacity.pools.items():
         assert pool.granted == granted[name]
         assert pool.settings.max is None or pool.granted <= pool.settings.max
-    assert set(state.holders.values()) <= state.sessions.keys()
+    assert set(state.workers.holders.values()) <= state.workers.sessions.keys()
 
 
 def _check_edges(state: State) -> None:
     open_edges: Counter[int] = Counter()
     awaiting: Counter[int] = Counter()
-    for parent, entries in state.children.items():
-        assert parent in state.tasks, "only live parents have children waiting"
+    for parent, entries in state.graph.children.items():
+        assert parent in state.tasks.live, "only live parents have children waiting"
         for child, _ in entries:
             # One that ended before its parent stays in the list, and is passed over later.
-            if state.tasks.get(child.id) is child:
+            if state.tasks.live.get(child.id) is child:
                 open_edges[child.id] += 1
     for key, waiting in _awaited(state):
-        assert key not in state.keys, "a key that is there is not awaited"
+        assert key not in state.tasks.keys, "a key that is there is not awaited"
         for child in waiting:
             assert child.status == Status.BLOCKED
-            assert state.tasks[child.id] is child
+            assert state.tasks.live[child.id] is child
             open_edges[child.id] += 1
             awaiting[child.id] += 1
     pinned: Counter[int] = Counter()
-    for task in state.tasks.values():
+    for task in state.tasks.live.values():
         if task.spec.dependencies:
-            assert task.id in state.parents
+            assert task.id in state.graph.parents
         if task.status == Status.BLOCKED and not _is_suspended(state, task):
             assert task.unmet == open_edges[task.id] > 0, task
             assert task.awaiting == awaiting[task.id]
-        pinned.update(state.parents.get(task.id, ()))
-    assert state.parents.keys() <= state.tasks.keys()
-    assert state.pinned == pinned
-    assert all(p in state.tasks or p in state.finished or p in pinned for p in state.child_ids)
+        pinned.update(state.graph.parents.get(task.id, ()))
+    assert state.graph.parents.keys() <= state.tasks.live.keys()
+    assert state.graph.pinned == pinned
+    assert all(
+        p in state.tasks.live or p in state.tasks.finished or p in pinned
+        for p in state.graph.child_ids
+    )
 
 
 def _awaited(state: State) -> list[tuple[str, list[Task]]]:
     return [
         (key, [child for entries in waiting.values() for child, _ in entries])
-        for key, waiting in state.awaited.items()
+        for key, waiting in state.graph.awaited.items()
     ]
 
 
 def _check_names(state: State) -> None:
-    for task in state.tasks.values():
+    for task in state.tasks.live.values():
         if task.spec.key:
-            assert state.keys[task.spec.key] == task.id
-    for key, task_id in state.keys.items():
-        live, ended = state.tasks.get(task_id), state.finished.get(task_id)
+            assert state.tasks.keys[task.spec.key] == task.id
+    for key, task_id in state.tasks.keys.items():
+        live, ended = state.tasks.live.get(task_id), state.tasks.finished.get(task_id)
         assert (live is None) != (ended is None), "a task is in one place"
         named = live.spec.key if live is not None else ended.key  # type: ignore[union-attr]
         assert named == key
-    assert not state.tasks.keys() & state.finished.keys()
-    ids = list(state.index.walk(0, newest_first=False))
+    assert not state.tasks.live.keys() & state.tasks.finished.keys()
+    ids = list(state.tasks._index.walk(0, newest_first=False))
     assert ids == sorted(set(ids))
-    assert ids[::-1] == list(state.index.walk(0, newest_first=True))
-    assert state.tasks.keys() <= set(ids)
-    assert len(ids) - sum(state.index._dead) == len(state.index) == len(state.tasks)
+    assert ids[::-1] == list(state.tasks._index.walk(0, newest_first=True))
+    assert state.tasks.live.keys() <= set(ids)
+    assert (
+        len(ids) - sum(state.tasks._index._dead) == len(state.tasks._index) == len(state.tasks.live)
+    )
 
 
 def _check_lines(state: State) -> None:
     ready: Counter[tuple[str, int]] = Counter()
-    for task in state.tasks.values():
+    for task in state.tasks.live.values():
         if task.status == Status.READY:
             ready[task.spec.pool, task.priority] += 1
             assert task.p_at not in (OUT, STARTED)
@@ -157,18 +162,20 @@ def _check_lines(state: State) -> None:
             assert task.p_at == STARTED
         else:
             assert task.p_at == OUT
-    for name in state.pools:
+    for name in state.capacity.pools:
         assert state.placement.count(name) == tuple(ready[name, p] for p in (1, 2, 3, 4))
 
 
 def permits_of_aborted(state: State) -> Counter[str]:
     """Permits kept for handlers whose attempts have ended; each must be able to expire."""
     held: Counter[str] = Counter()
-    for expiries in state.lease_lists.values():
+    for expiries in state.workers.lease_lists.values():
         node = expiries._head
         while node is not None:
             if isinstance(node, HeldPermits):
-                assert not node.lease or state.sessions[node.session].stuck[node.lease] is node
+                assert (
+                    not node.lease or state.workers.sessions[node.session].stuck[node.lease] is node
+                )
                 held.update({account.name: amount for account, amount in node.needs})
             node = node.after
     return held
@@ -176,58 +183,58 @@ def permits_of_aborted(state: State) -> Counter[str]:
 
 def _check_resources(state: State) -> None:
     held = permits_of_aborted(state)
-    for task in state.tasks.values():
+    for task in state.tasks.live.values():
         if task.status == Status.RUNNING:
             for name, amount in task.spec.resources:
                 held[name] += amount
-    for account in state.resources.all():
+    for account in state.capacity.resources.all():
         if not account.is_bucket:
             assert account.available == account.capacity - held[account.name], account.name
 
 
 def _check_waits(state: State) -> None:
     calls: Counter[int] = Counter()
-    for task_id, waiting in state.waiters.items():
-        assert task_id in state.tasks
+    for task_id, waiting in state.calls.waiters.items():
+        assert task_id in state.tasks.live
         assert waiting
         calls.update(waiting)
-    for call, wait in state.waits.items():
+    for call, wait in state.calls.waits.items():
         assert wait.left == calls[call] > 0
-    assert calls.keys() <= state.waits.keys()
-    for pool in state.pools.values():
+    assert calls.keys() <= state.calls.waits.keys()
+    for pool in state.capacity.pools.values():
         for call in pool.parked:
-            assert call not in state.waits
+            assert call not in state.calls.waits
 
 
 def _check_starts(state: State) -> None:
-    assert state.tasks.keys() >= state.held
-    booked = Counter(state.tasks[task_id].spec.pool for task_id in state.booked)
-    for name, pool in state.pools.items():
+    assert state.tasks.live.keys() >= state.starts.held
+    booked = Counter(state.tasks.live[task_id].spec.pool for task_id in state.starts.booked)
+    for name, pool in state.capacity.pools.items():
         assert pool.bookings.total == booked[name]
     kept: dict[str, list[int]] = {}
-    for task in state.tasks.values():
+    for task in state.tasks.live.values():
         if task.schedule:
             kept.setdefault(task.schedule, []).append(task.id)
-        if task.id in state.held:
+        if task.id in state.starts.held:
             assert task.status in (Status.SCHEDULED, Status.READY), "what runs needs no hold"
-    assert {name: sorted(ids) for name, ids in state.occurrences.items()} == {
+    assert {name: sorted(ids) for name, ids in state.schedules.occurrences.items()} == {
         name: sorted(ids) for name, ids in kept.items()
     }
 
 
 def _is_suspended(state: State, task: Task) -> bool:
-    return task.id in state.journals and state.journals[task.id].suspended
+    return task.id in state.steps.journals and state.steps.journals[task.id].suspended
 
 
 def _check_guardians(state: State) -> None:
     lingering: Counter[int] = Counter()
-    for expiries in state.lease_lists.values():
+    for expiries in state.workers.lease_lists.values():
         node = expiries._head
         while node is not None:
             if isinstance(node, HeldPermits) and node.guardian:
                 lingering[node.guardian] += 1
             node = node.after
-    assert state.lingering == lingering
+    assert state.steps.lingering == lingering
 
 
 def _check_journals(state: State) -> None:
@@ -235,30 +242,30 @@ def _check_journals(state: State) -> None:
     protected: Counter[tuple[str, int]] = Counter()
     subtasks = {}
     awaited = {}
-    for task_id, journal in state.journals.items():
-        task, waits = state.tasks[task_id], journal.waits.values()
+    for task_id, journal in state.steps.journals.items():
+        task, waits = state.tasks.live[task_id], journal.waits.values()
         assert journal.suspended == bool(waits or journal.ending or journal.restarting)
         suspended[task.spec.pool] += journal.suspended
         if journal.ending or journal.restarting:
             assert task.status == Status.BLOCKED
-            is_waiting = waits or journal.awaited or task_id in state.lingering
+            is_waiting = waits or journal.awaited or task_id in state.steps.lingering
             assert is_waiting or journal.reading, "nothing would move it on"
         assert not journal.first or waits
         awaited |= dict.fromkeys(journal.awaited or (), task)
         if waits:
             only_time = not any(wait.signal or wait.subtask for wait in waits)
             assert task.status == (Status.SCHEDULED if only_time else Status.BLOCKED)
-            assert task.id not in state.booked
+            assert task.id not in state.starts.booked
             assert not {wait.signal for wait in waits} & {name for _, name, _ in journal.unread}
         subtasks |= {wait.subtask: (task, wait) for wait in waits if wait.subtask}
-    for task in state.tasks.values():
+    for task in state.tasks.live.values():
         is_protected = task.status in PENDING and task.id not in state.sheddable
         protected[task.spec.pool, task.priority] += is_protected
-    assert state.awaited_subtasks == awaited
-    assert all(state.journals[subtask].ending for subtask in awaited)
-    assert state.subtasks == subtasks
-    assert subtasks.keys() <= state.tasks.keys()
-    for name, pool in state.pools.items():
+    assert state.steps.awaited == awaited
+    assert all(state.steps.journals[subtask].ending for subtask in awaited)
+    assert state.steps.subtasks == subtasks
+    assert subtasks.keys() <= state.tasks.live.keys()
+    for name, pool in state.capacity.pools.items():
         assert pool.suspended == suspended[name]
         for priority in range(len(pool.by_class)):
             assert pool.protected_by_class[priority] == protected[name, priority]

@@ -41,10 +41,10 @@ def _summary(world):
             task.status,
             task.attempt,
             task.attempts_max,
-            journal.stored(True, task.id in state.lingering),
+            journal.stored(True, task.id in state.steps.lingering),
         )
-        for task in state.tasks.values()
-        if (journal := state.journals.get(task.id))
+        for task in state.tasks.live.values()
+        if (journal := state.steps.journals.get(task.id))
     }
 
 
@@ -78,7 +78,7 @@ class Journals(World):
     def record(self, name, output=b"", **fields):
         """The handler reports a step."""
         report = Recorded(self.held, name, output, **fields)
-        number = self.engine._state.sessions[self.worker].reports_seen + 1
+        number = self.engine._state.workers.sessions[self.worker].reports_seen + 1
         return self.step(AttemptsReported(self.worker, [report], number))
 
     def suspend(self, *waits, first=""):

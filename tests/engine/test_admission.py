@@ -60,7 +60,7 @@ def test_key_that_only_the_store_remembers_returns_its_task() -> None:
     first = world.add(spec(key="k"))
     world.complete(world.join())
     world.leap(5 * SECOND)
-    assert first not in world.engine._state.finished
+    assert first not in world.engine._state.tasks.finished
     event = world.submission(spec(key="k"))
     assert world.engine.wants(event) == ([], ["k"])
     world.step(event)
@@ -387,7 +387,7 @@ def test_callers_that_gave_up_behind_a_patient_one_are_not_kept(how: str) -> Non
             world.leap(SECOND)
         else:
             world.step(Forget(event.call))
-    assert len(world.engine._state.pools["default"].parked) < 100
+    assert len(world.engine._state.capacity.pools["default"].parked) < 100
     last = world.submission(spec(), patience=10_000 * SECOND)
     world.step(last)
     world.join(slots=9)
@@ -573,7 +573,7 @@ def test_pushing_out_stays_cheap_while_tasks_come_and_go() -> None:
     for _ in range(300):
         world.submit(spec(priority=4))
         world.complete(session)
-    index = world.engine._state.pools["default"].by_class[4]
+    index = world.engine._state.capacity.pools["default"].by_class[4]
     assert len(list(index.walk(0, newest_first=True))) <= 20
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from cronoq_server.engine import effects
 from cronoq_server.engine.core import policies
-from cronoq_server.engine.core.records import Total
+from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.events import (
     AttemptsReported,
     Cancel,
@@ -51,7 +51,7 @@ def running(world: World | None = None, slots: int = 1, **fields: Any) -> tuple[
 
 def total(world: World, which: Total) -> int:
     """One of the engine's counters."""
-    return world.engine._state.totals[which]
+    return world.engine._state.totals.events[which]
 
 
 # --- dispatch ------------------------------------------------------------------------------------
@@ -290,7 +290,7 @@ def test_many_different_timeouts_leave_nothing_behind() -> None:
         world.complete(session)
         world.add(spec(timeout=SECOND + number))
     world.complete(session)
-    assert not world.engine._state.timeout_lists
+    assert not world.engine._state.workers.timeout_lists
 
 
 # --- reports -------------------------------------------------------------------------------------
@@ -378,7 +378,7 @@ def test_learned_duration_ignores_the_wall_clock() -> None:
     world.wall += 3600 * SECOND
     world.mono += 2 * SECOND
     world.complete(session)
-    assert world.engine._state.pools["default"].means["work"] == 2 * SECOND
+    assert world.engine._state.capacity.pools["default"].means["work"] == 2 * SECOND
 
 
 # --- failures and retries ------------------------------------------------------------------------
@@ -901,7 +901,7 @@ def test_session_that_can_not_come_back_fails_its_leases(protocol: int, clean: b
     world.lose(session, clean)
     assert world.status(task) == Status.RETRYING
     assert world.detail(task).attempts[-1].outcome == Outcome.WORKER_LOST
-    assert not world.engine._state.sessions
+    assert not world.engine._state.workers.sessions
     world.lose(session, clean)
 
 
@@ -918,7 +918,7 @@ def test_broken_session_has_no_capacity_but_keeps_its_leases_for_a_ttl() -> None
     assert world.status(task) == Status.RUNNING
     world.advance(1)
     assert world.status(task) == Status.RETRYING
-    assert not world.engine._state.sessions
+    assert not world.engine._state.workers.sessions
     assert not world.aborts
 
 
@@ -944,8 +944,8 @@ def test_idle_session_that_breaks_is_forgotten() -> None:
     world = World()
     session = world.join()
     world.lose(session)
-    assert not world.engine._state.sessions
-    assert not world.engine._state.holders
+    assert not world.engine._state.workers.sessions
+    assert not world.engine._state.workers.holders
 
 
 @pytest.mark.regression("R4")
@@ -989,7 +989,7 @@ def test_resume_adopts_what_both_sides_know(named: tuple[int, ...], seen: bool) 
     assert [world.status(task) for task in tasks] == [Status.RUNNING] * 3
     world.advance(1)
     assert [world.status(task) for task in tasks] == [Status.RETRYING] * 3
-    assert not world.engine._state.sessions.keys() - {new}
+    assert not world.engine._state.workers.sessions.keys() - {new}
 
 
 def test_resumed_session_goes_on_with_its_report_numbers() -> None:
@@ -1098,7 +1098,7 @@ def test_token_that_does_not_fit_adopts_nothing(wrong: str) -> None:
     assert answer.adopted == ()
     assert answer.token == (b"" if wrong == "protocol" else b"token-%d" % new)
     assert not world.dropped
-    assert world.engine._state.tasks[task].session == old
+    assert world.engine._state.tasks.live[task].session == old
 
 
 def test_token_adopts_nothing_a_lease_ttl_after_a_failover() -> None:

@@ -25,7 +25,9 @@ def test_backlog_goes_before_fresh_work() -> None:
         world.submit(spec("mail"), spec("other"))
         world.leap(SECOND)
         world.complete(others)
-    waiting = [task.id for task in world.engine._state.tasks.values() if task.spec.kind == "mail"]
+    waiting = [
+        task.id for task in world.engine._state.tasks.live.values() if task.spec.kind == "mail"
+    ]
     assert len(waiting) == AWAY
 
     mailers = world.join(AT_ONCE, kinds=("mail",))
@@ -34,7 +36,7 @@ def test_backlog_goes_before_fresh_work() -> None:
     while len(started) < AWAY:
         assert len(world.out[mailers]) == AT_ONCE
         started += [lease.task_id for lease in world.out[mailers].values()]
-        oldest = min(world.ledger.rows[i].created_at for i in world.engine._state.tasks)
+        oldest = min(world.ledger.rows[i].created_at for i in world.engine._state.tasks.live)
         ages.append(world.wall - oldest)
         world.submit(spec("mail"), spec("other"))
         world.leap(SECOND)

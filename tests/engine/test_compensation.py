@@ -39,13 +39,13 @@ def start(*names, slots=4, world=None, **fields):
 
 def running(world):
     """The ids of the running tasks, by kind."""
-    tasks = world.engine._state.tasks.values()
+    tasks = world.engine._state.tasks.live.values()
     return {task.spec.kind: task.id for task in tasks if task.status == Status.RUNNING}
 
 
 def handlers_return(world):
     """Every aborted handler returns."""
-    stuck = world.engine._state.sessions[world.worker].stuck
+    stuck = world.engine._state.workers.sessions[world.worker].stuck
     world.report(world.worker, *map(events.CancelledByWorker, list(stuck)))
 
 
@@ -202,7 +202,7 @@ def test_forced_cancel_skips_the_compensations_of_the_whole_tree():
         register(world, "inner")
 
     assert world.ask(events.Cancel(world.call(), world.task, force=True)) == Done(True)
-    assert (world.engine._state.tasks, world.reads) == ({}, [])
+    assert (world.engine._state.tasks.live, world.reads) == ({}, [])
     handlers_return(world)
     assert world.redrive().changed
 

@@ -314,13 +314,13 @@ def test_children_that_ended_are_not_kept_by_a_parent_that_lives_on() -> None:
         world.cancel(world.add(spec(dependencies=after(parent, other))))
     stays = world.add(spec(dependencies=after(parent)))
     state = world.engine._state
-    assert len(state.children[parent]) < 150
+    assert len(state.graph.children[parent]) < 150
     world.complete(world.join())
     assert world.lease(1).task_id == other
     assert world.status(stays) == Status.READY
     world.cancel(other)
-    assert not state.children
-    assert not state.children_gone
+    assert not state.graph.children
+    assert not state.graph._children_gone
 
 
 # --- cycles --------------------------------------------------------------------------------------
@@ -524,9 +524,9 @@ def test_child_that_ends_while_it_awaits_leaves_nothing_behind() -> None:
     gone = world.add(spec(dependencies=after("late")))
     stays = world.add(spec(dependencies=after("late")))
     world.cancel(gone)
-    assert list(world.engine._state.awaited["late"]) == [stays]
+    assert list(world.engine._state.graph.awaited["late"]) == [stays]
     world.cancel(stays)
-    assert not world.engine._state.awaited
+    assert not world.engine._state.graph.awaited
     world.add(spec(key="late"))
     world.advance(100 * SECOND)
     assert world.status(gone) == Status.CANCELLED
@@ -615,7 +615,7 @@ def test_parent_of_a_live_child_is_not_forgotten() -> None:
     assert world.submit(spec(key="p")).duplicates == (0,)
     world.cancel(child)
     world.leap(3 * SECOND)
-    assert parent not in world.engine._state.finished
+    assert parent not in world.engine._state.tasks.finished
     assert world.submit(spec(key="p")).duplicates == ()
 
 
@@ -625,7 +625,7 @@ def test_finished_tasks_are_bounded_oldest_first() -> None:
     ids = [world.add(spec(key=f"{n}", delay=SECOND)) for n in range(4)]
     for task in ids:
         world.cancel(task)
-    assert list(world.engine._state.finished) == ids[2:]
+    assert list(world.engine._state.tasks.finished) == ids[2:]
 
 
 def test_waiting_for_names_only_what_is_open() -> None:

@@ -28,7 +28,7 @@ def test_short_life_that_fails_is_made_shorter(chance: random.Random) -> None:
 def _live(life: Workload, steps: int) -> None:
     for _ in life.run(steps):
         pass
-    assert everything_ends(life.world), list(life.world.engine._state.tasks.values())
+    assert everything_ends(life.world), list(life.world.engine._state.tasks.live.values())
     ledger = life.world.ledger
     assert ledger.rows.keys() == ledger.ends.keys()
     assert all(change.status >= FIRST_TERMINAL for change in ledger.changes.values())

@@ -36,7 +36,7 @@ def _busy_world(payload: bytes) -> World:
     other = world.join(slots=1)
     world.nack(other)
     world.cancel("1")
-    world.wait(*world.engine._state.tasks)
+    world.wait(*world.engine._state.tasks.live)
     broken = world.join(slots=1)
     world.add(spec(payload=payload))
     world.lose(broken)
@@ -88,5 +88,5 @@ def test_tasks_that_ended_are_not_kept() -> None:
         world.ledger.ends.clear()
         world.leases.clear()
     gc.collect()
-    assert len(world.engine._state.finished) == 300
+    assert len(world.engine._state.tasks.finished) == 300
     assert sys.getrefcount(payload) == before

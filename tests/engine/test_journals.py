@@ -236,7 +236,7 @@ def test_cancel_ends_subtasks_nested_deeper_than_the_call_stack():
 
     assert {change.status for change in world.ledger.changes.values()} == {Status.CANCELLED}
     assert len(world.aborts[world.worker]) == 1
-    assert not world.engine._state.journals
+    assert not world.engine._state.steps.journals
 
 
 @pytest.mark.parametrize(("lost", "status"), [(0, Status.CANCELLED), (1, Status.READY)])

@@ -383,8 +383,8 @@ def test_forgotten_wait_is_told_nothing() -> None:
     world.step(Cancel(world.call(), first), Forget(event.call))
     world.cancel(second)
     assert event.call not in world.results
-    assert not world.engine._state.waits
-    assert not world.engine._state.waiters
+    assert not world.engine._state.calls.waits
+    assert not world.engine._state.calls.waiters
 
 
 def test_two_calls_wait_for_one_task() -> None:

@@ -365,11 +365,11 @@ def test_timers_of_tasks_that_left_are_swept_out() -> None:
         world.fail(session, retry_after=HOUR)
         world.cancel(world.add(spec(delay=HOUR)))
     state = world.engine._state
-    for task in list(state.tasks):
+    for task in list(state.tasks.live):
         world.cancel(task)
-    assert not state.tasks
-    assert len(state.wall_timers) < 200
-    assert len(state.mono_timers) < 200
+    assert not state.tasks.live
+    assert len(state.timers.wall) < 200
+    assert len(state.timers.mono) < 200
 
 
 def test_timers_of_awaited_keys_are_swept_out() -> None:
@@ -383,7 +383,7 @@ def test_timers_of_awaited_keys_are_swept_out() -> None:
             world.cancel(f"{number}")
         else:
             world.cancel(child)
-    assert len(world.engine._state.mono_timers) < 200
+    assert len(world.engine._state.timers.mono) < 200
 
 
 @pytest.mark.parametrize(

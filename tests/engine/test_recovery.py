@@ -67,21 +67,21 @@ def test_nothing_is_lost_at_any_boundary(seed: int) -> None:
 def _compare(world: World, heir: World) -> None:
     before, after_ = state_of(world), state_of(heir)
     assert heir.mono != world.mono
-    used_up = {t.id for t in before.tasks.values() if _counts_as_used_up(world, t)}
-    for task_id, task in before.tasks.items():
-        found = after_.tasks.get(task_id)
+    used_up = {t.id for t in before.tasks.live.values() if _counts_as_used_up(world, t)}
+    for task_id, task in before.tasks.live.items():
+        found = after_.tasks.live.get(task_id)
         if found is not None:
             _compare_live(world, heir, task, found)
         else:
-            ended = after_.finished[task_id]
+            ended = after_.tasks.finished[task_id]
             doomed = task.status == Status.BLOCKED and used_up
             assert task_id in used_up or doomed
             assert ended.status in (Status.DEAD_LETTERED, Status.SKIPPED)
-    assert list(after_.tasks) == sorted(after_.tasks)
-    assert after_.tasks.keys() <= before.tasks.keys()
-    for key, task_id in before.keys.items():
-        if task_id in before.tasks:
-            assert after_.keys[key] == task_id
+    assert list(after_.tasks.live) == sorted(after_.tasks.live)
+    assert after_.tasks.live.keys() <= before.tasks.live.keys()
+    for key, task_id in before.tasks.keys.items():
+        if task_id in before.tasks.live:
+            assert after_.tasks.keys[key] == task_id
 
 
 def _counts_as_used_up(world: World, task: Task) -> bool:
@@ -100,9 +100,9 @@ def _compare_live(world: World, heir: World, before: Task, found: Task) -> None:
     assert (found.spec, found.created_at) == (before.spec, before.created_at)
     assert (found.attempt, found.attempts_max) == (before.attempt, before.attempts_max)
     assert found.deadline_at == before.deadline_at
-    parents_before = state_of(world).parents.get(before.id, ())
-    parents_found = state_of(heir).parents.get(before.id, ())
-    remembered = state_of(world).tasks.keys() | state_of(world).finished.keys()
+    parents_before = state_of(world).graph.parents.get(before.id, ())
+    parents_found = state_of(heir).graph.parents.get(before.id, ())
+    remembered = state_of(world).tasks.live.keys() | state_of(world).tasks.finished.keys()
     if not before.schedule:  # an occurrence that had to queue again has forgotten behind whom
         assert set(parents_found) >= {p for p in parents_before if p in remembered}
     if change is None or change.status == Status.READY:
@@ -414,7 +414,7 @@ def test_child_of_a_quarantined_parent_is_skipped() -> None:
     assert [(m.task_id, m.status) for m in step.mutations if isinstance(m, StatusChanged)] == [
         (child, Status.SKIPPED)
     ]
-    assert engine._state.tasks[fixer].status == Status.READY
+    assert engine._state.tasks.live[fixer].status == Status.READY
 
 
 # --- ended tasks ---------------------------------------------------------------------------------
@@ -466,7 +466,7 @@ def test_recovery_in_the_instant_of_dispatch_uses_each_number_once() -> None:
             assert (lease.task_id, lease.attempt) not in seen
             seen.add((lease.task_id, lease.attempt))
         world.crash()
-        assert state_of(world).tasks[task].attempt <= 1
+        assert state_of(world).tasks.live[task].attempt <= 1
         if len(seen) % 7 == 0:
             world.advance(60 * SECOND)
     assert len(seen) > 50
@@ -483,7 +483,7 @@ def test_acknowledged_submit_survives_and_lost_one_leaves_no_trace() -> None:
     world.crash()
     assert world.status(kept) == Status.READY
     assert world.submit(spec(key="lost")).duplicates == ()
-    assert all(t.status < FIRST_TERMINAL for t in state_of(world).tasks.values())
+    assert all(t.status < FIRST_TERMINAL for t in state_of(world).tasks.live.values())
 
 
 # --- what the configuration no longer has --------------------------------------------------------

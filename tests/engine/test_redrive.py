@@ -232,8 +232,8 @@ def test_child_put_back_after_its_parent_waits_for_it_after_a_failover() -> None
     assert redrive(world, parent) == REDRIVEN
     assert redrive(world, waits) == REDRIVEN
     for _ in range(2):
-        assert world.engine._state.tasks[past].unmet == 1
-        assert world.engine._state.tasks[waits].unmet == 2
+        assert world.engine._state.tasks.live[past].unmet == 1
+        assert world.engine._state.tasks.live[waits].unmet == 2
         world.crash()
 
 
@@ -271,7 +271,7 @@ def test_task_that_took_the_key_of_a_forgotten_parent_is_no_parent() -> None:
     (taker,) = world.ask(submit).ids
     assert taker != parent
     world.crash()
-    assert world.engine._state.tasks[child].unmet == 1
+    assert world.engine._state.tasks.live[child].unmet == 1
     world.cancel(taker)
     assert world.status(child) == Status.BLOCKED
 
@@ -482,14 +482,14 @@ def test_deletion_and_redrive_in_one_step_agree() -> None:
 
 def test_deleted_tasks_are_remembered_for_a_while_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """EN-115: the memory of what was deleted has a bound."""
-    monkeypatch.setattr("cronoq_server.engine.core.state.DELETED_MAX", 1000)
+    monkeypatch.setattr("cronoq_server.engine.tasks.table.DELETED_MAX", 1000)
     world = World(checks=False)
     for _ in range(1100):
         task = world.add(spec(delay=SECOND))
         world.cancel(task)
         delete(world, task)
-    assert len(world.engine._state.deleted) == 1000
-    assert not world.engine._state.finished
+    assert len(world.engine._state.tasks.deleted) == 1000
+    assert not world.engine._state.tasks.finished
 
 
 # --- bulk ----------------------------------------------------------------------------------------

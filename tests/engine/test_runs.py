@@ -75,9 +75,9 @@ def test_runs_change_no_step(monkeypatch):
     used = Counter()
     for name in ("adopt_run", "retire_run"):
 
-        def counted(state, run, method=getattr(State, name)):  # noqa: B008
+        def counted(state, run, *rest, method=getattr(State, name)):  # noqa: B008
             used[method] += len(run)
-            method(state, run)
+            method(state, run, *rest)
 
         monkeypatch.setattr(State, name, counted)
     with_runs = [_play(seed) for seed in range(20)]

@@ -225,7 +225,7 @@ def test_skip_creates_none_while_one_lives() -> None:
     assert stored(world).skipped == 2
     world.complete(session, *world.out[session])
     state = world.engine._state
-    for task in list(state.tasks):
+    for task in list(state.tasks.live):
         world.cancel(task)
     world.advance(MINUTE)
     assert len(world.ledger.rows) == 2
@@ -457,7 +457,7 @@ def test_backfill_creates_a_range_once() -> None:
     world = World(backfill_max=4)
     put(world, overlap=Overlap.ALLOW)
     world.advance(TO_MINUTE + HOUR - 1)
-    for task in list(world.engine._state.tasks):
+    for task in list(world.engine._state.tasks.live):
         world.cancel(task)
     put(world, name="b", overlap=Overlap.ALLOW)
     start = WALL_ZERO + TO_MINUTE
@@ -518,7 +518,7 @@ def test_exhausted_ids_stop_schedules_without_an_error() -> None:
     refused(world.ask(TriggerSchedule(world.call(), "s")), ErrorReason.IDS_EXHAUSTED)
     event = BackfillSchedule(world.call(), "s", world.wall, world.wall + HOUR)
     assert world.ask(event).created == 0
-    for task in list(world.engine._state.tasks):
+    for task in list(world.engine._state.tasks.live):
         world.cancel(task)
     world.advance(TO_MINUTE + MINUTE)
     assert len(world.ledger.rows) == 1

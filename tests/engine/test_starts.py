@@ -33,7 +33,7 @@ def _conflict(answer: object) -> Refusal:
 
 def booked(world: World) -> int:
     """How many bookings the pool has."""
-    return world.engine._state.pools["default"].bookings.total
+    return world.engine._state.capacity.pools["default"].bookings.total
 
 
 def test_half_of_a_pools_slots_may_be_booked_at_any_instant() -> None:

@@ -49,7 +49,7 @@ def specs_of(tenant: str, told: list[tuple[str, list[str]]]) -> list[TaskSpec]:
 def check(world: World, tenant: str, answer: Any, before: set[int]) -> None:
     """A caller was given tasks of its own alone, and a refused batch has left nothing."""
     state = world.engine._state
-    new = set(state.tasks) - before
+    new = set(state.tasks.live) - before
     if isinstance(answer, Refusal):
         assert not new
         assert answer.reason in (
@@ -65,17 +65,17 @@ def check(world: World, tenant: str, answer: Any, before: set[int]) -> None:
         if task_id:
             assert owner(world, task_id) == tenant
     for task_id in new:
-        for dependency in state.tasks[task_id].spec.dependencies:
+        for dependency in state.tasks.live[task_id].spec.dependencies:
             assert isinstance(dependency.target, str)
-            parent = state.keys.get(dependency.target)
+            parent = state.tasks.keys.get(dependency.target)
             assert parent is None or owner(world, parent) == tenant
 
 
 def owner(world: World, task_id: int) -> str:
     """The tenant of a task, live or ended."""
     state = world.engine._state
-    live = state.tasks.get(task_id)
-    return live.spec.tenant if live is not None else state.finished[task_id].tenant
+    live = state.tasks.live.get(task_id)
+    return live.spec.tenant if live is not None else state.tasks.finished[task_id].tenant
 
 
 @given(actions=actions, full=st.booleans())
@@ -101,7 +101,7 @@ def test_nobody_gets_a_task_of_another_tenant(actions: list[Any], full: bool) ->
             specs = specs_of(tenant, told)
             if mode is SubmitMode.ONE:
                 specs = specs[:1]
-            before = set(world.engine._state.tasks)
+            before = set(world.engine._state.tasks.live)
             check(world, tenant, world.submit(*specs, mode=mode, tenant=tenant), before)
 
 
@@ -114,7 +114,7 @@ def test_the_second_tenant_s_batch_leaves_nothing() -> None:
     assert isinstance(answer, Refusal)
     assert answer.reason is ErrorReason.KEY_IN_USE
     assert ("index", "1") in answer.details
-    assert set(world.engine._state.tasks) == {first}
+    assert set(world.engine._state.tasks.live) == {first}
 
 
 def test_the_key_of_an_ended_task_of_another_tenant_is_in_use() -> None:

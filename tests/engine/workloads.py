@@ -391,7 +391,7 @@ class Workload:
         return [msgspec.structs.replace(event, found=ledger.find(ids, keys))]
 
     def _has_children(self, target: int) -> bool:
-        return target in self.world.engine._state.pinned
+        return target in self.world.engine._state.graph.pinned
 
     def _schedule(self) -> list[Event]:
         rng, call, name = self.random, self._call(), self.random.choice("mn")
@@ -435,11 +435,11 @@ def everything_ends(world: World) -> bool:
     if not world.releases:
         world.releases = True
         world.release(world.taken[-1].step.number)
-    for name in list(state.schedules):
+    for name in list(state.schedules.by_name):
         world.ask(RemoveSchedule(world.call(), name))
-    for pool in state.pools:
+    for pool in state.capacity.pools:
         world.ask(SetPoolPaused(world.call(), pool, paused=False))
-    for session in list(state.sessions):
+    for session in list(state.workers.sessions):
         world.lose(session, clean=True)
     sessions = [world.join(20, pool.name, labels=(("zone", "n"),)) for pool in world.settings.pools]
     for _ in range(200):
@@ -450,7 +450,7 @@ def everything_ends(world: World) -> bool:
                 world.complete(session)
             else:
                 world.beat(session, last=0)
-        if not state.tasks:
+        if not state.tasks.live:
             return True
         world.leap(SECOND)
     return False

@@ -47,7 +47,7 @@ async def test_a_task_pruned_during_its_look_up_is_not_redriven(tmp_path, in_bul
         await inbox.wakeup.wait()
         await step(*entering)
         await step(*lookups.hold_back([], position, position))
-        assert list(world.engine._state.tasks) == [young]
+        assert list(world.engine._state.tasks.live) == [young]
     finally:
         await store.close()
 

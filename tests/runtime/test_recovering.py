@@ -46,7 +46,7 @@ async def filled() -> MemoryDisk:
 
 def remembered(engine: Engine) -> list[int]:
     """Ids of the ended tasks that an engine keeps, in the order in which it would forget them."""
-    return [task_id for _, task_id in engine._state.retention]
+    return [task_id for _, task_id in engine._state.tasks._retention]
 
 
 @pytest.mark.usefixtures("small")
@@ -79,7 +79,7 @@ class _Noting(Engine):
     def restore(self, recovered: Iterable[RecoveredChunk], now: Now) -> Step:
         """As ever."""
         step = super().restore(recovered, now)
-        self._counts.append(len(self._state.finished))
+        self._counts.append(len(self._state.tasks.finished))
         return step
 
 
@@ -152,9 +152,9 @@ def test_what_was_read_late_never_hides_what_happened_since() -> None:
     again: dict[TaskRef, StoredTask] = {2: ended(2)}
     engine.step([Redrive(1, 2, None, found=again), Delete(2, 3, None, found={})], clock.now())
     engine.step([submit(3, task(key="k"))], clock.now())
-    newer = engine._state.keys["k"]
+    newer = engine._state.tasks.keys["k"]
     engine.step([EndsRead((ended(3), ended(2), ended(1, "k")))], clock.now())
     state = engine._state
-    assert list(state.finished) == [1]
-    assert state.tasks[2].status == Status.READY
-    assert state.keys["k"] == newer
+    assert list(state.tasks.finished) == [1]
+    assert state.tasks.live[2].status == Status.READY
+    assert state.tasks.keys["k"] == newer

@@ -584,7 +584,7 @@ class TestOvertaken:
             batch = await done(anext(stream))
             assert [event.status for event, _ in batch.events] == [Status.SUCCEEDED]
             await settle()
-            assert rig.engine._state.watches == 1
+            assert rig.engine._state.calls.watches == 1
             await stream.aclose()
 
     async def test_a_task_that_nobody_knows_is_refused_by_each(self) -> None:

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from cronoq_server.engine.capacity.table import WEIGHT_ONE
 from cronoq_server.engine.core.records import Attempt, Task
-from cronoq_server.engine.core.state import WEIGHT_ONE, State
+from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import Dispatch, Lease
 from cronoq_server.engine.model import PENDING, Now, Status
 from cronoq_server.engine.mutations import TaskInserted
@@ -101,16 +102,19 @@ class Accounts:
         if chronicle.epoch > state.settings.epoch:
             return  # a later leader has written while this one read; it will be fenced
         for task_id in chronicle.live:
-            if task_id not in state.tasks and task_id not in state.finished:
+            if task_id not in state.tasks.live and task_id not in state.tasks.finished:
                 self._broken("an acknowledged call survives", f"{task_id} was not recovered")
-        for task_id in state.tasks:
+        for task_id in state.tasks.live:
             if task_id not in chronicle.live:
                 self._broken("an end stays an end", f"{task_id} lives again after a recovery")
         for name, stored in chronicle.schedules.items():
-            if name not in state.schedules or state.schedules[name].stored.spec != stored.spec:
+            if (
+                name not in state.schedules.by_name
+                or state.schedules.by_name[name].stored.spec != stored.spec
+            ):
                 self._broken("an acknowledged call survives", f"schedule {name} is lost")
         self._count_all()
-        for session in state.sessions.values():
+        for session in state.workers.sessions.values():
             self._estimates.update({n: (a, a.task.p_cost) for n, a in session.leases.items()})
         del step
 
@@ -149,11 +153,11 @@ class Accounts:
         state = self._state
         taken = {name for _, lease in started for name, _ in lease.spec.resources}
         held = permits_of_aborted(state)
-        for session in state.sessions.values():
+        for session in state.workers.sessions.values():
             for attempt in session.leases.values():
                 for name, amount in attempt.task.spec.resources:
                     held[name] = held.get(name, 0) + amount
-        for account in state.resources.all():
+        for account in state.capacity.resources.all():
             if account.is_bucket:
                 continue
             out = held.get(account.name, 0)
@@ -173,14 +177,14 @@ class Accounts:
     def _check_slots(self, started: list[tuple[int, Lease]]) -> None:
         state = self._state
         for number in dict.fromkeys(number for number, _ in started):
-            session = state.sessions[number]
+            session = state.workers.sessions[number]
             if session.busy > session.granted:
                 self._broken(
                     "slots are never exceeded",
                     f"session {number}: {session.busy} busy of {session.granted}",
                 )
-        for name, pool in state.pools.items():
-            granted = sum(s.granted for s in state.sessions.values() if s.pool == name)
+        for name, pool in state.capacity.pools.items():
+            granted = sum(s.granted for s in state.workers.sessions.values() if s.pool == name)
             if granted != pool.granted or granted > (pool.settings.max or granted):
                 self._broken("slots granted never exceed a pool's max", f"{name}: {granted}")
             if pool.paused and any(lease.spec.pool == name for _, lease in started):
@@ -190,7 +194,7 @@ class Accounts:
         state = self._state
         for _, lease in started:
             for name, amount in lease.spec.resources:
-                rules = state.resources.rules_of(name)
+                rules = state.capacity.resources.rules_of(name)
                 if rules is None or rules.permits is not None:
                     continue
                 bucket = self._buckets.get(name)
@@ -214,7 +218,7 @@ class Accounts:
         mono = now.mono
         worst: dict[tuple[object, ...], tuple[tuple[int, int, int], Task]] = {}
         for _, lease in started:
-            task = state.tasks.get(lease.task_id)
+            task = state.tasks.live.get(lease.task_id)
             if task is None or task.deadline_at is not None or task.due_at is not None:
                 continue
             if task.p_via is not None or task.p_real is not None:
@@ -225,7 +229,7 @@ class Accounts:
                 worst[key] = (rank, task)
         if not worst:
             return
-        for task in state.tasks.values():
+        for task in state.tasks.live.values():
             if task.status != Status.READY or task.p_via is not None or task.p_real is not None:
                 continue
             if task.deadline_at is not None and task.spec.resources:
@@ -243,7 +247,7 @@ class Accounts:
 
     def _group(self, task: Task) -> tuple[object, ...]:
         spec = task.spec
-        fair = self._state.pools[spec.pool].settings.fair_share
+        fair = self._state.capacity.pools[spec.pool].settings.fair_share
         return (
             spec.pool,
             spec.kind,
@@ -258,17 +262,17 @@ class Accounts:
         """While several tenants wait all the time, what they get follows their weights."""
         self._note_corrections(now)
         state = self._state
-        for name, pool in state.pools.items():
+        for name, pool in state.capacity.pools.items():
             if not pool.settings.fair_share:
                 continue
             mine = sorted((x.lease, x) for _, x in started if x.spec.pool == name)
-            count = (state.placement.count(name), len(state.tasks))
+            count = (state.placement.count(name), len(state.tasks.live))
             if not mine and self._counts.get(name) == count:
                 continue
             self._counts[name] = count
             waiting, old = self._waiting(name, now)
             for _, lease in mine:
-                task = state.tasks.get(lease.task_id)
+                task = state.tasks.live.get(lease.task_id)
                 if task is not None and task.since < now.mono:
                     tenants = old.setdefault((name, lease.spec.priority), {})
                     tenants[lease.spec.tenant] = tenants.get(lease.spec.tenant, 0) + 1
@@ -290,7 +294,7 @@ class Accounts:
 
     def _use_up(self, lease: Lease, old: dict[tuple[str, int], dict[str, int]], now: Now) -> None:
         """A tenant whose last old task starts has a break, even if more get in by that start."""
-        task = self._state.tasks.get(lease.task_id)
+        task = self._state.tasks.live.get(lease.task_id)
         if task is None or task.since >= now.mono:
             return
         name = (lease.spec.pool, lease.spec.priority)
@@ -310,10 +314,10 @@ class Accounts:
         return cost
 
     def _charge(self, pool: str, lease: Lease) -> None:
-        task = self._state.tasks.get(lease.task_id)
+        task = self._state.tasks.live.get(lease.task_id)
         if task is None:
             return
-        attempt = self._state.sessions[task.session].leases[task.lease]
+        attempt = self._state.workers.sessions[task.session].leases[task.lease]
         self._estimates[task.lease] = (attempt, task.p_cost)
         cost, tenant, priority = self._cost(task), task.spec.tenant, task.priority
         if lease.spec.start_in is not None:
@@ -342,7 +346,7 @@ class Accounts:
         """How many tasks of each tenant wait in each class of a pool: all, and from before now."""
         waiting: dict[tuple[str, int], dict[str, int]] = {}
         old: dict[tuple[str, int], dict[str, int]] = {}
-        for task in self._state.tasks.values():
+        for task in self._state.tasks.live.values():
             spec = task.spec
             if task.status != Status.READY or spec.pool != pool or task.p_via is not None:
                 continue
@@ -371,7 +375,7 @@ class Accounts:
         lined: dict[tuple[str, int], int] = {}
         booked: dict[str, int] = {}
         pins: dict[int, int] = {}
-        for task in state.tasks.values():
+        for task in state.tasks.live.values():
             kind = (task.spec.pool, int(task.status))
             counts[kind] = counts.get(kind, 0) + 1
             if task.status == Status.READY:
@@ -381,13 +385,13 @@ class Accounts:
                 self._broken("counts are equal", f"{task.id} is {task.status}, at {task.p_at}")
             if (task.lease != 0) != (task.status == Status.RUNNING):
                 self._broken("counts are equal", f"{task.id} is {task.status}, {task.lease}")
-            if task.id in state.booked:
+            if task.id in state.starts.booked:
                 booked[task.spec.pool] = booked.get(task.spec.pool, 0) + 1
-            for parent in state.parents.get(task.id, ()):
+            for parent in state.graph.parents.get(task.id, ()):
                 pins[parent] = pins.get(parent, 0) + 1
             if task.status == Status.BLOCKED and not task.unmet:
                 self._broken("counts are equal", f"{task.id} is blocked by nothing")
-        for name, pool in state.pools.items():
+        for name, pool in state.capacity.pools.items():
             for status in (*PENDING, Status.RUNNING):
                 if pool.counts[status] != counts.get((name, status), 0):
                     self._broken(
@@ -401,18 +405,18 @@ class Accounts:
                 self._broken("counts are equal", f"{name}: {state.placement.count(name)} in line")
             if pool.bookings.total != booked.get(name, 0):
                 self._broken("nothing booked leaks", f"{name}: {pool.bookings.total} booked")
-            if not pool.paused and state.dispatching and not state.resting:
+            if not pool.paused and state.workers.may_dispatch:
                 self._check_idle(name)
-        if state.pinned != pins:
-            self._broken("nothing pinned leaks", f"{state.pinned} instead of {pins}")
-        parked = [call for pool in state.pools.values() for call in pool.parked]
-        if not state.parked.keys() <= set(parked):
-            self._broken("no parked caller is lost", f"{list(state.parked)} in {parked}")
+        if state.graph.pinned != pins:
+            self._broken("nothing pinned leaks", f"{state.graph.pinned} instead of {pins}")
+        parked = [call for pool in state.capacity.pools.values() for call in pool.parked]
+        if not state.calls.parked.keys() <= set(parked):
+            self._broken("no parked caller is lost", f"{list(state.calls.parked)} in {parked}")
 
     def _check_timers(self, now: Now) -> None:
         """After a step nothing is due any more: whatever was, has happened."""
         state = self._state
-        for task in state.tasks.values():
+        for task in state.tasks.live.values():
             due = 0
             if task.status == Status.SCHEDULED and task.due_at is not None:
                 due = task.due_at
@@ -425,14 +429,16 @@ class Accounts:
             if due and due <= now.wall:
                 self._broken("what is due happens", f"{task.id}, {task.status}, at {due}")
         # A server that shuts down leaves to its successor what comes due.
-        for name, schedule in state.schedules.items() if state.dispatching else ():
+        for name, schedule in (
+            state.schedules.by_name.items() if not state.workers.is_stopping else ()
+        ):
             at = schedule.due_at
             if at is not None and at <= now.wall and state.settings.catch_up_max > CUT:
                 self._broken("what is due happens", f"schedule {name}, at {at}")
-        for leases in state.lease_lists.values():
-            if leases.next() + state.ttl_shift <= now.mono:
+        for leases in state.workers.lease_lists.values():
+            if leases.next() + state.workers.stalled <= now.mono:
                 self._broken("what is due happens", "a lease has expired")
-        for timeouts in state.timeout_lists.values():
+        for timeouts in state.workers.timeout_lists.values():
             if timeouts.next() <= now.mono:
                 self._broken("what is due happens", "a timeout is over")
 
@@ -441,10 +447,10 @@ class Accounts:
         state = self._state
         if state.placement.held(pool):
             return
-        free = [s for s in state.sessions.values() if s.pool == pool and s.free]
+        free = [s for s in state.workers.sessions.values() if s.pool == pool and s.free]
         if not free:
             return
-        for task in state.tasks.values():
+        for task in state.tasks.live.values():
             spec = task.spec
             if task.status != Status.READY or spec.pool != pool or spec.resources:
                 continue
@@ -465,23 +471,23 @@ class Accounts:
         self._count_all()
         self._check_semaphores([])
         left = {
-            "tasks": len(state.tasks),
-            "pending": state.pending,
-            "children": len(state.children),
-            "parents": len(state.parents),
-            "pinned": len(state.pinned),
-            "awaited": len(state.awaited),
-            "waits": len(state.waits),
-            "waiters": len(state.waiters),
-            "parked": len(state.parked),
-            "occurrences": len(state.occurrences),
-            "leases": sum(len(s.leases) for s in state.sessions.values()),
-            "booked": sum(pool.bookings.total for pool in state.pools.values()),
-            "stretches": sum(len(pool.bookings._times) for pool in state.pools.values()),
-            "holds": sum(state.placement.held(name) for name in state.pools),
-            "permits": sum(a.held for a in state.resources.all() if not a.is_bucket),
-            "lease clocks": sum(x._head is not None for x in state.lease_lists.values()),
-            "timeouts": sum(x._head is not None for x in state.timeout_lists.values()),
+            "tasks": len(state.tasks.live),
+            "pending": state.capacity.pending,
+            "children": len(state.graph.children),
+            "parents": len(state.graph.parents),
+            "pinned": len(state.graph.pinned),
+            "awaited": len(state.graph.awaited),
+            "waits": len(state.calls.waits),
+            "waiters": len(state.calls.waiters),
+            "parked": len(state.calls.parked),
+            "occurrences": len(state.schedules.occurrences),
+            "leases": sum(len(s.leases) for s in state.workers.sessions.values()),
+            "booked": sum(pool.bookings.total for pool in state.capacity.pools.values()),
+            "stretches": sum(len(pool.bookings._times) for pool in state.capacity.pools.values()),
+            "holds": sum(state.placement.held(name) for name in state.capacity.pools),
+            "permits": sum(a.held for a in state.capacity.resources.all() if not a.is_bucket),
+            "lease clocks": sum(x._head is not None for x in state.workers.lease_lists.values()),
+            "timeouts": sum(x._head is not None for x in state.workers.timeout_lists.values()),
         }
         for what, count in left.items():
             if count:

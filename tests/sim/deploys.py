@@ -69,18 +69,18 @@ class Deploys:
         broken = self._known.broken
         self._silent.clear()
         for lease, _ in list(self._handlers.values()):
-            task = state.tasks.get(lease.task_id)
+            task = state.tasks.live.get(lease.task_id)
             if not self._is_running(lease):
                 self.ended(lease.lease)  # aborted earlier: a new leader can't know of it
             elif task is None or task.status != Status.RUNNING:
                 broken("a worker keeps its attempts", f"a failover ended that of {lease.task_id}")
         ahead = [
             f"schedule {name}"
-            for name, schedule in state.schedules.items()
+            for name, schedule in state.schedules.by_name.items()
             if schedule.due_at is not None
             and schedule.due_at > schedule.calendar.next_after(now.wall + FAR_AHEAD)
         ]
-        for session in state.sessions.values():
+        for session in state.workers.sessions.values():
             ahead += [f"lease {a.lease}" for a in session.leases.values() if a.began > now.mono]
         if ahead:
             broken("a clock that was ahead delays nothing", ", ".join(ahead))
@@ -93,7 +93,7 @@ class Deploys:
         for effect in step.effects:
             if type(effect) is CancelAttempt:
                 expired = any(why.startswith("lease expired") for _, why in effect.aborts)
-                if expired and state.sessions[effect.session].protocol >= 4:
+                if expired and state.workers.sessions[effect.session].protocol >= 4:
                     self._silent.add(effect.session)
             elif type(effect) is Dispatch:
                 started += [lease for lease in effect.leases if lease.spec.resources]
@@ -108,7 +108,7 @@ class Deploys:
         for lease in (*running, *started):
             used.update(dict(lease.spec.resources))
         for name in {name: None for lease in started for name, _ in lease.spec.resources}:
-            permits = state.resources.rules_of(name).permits
+            permits = state.capacity.resources.rules_of(name).permits
             if permits is not None and used[name] > permits:
                 text = f"{name}: handlers use {used[name]} of {permits}"
                 self._known.broken("limits hold for running handlers", text)

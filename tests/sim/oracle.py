@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from cronoq_server.engine import effects
 from cronoq_server.engine.core.policies import effective_retry
+from cronoq_server.engine.dependencies.resolution import edge_holds
 from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.model import (
     DEFAULT_RETRY,
@@ -32,7 +33,6 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import StatusChanged, TaskInserted
 from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap, occurrence_key, parse
-from cronoq_server.engine.tasks.ending import edge_holds
 from cronoq_server.stores.base import Batch
 from tests.sim.chronicle import Chronicle
 from tests.sim.clockwork import Timeline

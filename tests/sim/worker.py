@@ -378,7 +378,7 @@ class Worker:
         process = self._process
         if process is None or process.driver is None or self.protocol < 4:
             return
-        for number, session in process.driver._engine._state.sessions.items():
+        for number, session in process.driver._engine._state.workers.sessions.items():
             if session.connected or session.name != self.name:
                 continue
             for lease in session.leases:

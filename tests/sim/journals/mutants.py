@@ -62,7 +62,7 @@ def _subtasks_outlive_starter(patch):
 
 def _permits_kept_asleep(patch):
     def keep(unit, session, attempt, report):
-        unit.state.resources.occupy(attempt.task.demand.needs)
+        unit.state.capacity.resources.occupy(attempt.task.demand.needs)
         suspension.suspended(unit, session, attempt, report)
 
     patch(reports, "suspended", keep)

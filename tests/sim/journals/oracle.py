@@ -192,8 +192,8 @@ class JournalOracle:
 
     def stepped(self, state):
         """Only handlers hold permits."""
-        running = [t for t in state.tasks.values() if t.status == Status.RUNNING]
+        running = [t for t in state.tasks.live.values() if t.status == Status.RUNNING]
         used = sum(bool(t.spec.resources) for t in running) + permits_of_aborted(state)["db"]
-        held = sum(account.held for account in state.resources.all())
+        held = sum(account.held for account in state.capacity.resources.all())
         if held != used:
             self._broken(ASLEEP, f"{held} permits are out for {used} handlers")

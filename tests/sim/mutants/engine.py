@@ -95,10 +95,10 @@ def overlap_guard_lost_at_failover(patch: Patch) -> None:
     def forget(state: Any, stored: Any) -> Any:
         task = live_task(state, stored)
         if task.schedule:
-            alive = state.occurrences[task.schedule]
+            alive = state.schedules.occurrences[task.schedule]
             del alive[task.id]
             if not alive:
-                del state.occurrences[task.schedule]
+                del state.schedules.occurrences[task.schedule]
             task.schedule = ""
         return task
 
@@ -107,14 +107,14 @@ def overlap_guard_lost_at_failover(patch: Patch) -> None:
 
 def dependency_edge_missed(patch: Patch) -> None:
     """Of several parents the last one is not waited for."""
-    tie = admission._tie
+    tie = admission.link
 
     def tie_fewer(unit: Any, task: Any, newcomer: Any, created: Any) -> None:
         tie(unit, task, newcomer, created)
         if task.unmet > 1:
             task.unmet -= 1
 
-    patch(admission, "_tie", tie_fewer)
+    patch(admission, "link", tie_fewer)
 
 
 def timer_lost(patch: Patch) -> None:

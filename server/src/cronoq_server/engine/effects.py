@@ -488,6 +488,8 @@ class CancelAttempt(msgspec.Struct, frozen=True, gc=False):
 
     session: int
     aborts: tuple[tuple[int, str], ...]
+    has_expired: bool = False
+    """Whether one of the leases expired for lack of heartbeats."""
 
 
 class Receipt(msgspec.Struct, frozen=True, gc=False):

@@ -34,6 +34,7 @@ from cronoq_server.engine.tasks import (
     readiness,
     recovery,
     redrive,
+    retention,
     validation,
 )
 from cronoq_server.engine.workers import attempts, reports, sessions
@@ -117,7 +118,7 @@ class Engine:
             events.GetLoad: load.get_load,
             events.ListResources: changes.list_resources,
             events.Reconfigured: changes.reconfigure,
-            events.Prune: changes.prune,
+            events.Prune: retention.prune,
             events.ClockSet: _clock_set,
             events.DispatchStopped: _dispatch_stopped,
             events.DispatchRested: _dispatch_rested,
@@ -140,7 +141,7 @@ class Engine:
         for chunk in recovered:
             restoration.take(chunk)
         self._restoration = None
-        self._state.last_mono = now.mono
+        self._state.timers.stepped(now.mono)
         self._offset = now.wall - now.mono
         unit = UnitOfWork(self._state, now)
         restoration.settle(unit)
@@ -160,7 +161,7 @@ class Engine:
         self._keep_time(now)
         unit = UnitOfWork(state, now)
         unit.may_dispatch = readiness.wake(unit)
-        if unit.due_schedules or state.due_schedules or state.late_schedules:
+        if unit.due_schedules or state.schedules.has_due:
             recurring.fire_due(unit)
         handlers = self._handlers
         for event in happened:
@@ -184,11 +185,13 @@ class Engine:
     @property
     def remembers_more(self) -> bool:
         """Whether it has room for more ended tasks."""
-        return len(self._state.finished) < self._state.settings.finished_max
+        return len(self._state.tasks.finished) < self._state.settings.finished_max
 
     def leases(self) -> list[int]:
         """The leases of all running attempts, durable or not; for a test clock."""
-        return [lease for session in self._state.sessions.values() for lease in session.leases]
+        return [
+            lease for session in self._state.workers.sessions.values() for lease in session.leases
+        ]
 
     def orphans(self) -> list[views.Orphan]:
         """Pools and resources that tasks or schedules use and the configuration lacks."""
@@ -202,10 +205,10 @@ class Engine:
     def _keep_time(self, now: Now) -> None:
         """Gaps between steps don't age leases; a jump of the wall clock moves deadlines."""
         state = self._state
-        gap = now.mono - state.last_mono
+        gap = now.mono - state.timers.last_mono
         assert gap >= 0, "the monotonic clock went back"
         if self._number and gap > LISTENING_GAP:
-            state.ttl_shift += gap - LISTENING_GAP
+            state.workers.note_stall(gap - LISTENING_GAP)
         offset = now.wall - now.mono
         if self._offset is None or abs(offset - self._offset) > CLOCK_DRIFT_MAX:
             readiness.clock_moved(state, now)
@@ -217,48 +220,47 @@ class Engine:
         if unit.regrant:
             sessions.top_up(unit)
         while True:
-            if state.parked:
+            if state.calls.parked:
                 admission.unpark(unit)
             suspension.settle_waits(unit)
             if unit.unblocked:
                 readiness.settle_unblocked(unit)
-            readiness.line_up(unit)
+            readiness.enqueue_ready(unit)
             attempts.dispatch(unit)
             # Dispatch makes room in the queue, and tasks admitted then may start at once.
-            if not (unit.room_made and state.parked):
+            if not (unit.room_made and state.calls.parked):
                 break
         changes.sample_pools(unit)
         self._number += 1
         if unit.attempts:
-            state.unreleased.append((self._number, unit.attempts))
+            state.workers.hold_until_released(self._number, unit.attempts)
         mutations = unit.mutations()
-        if state.retention:
-            state.forget_finished(unit.now.mono)
+        retention.forget_expired(state, unit.now.mono)
         step = Step(self._number, mutations, unit.all_effects(), self._wake_at(unit))
-        state.last_mono = unit.now.mono
+        state.timers.stepped(unit.now.mono)
         return step
 
     def _wake_at(self, unit: UnitOfWork) -> Now:
         state = self._state
         if not unit.may_dispatch or recurring.has_backlog(state):
             return unit.now
-        mono = state.mono_timers.next()
-        for leases in state.lease_lists.values():
+        mono = state.timers.mono.next()
+        for leases in state.workers.lease_lists.values():
             due = leases.next()
             if due != NEVER:
                 # While leases are out the engine is woken often enough to notice a pause.
-                mono = min(mono, due + state.ttl_shift, unit.now.mono + LISTENING_GAP)
-        for timeouts in state.timeout_lists.values():
+                mono = min(mono, due + state.workers.stalled, unit.now.mono + LISTENING_GAP)
+        for timeouts in state.workers.timeout_lists.values():
             mono = min(mono, timeouts.next())
-        if state.late_timeouts:
-            mono = min(mono, state.late_timeouts.next())
+        if state.workers.late_timeouts:
+            mono = min(mono, state.workers.late_timeouts.next())
         mono = min(mono, changes.next_sample(state))
-        if state.dispatching and not state.resting:
+        if state.workers.may_dispatch:
             # Else nothing could be started then, and asking for it again and again would never end.
             change = state.placement.next_change()
             if change is not None:
                 mono = min(mono, change)
-        return Now(state.wall_timers.next(), mono)
+        return Now(state.timers.wall.next(), mono)
 
 
 def _clock_set(unit: UnitOfWork, _event: events.ClockSet) -> None:
@@ -266,7 +268,7 @@ def _clock_set(unit: UnitOfWork, _event: events.ClockSet) -> None:
 
 
 def _dispatch_stopped(unit: UnitOfWork, _event: events.DispatchStopped) -> None:
-    unit.state.dispatching = False
+    unit.state.workers.stop()
 
 
 def _ends_read(unit: UnitOfWork, event: events.EndsRead) -> None:
@@ -274,4 +276,4 @@ def _ends_read(unit: UnitOfWork, event: events.EndsRead) -> None:
 
 
 def _dispatch_rested(unit: UnitOfWork, event: events.DispatchRested) -> None:
-    unit.state.resting = event.resting
+    unit.state.workers.rest(event.resting)

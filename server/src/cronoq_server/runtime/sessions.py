@@ -171,8 +171,7 @@ class Session:
 
     def _warn_of_expiry(self, effect: CancelAttempt) -> None:
         """Logs expired leases, at most once between two heartbeats."""
-        has_expired = any(reason.startswith("lease expired") for _, reason in effect.aborts)
-        if has_expired and self._expiry_logged != self._beat_seen:
+        if effect.has_expired and self._expiry_logged != self._beat_seen:
             self._expiry_logged = self._beat_seen
             log.warning(
                 "leases of worker %r of pool %s expired: no heartbeat in time",

@@ -1,4 +1,4 @@
-"""Runtime capacity changes: pausing pools, resizing resources, reloading and pruning.
+"""Runtime capacity changes: pausing pools, resizing resources, and reloading.
 
 Pauses and resizes are durable. A resize lasts until the configured size changes: recovery and
 reload compare the size configured at the time of the resize with the current one. The size of a
@@ -13,13 +13,13 @@ from typing import Final
 
 import msgspec
 
-from cronoq_server.engine.core.state import State, resource_rules
+from cronoq_server.engine.capacity.table import resource_rules
+from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done, ResourceView, Scaled
 from cronoq_server.engine.events import (
     ListResources,
-    Prune,
     Reconfigured,
     ResizeResource,
     SetPoolPaused,
@@ -29,7 +29,6 @@ from cronoq_server.engine.mutations import (
     PoolPaused,
     RecoveredChunk,
     ResourceResized,
-    TasksPruned,
 )
 from cronoq_server.engine.placement import Resource, ResourceRules
 
@@ -39,7 +38,7 @@ ENDED: Final = (-1, -1, -1)
 
 def set_pool_paused(unit: UnitOfWork, event: SetPoolPaused) -> None:
     """Pauses or resumes a pool; running attempts go on."""
-    pool = unit.state.pools.get(event.pool)
+    pool = unit.state.capacity.pools.get(event.pool)
     if pool is None or not pool.configured:
         message = f"pool: there is no pool {event.pool!r}"
         unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
@@ -55,7 +54,7 @@ def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
     """Resizes a resource or one of its values; permits already held are not revoked."""
     state = unit.state
     rules = _rules_of(state, event.name)
-    if rules is None or rules.name in state.orphans:
+    if rules is None or rules.name in state.capacity.orphans:
         message = f"name: there is no resource {event.name!r}"
         unit.refuse(event.call, ErrorReason.RESOURCE_NOT_FOUND, message)
         return
@@ -78,27 +77,27 @@ def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
     assert changed is not None
     size = _size(changed)
     resized = ResourceResized(event.name, *size, _configured(state, rules.name))
-    state.overrides[event.name] = resized
+    state.capacity.override(resized)
     unit.others.append(resized)
     unit.reply(event.call, _view(state, event.name))
 
 
 def _rules_of(state: State, name: str) -> ResourceRules | None:
     """The rules of a resource or of a value; either way they bear the resource's name."""
-    return state.resources.configured(name) or state.resources.rules_of(name)
+    return state.capacity.resources.configured(name) or state.capacity.resources.rules_of(name)
 
 
 def _restore_size(unit: UnitOfWork, name: str, rules: ResourceRules) -> None:
     state = unit.state
-    resized = state.overrides.pop(name, None)
+    resized = state.capacity.take_override(name)
     if resized is None:
         return
     _end_resize(unit, resized)
-    shared = state.resources.configured(rules.name)
+    shared = state.capacity.resources.configured(rules.name)
     assert shared is not None
     size = _configured(state, name) if name == rules.name else _size(shared)
     _resize(unit, name, size, is_bucket=rules.permits is None)
-    state.resources.forget_size(name)
+    state.capacity.resources.forget_size(name)
 
 
 def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
@@ -108,7 +107,7 @@ def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
     stays as it was until the next leadership.
     """
     state, settings = unit.state, unit.state.settings
-    state.settings = msgspec.structs.replace(
+    reloaded = msgspec.structs.replace(
         event.settings,
         pools=settings.pools,
         shard=settings.shard,
@@ -117,23 +116,21 @@ def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
         store_remembers=settings.store_remembers,
         store_journals=settings.store_journals,
     )
-    before = {rules.name: rules for rules in state.resource_rules}
-    wanted = {rules.name: rules for rules in map(resource_rules, event.settings.resources)}
-    for name in before.keys() - wanted.keys():
-        state.orphans[name] = None
-    for name, rules in wanted.items():
-        known = state.resources.configured(name)
+    state.reconfigure(reloaded)
+    before = dict(state.capacity.configured)
+    state.capacity.set_configured(map(resource_rules, event.settings.resources))
+    for name, rules in state.capacity.configured.items():
+        known = state.capacity.resources.configured(name)
         if known is None:
-            state.resources.add(rules)
+            state.capacity.resources.add(rules)
         elif (known.permits is None, known.per_value) != (rules.permits is None, rules.per_value):
             continue
-        elif before.get(name) != rules or name in state.orphans:
-            ended = state.overrides.pop(name, None)
+        elif before.get(name) != rules or name in state.capacity.orphans:
+            ended = state.capacity.take_override(name)
             if ended is not None:
                 _end_resize(unit, ended)
             _resize(unit, name, _size(rules), is_bucket=rules.permits is None)
-        state.orphans.pop(name, None)
-    state.resource_rules = tuple(wanted.values())
+        state.capacity.readmit(name)
 
 
 def _end_resize(unit: UnitOfWork, resized: ResourceResized) -> None:
@@ -152,20 +149,6 @@ def _resize(unit: UnitOfWork, name: str, size: tuple[int, int, int], *, is_bucke
     )
 
 
-def prune(unit: UnitOfWork, event: Prune) -> None:
-    """Asks the store to delete old finished tasks, which the engine evicted long before.
-
-    Parents of live tasks are kept, because a later leader needs them.
-    """
-    state = unit.state
-    # `spared` lacks an old parent whose retention restarted when an earlier child ended.
-    ended = state.pinned.keys() & state.finished.keys()
-    old = {parent for parent in ended if state.finished[parent].finished_at < event.before}
-    keep = tuple(sorted(old.union(state.spared)))
-    unit.others.append(TasksPruned(event.before, event.limit, keep, event.grace))
-    unit.reply(event.call, Done(True))
-
-
 def _wrong_figure(rules: ResourceRules, event: ResizeResource) -> str | None:
     """Finds a field of a resize that does not apply to the resource's kind."""
     if rules.permits is None and event.permits is not None:
@@ -181,13 +164,13 @@ def _size(rules: ResourceRules) -> tuple[int, int, int]:
 
 def _configured(state: State, name: str) -> tuple[int, int, int]:
     """What the configuration says of a resource."""
-    return next(_size(rules) for rules in state.resource_rules if rules.name == name)
+    return _size(state.capacity.configured[name])
 
 
 def sample_pools(unit: UnitOfWork) -> None:
     """Samples each pool that is due, and emits its desired slots if they changed."""
     now = unit.now
-    for name, pool in unit.state.pools.items():
+    for name, pool in unit.state.capacity.pools.items():
         autoscaler = pool.autoscaler
         if now.mono < autoscaler.due_at():
             continue
@@ -209,7 +192,7 @@ def sample_pools(unit: UnitOfWork) -> None:
 def next_sample(state: State) -> int:
     """When a sample may change something (mono), or never."""
     first = NEVER
-    for pool in state.pools.values():
+    for pool in state.capacity.pools.values():
         has_work = pool.counts[Status.READY] or pool.counts[Status.RUNNING] or pool.bookings.total
         if has_work or not pool.autoscaler.is_quiet:
             first = min(first, pool.autoscaler.due_at())
@@ -219,20 +202,22 @@ def next_sample(state: State) -> int:
 def list_resources(unit: UnitOfWork, event: ListResources) -> None:
     """The configured resources, then their busiest values."""
     state = unit.state
-    state.resources.advance(unit.now.mono)
+    state.capacity.resources.advance(unit.now.mono)
     values = busiest_values(state, "", state.settings.max_list)
     unit.reply(event.call, (*configured_views(state), *values))
 
 
 def configured_views(state: State) -> list[ResourceView]:
     """The configured resources; one with counters per value shows their sums."""
-    return [_view(state, rules.name) for rules in state.resources.all_rules()]
+    return [_view(state, rules.name) for rules in state.capacity.resources.all_rules()]
 
 
 def busiest_values(state: State, text: str, limit: int) -> list[ResourceView]:
     """The values with the most waiting tasks among those whose names contain lowercase `text`."""
-    values = (one for one in state.resources.all() if one.template and text in one.name.lower())
-    resized = state.overrides
+    values = (
+        one for one in state.capacity.resources.all() if one.template and text in one.name.lower()
+    )
+    resized = state.capacity.overrides
     busiest = nlargest(limit, values, key=lambda one: (one.waiting, one.name in resized, one.held))
     return [_view(state, account.name) for account in busiest]
 
@@ -240,8 +225,10 @@ def busiest_values(state: State, text: str, limit: int) -> list[ResourceView]:
 def _view(state: State, name: str) -> ResourceView:
     rules = _rules_of(state, name)
     assert rules is not None
-    account = state.resources.find(name)
-    accounts = [account] if account else [a for a in state.resources.all() if a.template == name]
+    account = state.capacity.resources.find(name)
+    accounts = (
+        [account] if account else [a for a in state.capacity.resources.all() if a.template == name]
+    )
     return ResourceView(
         name,
         "token_bucket" if rules.permits is None else "semaphore",
@@ -249,7 +236,7 @@ def _view(state: State, name: str) -> ResourceView:
         sum(each.held for each in accounts),
         _tokens(state, account) if account is not None else 0,
         sum(each.waiting for each in accounts),
-        name in state.overrides or rules.name in state.overrides,
+        name in state.capacity.overrides or rules.name in state.capacity.overrides,
         rules.per_value,
         0 if account else len(accounts),
     )
@@ -258,7 +245,7 @@ def _view(state: State, name: str) -> ResourceView:
 def _tokens(state: State, account: Resource) -> int:
     if not account.is_bucket:
         return 0
-    account.refill(state.resources.mono)
+    account.refill(state.capacity.resources.mono)
     return account.available
 
 
@@ -267,13 +254,13 @@ def restore_capacity(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None
     state = unit.state
     for chunk in chunks:
         for name in chunk.paused_pools:
-            pool = state.pools.get(name)
+            pool = state.capacity.pools.get(name)
             if pool is not None and pool.configured:
                 pool.paused = True
                 state.placement.set_paused(name, paused=True)
         for resized in chunk.resized:
             rules = _rules_of(state, resized.name)
-            if rules is None or rules.name in state.orphans or resized.configured == ENDED:
+            if rules is None or rules.name in state.capacity.orphans or resized.configured == ENDED:
                 continue
             if rules.name == resized.name:
                 still_fits = _size(rules) == resized.configured
@@ -282,6 +269,6 @@ def restore_capacity(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None
             if not still_fits:
                 _end_resize(unit, resized)
                 continue
-            state.overrides[resized.name] = resized
+            state.capacity.override(resized)
             size = (resized.permits, resized.rate, resized.burst)
             _resize(unit, resized.name, size, is_bucket=rules.permits is None)

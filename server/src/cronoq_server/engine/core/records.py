@@ -28,13 +28,11 @@ from cronoq_server.engine.model import (
     Status,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import StoredSchedule
 from cronoq_server.engine.placement import (
     WaitingTask,
 )
 from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.schedules.bookings import Bookings
-from cronoq_server.engine.schedules.cron import Calendar
 from cronoq_server.engine.tasks.index import IdIndex
 
 RESUMABLE_PROTOCOL = 4
@@ -341,47 +339,6 @@ class Pool:
         self.means: dict[str, int] = {}
 
 
-class Schedule:
-    """A schedule at work: its stored state, and the calendar made from its expression.
-
-    `calendar` is None when the stored expression or zone can't be read (any more): it is kept,
-    shown, and never due.
-    """
-
-    __slots__ = ("calendar", "stored")
-
-    def __init__(self, stored: StoredSchedule, calendar: Calendar | None) -> None:
-        self.stored = stored
-        self.calendar = calendar
-
-    @property
-    def due_at(self) -> Instant | None:
-        """When it creates its next occurrence; None = none is planned."""
-        stored = self.stored
-        return None if stored.paused or self.calendar is None else stored.next_at
-
-
-class WaitState:
-    """A call that waits for the ends of tasks."""
-
-    __slots__ = ("left", "tasks")
-
-    def __init__(self, tasks: list[int]) -> None:
-        self.tasks = tasks
-        self.left = len(tasks)
-
-
-class Total(IntEnum):
-    """Counters that are not per status."""
-
-    SUBMITTED = 0
-    DISPATCHED = 1
-    RETRIES = 2
-    TIMEOUTS = 3
-    LEASE_EXPIRIES = 4
-    STALE_REPORTS = 5
-
-
 class TimerKind(IntEnum):
     """What an entry of a timer heap is for."""
 
@@ -392,7 +349,7 @@ class TimerKind(IntEnum):
     AWAIT = 5
     PARK = 6
     WAIT = 7
-    FORGIVE = 8
+    EXCLUSION = 8
     HOLD = 9
     SCHEDULE = 10
     TIMEOUT = 11

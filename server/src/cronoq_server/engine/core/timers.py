@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
@@ -21,6 +21,7 @@ NEVER = (1 << 63) - 1
 _REBUILD_MIN = 64
 
 T = TypeVar("T")
+U = TypeVar("U")
 
 
 class TimerHeap(Generic[T]):
@@ -83,6 +84,24 @@ class TimerHeap(Generic[T]):
         """Forgets everything."""
         self._heap.clear()
         self._dead = 0
+
+
+class Timers(Generic[T, U]):
+    """The engine's one-shot timers on both clocks."""
+
+    def __init__(self, wall: TimerHeap[T], mono: TimerHeap[U]) -> None:
+        self.wall: Final = wall
+        self.mono: Final = mono
+        self._last_mono = 0
+
+    @property
+    def last_mono(self) -> int:
+        """The mono instant of the last step."""
+        return self._last_mono
+
+    def stepped(self, mono: int) -> None:
+        """Notes the instant of a step."""
+        self._last_mono = mono
 
 
 class Node(msgspec.Struct, gc=False, eq=False):

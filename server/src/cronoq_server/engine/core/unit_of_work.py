@@ -8,7 +8,7 @@ Effects are gathered per receiver, so that one session or call gets one effect p
 from __future__ import annotations
 
 from cronoq_server.engine.core.lifecycle import Cause, next_status
-from cronoq_server.engine.core.records import Attempt, Pool, Schedule, Session, Task
+from cronoq_server.engine.core.records import Attempt, Pool, Session, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import (
     Answer,
@@ -42,6 +42,7 @@ from cronoq_server.engine.mutations import (
     ScheduleSaved,
     StatusChanged,
 )
+from cronoq_server.engine.schedules.table import Schedule
 from cronoq_server.engine.steps.journal import Journal, size_of
 
 _RUNNING = Status.RUNNING
@@ -68,6 +69,7 @@ class UnitOfWork:
         abandoned: Subtasks to cancel at the end of the step, each with the reason.
         guardians: For those, the task whose compensation waits for them, if any.
         forced: Tasks whose compensations are skipped.
+        expired: Sessions that let a lease expire.
         closed_journals: The journals of tasks that ended in this step.
     """
 
@@ -81,6 +83,7 @@ class UnitOfWork:
         "due_schedules",
         "effects",
         "events",
+        "expired",
         "forced",
         "guardians",
         "inserted",
@@ -106,7 +109,7 @@ class UnitOfWork:
     def __init__(self, state: State, now: Now) -> None:
         self.state = state
         self.now = now
-        self.lease_now = now.mono - state.ttl_shift
+        self.lease_now = now.mono - state.workers.stalled
         self.inserted: list[Mutation] = []
         self.changed: dict[int, Task] = {}
         self.outputs: list[OutputStored] = []
@@ -130,6 +133,7 @@ class UnitOfWork:
         self.abandoned: list[tuple[int, str]] = []
         self.guardians: dict[int, Task] = {}
         self.forced: set[int] = set()
+        self.expired: set[int] = set()
         self.closed_journals: dict[int, Journal] = {}
         self.room_made = False
         self.may_dispatch = True
@@ -138,7 +142,7 @@ class UnitOfWork:
         """Moves a task along the lifecycle table and keeps the counts."""
         before, state, spec = task.status, self.state, task.spec
         task.status = after = next_status(before, cause)
-        pool = state.pools[spec.pool]
+        pool = state.capacity.pools[spec.pool]
         counts = pool.counts
         counts[before] -= 1
         counts[after] += 1
@@ -148,19 +152,18 @@ class UnitOfWork:
         if change:
             if change < 0:
                 self.room_made = True
-            pool.pending += change
+            state.capacity.count_pending(pool, change)
             pool.pending_by_class[task.priority] += change
-            state.pending += change
             if pool.by_class and task.id not in state.sheddable:
                 pool.protected_by_class[task.priority] += change
-        if state.watches:
+        if state.calls.watches:
             self.publish(task)
 
     def transition_all(self, tasks: list[Task], cause: Cause) -> None:
         """`transition` for tasks of one pool and status."""
         before, state = tasks[0].status, self.state
-        pool = state.pools[tasks[0].spec.pool]
-        if len(tasks) == 1 or state.watches or pool.by_class:
+        pool = state.capacity.pools[tasks[0].spec.pool]
+        if len(tasks) == 1 or state.calls.watches or pool.by_class:
             for task in tasks:
                 self.transition(task, cause)
             return
@@ -175,8 +178,7 @@ class UnitOfWork:
                 pool.tenants.moved(task.spec.tenant, before, after)
         pool.counts[before] -= len(tasks)
         pool.counts[after] += len(tasks)
-        pool.pending += change * len(tasks)
-        state.pending += change * len(tasks)
+        state.capacity.count_pending(pool, change * len(tasks))
         if change < 0:
             self.room_made = True
 
@@ -201,7 +203,7 @@ class UnitOfWork:
         journal.rows += 1
         journal.size += size_of(entry)
         self.others.append(JournalAppended(task.id, journal.rows, entry))
-        self.state.journal_cache.append(task.id, journal.rows, entry)
+        self.state.steps.cache.append(task.id, journal.rows, entry)
         self.changed[task.id] = task
         if not journal.warned and journal.is_nearly_full(self.state.settings):
             journal.warned = True
@@ -209,8 +211,7 @@ class UnitOfWork:
 
     def read_journal(self, task: Task, journal: Journal) -> None:
         """Asks for a journal's rows, which come back once this step is durable."""
-        self.state.journal_reads += 1
-        journal.reading = self.state.journal_reads
+        journal.reading = self.state.steps.next_read()
         self.effects.append(ReadJournal(task.id, journal.reading, journal.rows))
 
     def reply(self, call: int, answer: Answer) -> None:
@@ -221,13 +222,13 @@ class UnitOfWork:
         """Refuses a call."""
         self.replies.append(Reply(call, Refusal(reason, message, details)))
 
-    def tell(self, call: int, result: Result) -> None:
+    def add_result(self, call: int, result: Result) -> None:
         """Adds a result for a waiting call."""
-        told = self.results.get(call)
-        if told is None:
+        results = self.results.get(call)
+        if results is None:
             self.results[call] = [result]
         else:
-            told.append(result)
+            results.append(result)
 
     def abort(self, session: Session, lease: int, reason: str) -> None:
         """Tells a worker to stop a handler."""
@@ -243,14 +244,14 @@ class UnitOfWork:
         if not self.changed:
             return tuple(rows)
         outputs = {row.task_id for row in self.outputs}
-        sessions, child_ids = self.state.sessions, self.state.child_ids
-        journals, closed = self.state.journals, self.closed_journals
+        sessions, child_ids = self.state.workers.sessions, self.state.graph.child_ids
+        journals, closed = self.state.steps.journals, self.closed_journals
         for task in self.changed.values():
             status = task.status
             at, stored = wall, None
             if (journals or closed) and (journal := journals.get(task.id) or closed.get(task.id)):
                 started = task.attempt > 0 and not task.unmet
-                stored = journal.stored(started, task.id in self.state.lingering)
+                stored = journal.stored(started, task.id in self.state.steps.lingering)
                 if status == Status.READY:
                     at -= self.now.mono - task.since  # so that it keeps its place after a failover
             holder = b""
@@ -290,20 +291,16 @@ class UnitOfWork:
         """Effects in the order in which they are performed."""
         effects = self.effects
         for session, aborts in self.aborts.items():
-            effects.append(CancelAttempt(session, tuple(aborts)))
+            effects.append(CancelAttempt(session, tuple(aborts), session in self.expired))
         for seen in self.receipts.values():
             effects.append(Receipt(seen.number, seen.reports_seen, seen.beat_seen))
         for session, leases in self.dispatches.items():
             effects.append(Dispatch(session, leases))
         effects += self.replies
-        waits = self.state.waits
         for call, results in self.results.items():
-            wait = waits[call]
-            wait.left -= len(results)
-            last = wait.left == 0
+            last = self.state.calls.answered(call, len(results))
             if last:
-                del waits[call]
-                self.state.mono_timers.disarmed()
+                self.state.timers.mono.disarmed()
             effects.append(Results(call, results, last=last))
         if self.events:
             effects.append(Publish(self.events))

@@ -22,17 +22,17 @@ DEMANDS_MAX = 5000
 def get_load(unit: UnitOfWork, event: GetLoad) -> None:
     """Looks at every tenant and resource value in use, and at no task."""
     state, mono, text = unit.state, unit.now.mono, event.text.lower()
-    pools = [name for name in state.pools if event.scope is None or name in event.scope]
+    pools = [name for name in state.capacity.pools if event.scope is None or name in event.scope]
     matching = (
         (tenant, pool, usage)
         for pool in pools
-        for tenant, usage in state.pools[pool].tenants.usage.items()
+        for tenant, usage in state.capacity.pools[pool].tenants.usage.items()
         if text in tenant.lower()
     )
     busiest = nlargest(event.limit, matching, key=lambda one: (one[2].live, one[2].recent(mono)))
     tenants = tuple(_tenant_view(*one, mono) for one in busiest)
     kinds = sorted({kind for pool in pools for kind in _kinds(state, pool)})
-    state.resources.advance(mono)
+    state.capacity.resources.advance(mono)
     resources = (*configured_views(state), *busiest_values(state, text, event.limit))
     unserved = tuple(one for pool in pools for one in _unserved(state, pool))
     unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved))
@@ -55,7 +55,7 @@ def _tenant_view(tenant: str, pool: str, usage: TenantUsage, mono: Instant) -> T
 
 def _kinds(state: State, pool: str) -> list[str]:
     asked = (demand.kind for demand in islice(state.placement.demands(pool), DEMANDS_MAX))
-    succeeded = islice(state.pools[pool].means, KINDS_MAX)
+    succeeded = islice(state.capacity.pools[pool].means, KINDS_MAX)
     return list(dict.fromkeys(chain(asked, succeeded)))[:KINDS_MAX]
 
 

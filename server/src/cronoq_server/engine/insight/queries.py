@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cronoq_server.engine.core.records import Finished, Task, TimerKind, WaitState
+from cronoq_server.engine.core.records import Finished, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import (
@@ -52,13 +52,13 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.tasks.cancellation import cancel_task
 from cronoq_server.engine.tasks.ending import refuse_unknown
-from cronoq_server.engine.tasks.readiness import forget_wait
+from cronoq_server.engine.tasks.retention import unpark_call
 
 
 def get(unit: UnitOfWork, event: Get) -> None:
     """What is known of a task."""
     state = unit.state
-    found = state.resolve(event.target, event.scope)
+    found = state.tasks.resolve(event.target, event.scope)
     if isinstance(found, Task) and event.detail:
         queue = position(state, found, unit.now.mono)
         unit.reply(event.call, msgspec.structs.replace(task_detail(state, found), queue=queue))
@@ -79,7 +79,7 @@ def get_relatives(unit: UnitOfWork, event: GetRelatives) -> None:
 
 def is_hidden(state: State, target: TaskRef) -> bool:
     """Whether the engine holds the task after all, so that only the scope hides it."""
-    return state.resolve(target, None) is not None
+    return state.tasks.resolve(target, None) is not None
 
 
 def list_tasks(unit: UnitOfWork, event: ListTasks) -> None:
@@ -102,10 +102,10 @@ def within(wanted: TaskFilter, scope: Scope) -> TaskFilter:
 def cancel(unit: UnitOfWork, event: Cancel) -> None:
     """Ends a task now, or as soon as its compensations have run."""
     state = unit.state
-    found = state.resolve(event.target, event.scope)
+    found = state.tasks.resolve(event.target, event.scope)
     if isinstance(found, Task):
         cancel_task(unit, found, force=event.force)
-        journal = state.journals.get(found.id)
+        journal = state.steps.journals.get(found.id)
         ending = None if journal is None else journal.ending
         status = found.status if ending is None else ending.status
         unit.reply(event.call, Done(status == Status.CANCELLED, compensating=ending is not None))
@@ -125,36 +125,29 @@ def wait(unit: UnitOfWork, event: Wait) -> None:
     unknown: list[TaskRef] = []
     named: tuple[TaskRef, ...] = (*event.ids, *event.keys)
     for target in dict.fromkeys(named):
-        if event.scope is None and type(target) is int and target in state.tasks:
+        if event.scope is None and type(target) is int and target in state.tasks.live:
             live[target] = None
             continue
-        found = state.resolve(target, event.scope)
+        found = state.tasks.resolve(target, event.scope)
         if isinstance(found, Task):
             live[found.id] = None
         elif found is None:
             unknown.append(target)
         else:
             ended[found.task_id] = found
-    pending, told = list(live), [_result_of(each) for each in ended.values()]
-    if told or unknown or not pending:
+    pending, results = list(live), [_result_of(each) for each in ended.values()]
+    if results or unknown or not pending:
         last = not pending
         scope = event.scope
-        unit.replies.append(Results(call, told, (), tuple(unknown), scope, last))
+        unit.replies.append(Results(call, results, (), tuple(unknown), scope, last))
     if not pending:
         return
     if event.until is not None and event.until <= unit.now.mono:
         unit.replies.append(Results(call, [], last=True, timed_out=True))
         return
-    state.waits[call] = WaitState(pending)
-    waiters = state.waiters
-    for task_id in pending:
-        calls = waiters.get(task_id)
-        if calls is None:
-            waiters[task_id] = [call]
-        else:
-            calls.append(call)
+    state.calls.wait(call, pending)
     if event.until is not None:
-        state.mono_timers.arm(event.until, TimerKind.WAIT, call)
+        state.timers.mono.arm(event.until, TimerKind.WAIT, call)
 
 
 def _result_of(ended: Finished) -> Result:
@@ -164,12 +157,12 @@ def _result_of(ended: Finished) -> Result:
 def watch(unit: UnitOfWork, event: Watch) -> None:
     """From now on transitions are published; named tasks that ended before are reported at once."""
     state = unit.state
-    state.watches += 1
+    state.calls.count_watch(1)
     ended: list[StatusEvent] = []
     unknown: list[TaskRef] = []
     named: tuple[TaskRef, ...] = (*event.ids, *event.keys)
     for target in named:
-        found = state.resolve(target, event.scope)
+        found = state.tasks.resolve(target, event.scope)
         if found is None:
             unknown.append(target)
         elif isinstance(found, Finished):
@@ -191,20 +184,19 @@ def _event_of(ended: Finished) -> StatusEvent:
 
 def unwatch(unit: UnitOfWork, _event: Unwatch) -> None:
     """One watch less."""
-    unit.state.watches -= 1
-    assert unit.state.watches >= 0
+    unit.state.calls.count_watch(-1)
 
 
 def forget(unit: UnitOfWork, event: Forget) -> None:
     """The caller of a parked submit or of a wait is gone."""
     state = unit.state
-    if state.unpark(event.call) is not None:
-        state.mono_timers.disarmed()
+    if unpark_call(state, event.call) is not None:
+        state.timers.mono.disarmed()
         unit.room_made = True  # those behind it may want less
-    elif event.call in state.waits:
-        forget_wait(unit, event.call)
+    elif event.call in state.calls.waits:
+        state.calls.stop_waiting(event.call)
         unit.results.pop(event.call, None)
-        state.mono_timers.disarmed()
+        state.timers.mono.disarmed()
 
 
 def take_snapshot(unit: UnitOfWork, event: SnapshotQuery) -> None:
@@ -217,7 +209,7 @@ def list_workers(unit: UnitOfWork, event: ListWorkers) -> None:
     scope, after, text = event.scope, event.after, event.text.lower()
     matching = (
         session
-        for session in unit.state.sessions.values()
+        for session in unit.state.workers.sessions.values()
         if session.connected
         and (scope is None or session.pool in scope)
         and (after is None or (session.number, session.pool) > after)
@@ -230,9 +222,13 @@ def list_workers(unit: UnitOfWork, event: ListWorkers) -> None:
 def get_output(unit: UnitOfWork, event: GetOutput) -> None:
     """A parent's output, for the worker that holds a lease of its child."""
     state = unit.state
-    session = state.sessions.get(event.session) if event.session is not None else None
-    attempt = state.attempt_of(event.lease) if session is None else session.leases.get(event.lease)
-    if attempt is None or event.task_id not in state.parents.get(attempt.task.id, ()):
+    session = state.workers.sessions.get(event.session) if event.session is not None else None
+    attempt = (
+        state.workers.attempt_of(event.lease)
+        if session is None
+        else session.leases.get(event.lease)
+    )
+    if attempt is None or event.task_id not in state.graph.parents.get(attempt.task.id, ()):
         message = f"lease {event.lease} does not run a task that depends on {event.task_id}"
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)
         return

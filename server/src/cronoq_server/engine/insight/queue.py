@@ -59,10 +59,10 @@ def _start_in(
 ) -> Duration | None:
     """The longest of the waits for a slot and for each resource."""
     spec = task.spec
-    pool = state.pools[spec.pool]
+    pool = state.capacity.pools[spec.pool]
     sessions = [
         session
-        for session in state.sessions.values()
+        for session in state.workers.sessions.values()
         if session.connected
         and not session.unresponsive
         and session.pool == spec.pool
@@ -102,21 +102,23 @@ def _start_in(
 
 def _held_for(state: State, account: Resource, mono: Instant) -> Duration:
     """The age of the newest attempt with a permit; 0 if too many run to tell."""
-    attempts = (one for session in state.sessions.values() for one in session.leases.values())
+    attempts = (
+        one for session in state.workers.sessions.values() for one in session.leases.values()
+    )
     began = [one.began for one in islice(attempts, ATTEMPTS_MAX) if _needs(account, one.task)]
     return mono - max(began) if began and next(attempts, None) is None else 0
 
 
 def _stuck_permits(state: State, account: Resource) -> int:
     """The permits of aborted handlers that still run."""
-    stuck = (held for one in state.sessions.values() for held in one.stuck.values() if held)
+    stuck = (held for one in state.workers.sessions.values() for held in one.stuck.values() if held)
     return sum(amount for held in stuck for needed, amount in held.needs if needed is account)
 
 
 def crowded_out(state: State, task: Task) -> tuple[str, ...]:
     """Says so if other tenants hold most slots of a full pool. It never names them."""
     name = task.spec.pool
-    pool = state.pools[name]
+    pool = state.capacity.pools[name]
     running = pool.counts[Status.RUNNING]
     own = pool.tenants.usage[task.spec.tenant].counts[Status.RUNNING]
     if running < pool.granted or 2 * own >= running:

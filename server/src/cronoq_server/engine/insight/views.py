@@ -11,8 +11,9 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from cronoq_server.engine.core.records import CHILDREN_SHOWN, Pool, Session, Task, Total
+from cronoq_server.engine.core.records import CHILDREN_SHOWN, Pool, Session, Task
 from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.effects import (
     Page,
     ParentView,
@@ -61,7 +62,7 @@ _PLAIN_WORDS = {
 
 def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) -> TaskView:
     """A live task; `lacks` is its `waiting_for`, if the caller knows that."""
-    journal = state.journals.get(task.id)
+    journal = state.steps.journals.get(task.id)
     return TaskView(
         task.id,
         task.spec,
@@ -77,7 +78,7 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
         task.progress,
         waiting_for(state, task) if lacks is None else lacks,
         0 if journal is None else journal.rows,
-        worker=state.sessions[task.session].name if task.status == Status.RUNNING else "",
+        worker=state.workers.sessions[task.session].name if task.status == Status.RUNNING else "",
         compensating=journal is not None and journal.ending is not None,
     )
 
@@ -85,13 +86,13 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
 def waiting_for(state: State, task: Task) -> tuple[str, ...]:
     """What a task lacks before it can run, in words."""
     if task.status == Status.RUNNING:
-        return _worker_trouble(state, state.sessions[task.session])
+        return _worker_trouble(state, state.workers.sessions[task.session])
     if missing := _unconfigured(state, task.spec):
         return tuple(f"{name} is not in the configuration" for name in missing)
     if task.status == Status.READY:
         lacks = tuple(_PLAIN_WORDS.get(lack, lack) for lack in state.placement.waiting_for(task))
         return lacks + crowded_out(state, task) if task.spec.tenant else lacks
-    journal = state.journals.get(task.id)
+    journal = state.steps.journals.get(task.id)
     if journal is not None and journal.suspended:
         unread = dict.fromkeys(f"(unread signal {name})" for _, name, _ in journal.unread)
         return (*_suspended_for(state, task, journal), *unread)
@@ -99,7 +100,7 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
         return tuple(
             f"dependency {parent.target}"
             for parent in parent_views(state, task.spec)
-            if 0 < parent.status < FIRST_TERMINAL or parent.target in state.awaited
+            if 0 < parent.status < FIRST_TERMINAL or parent.target in state.graph.awaited
         )
     return ()
 
@@ -107,7 +108,7 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
 def _worker_trouble(state: State, session: Session) -> tuple[str, ...]:
     if not session.connected:
         return ("its worker is disconnected: the attempt goes on if it returns within the lease",)
-    if _is_unresponsive(state, session, state.last_mono - state.ttl_shift):
+    if _is_unresponsive(state, session, state.timers.last_mono - state.workers.stalled):
         return ("its worker does not respond: the attempt fails when its lease expires",)
     return ()
 
@@ -119,7 +120,7 @@ def _suspended_for(state: State, task: Task, journal: Journal) -> list[str]:
     subtasks = [wait.subtask for wait in waits if wait.subtask]
     found = []
     if len(subtasks) > WAITS_LISTED_MAX:
-        running = sum(state.tasks[each].status == Status.RUNNING for each in subtasks)
+        running = sum(state.tasks.live[each].status == Status.RUNNING for each in subtasks)
         found.append(f"{len(subtasks)} subtasks, {running} running")
         waits = [wait for wait in waits if not wait.subtask]
     found += map(_describe, waits[:WAITS_LISTED_MAX])
@@ -130,7 +131,7 @@ def _suspended_for(state: State, task: Task, journal: Journal) -> list[str]:
     if journal.ending is not None:
         if journal.awaited:
             found.append(f"the compensations of {len(journal.awaited)} cancelled subtasks")
-        if task.id in state.lingering:
+        if task.id in state.steps.lingering:
             found.append("an aborted handler to return, before it compensates")
         return found or ["its compensations"]
     return found
@@ -146,10 +147,10 @@ def _describe(wait: OpenWait) -> str:
 
 def _unconfigured(state: State, spec: TaskSpec) -> list[str]:
     """The pool and the resources of a spec that the configuration lacks, in words."""
-    missing = [] if state.has_pool(spec.pool) else [f"pool {spec.pool}"]
-    for name, _ in spec.resources if state.orphans else ():
-        rules = state.resources.rules_of(name)
-        if rules is None or rules.name in state.orphans:
+    missing = [] if state.capacity.has_pool(spec.pool) else [f"pool {spec.pool}"]
+    for name, _ in spec.resources if state.capacity.orphans else ():
+        rules = state.capacity.resources.rules_of(name)
+        if rules is None or rules.name in state.capacity.orphans:
             missing.append(f"resource {name}")
     return missing
 
@@ -164,10 +165,14 @@ class Orphan(msgspec.Struct, frozen=True):
 
 def orphans(state: State) -> list[Orphan]:
     """Everything that is used and not configured, the most used first."""
-    if not state.orphans and all(pool.configured for pool in state.pools.values()):
+    if not state.capacity.orphans and all(
+        pool.configured for pool in state.capacity.pools.values()
+    ):
         return []
-    tasks = Counter(name for t in state.tasks.values() for name in _unconfigured(state, t.spec))
-    stored = (schedule.stored for schedule in state.schedules.values())
+    tasks = Counter(
+        name for t in state.tasks.live.values() for name in _unconfigured(state, t.spec)
+    )
+    stored = (schedule.stored for schedule in state.schedules.by_name.values())
     templates = (each.spec.template for each in stored if not each.is_quarantined)
     schedules = Counter(name for spec in templates for name in _unconfigured(state, spec))
     names = (tasks + schedules).most_common()
@@ -183,11 +188,11 @@ def parent_views(state: State, spec: TaskSpec) -> tuple[ParentView, ...]:
 
 
 def _status_of(state: State, target: TaskRef) -> int:
-    task_id = state.keys.get(target, 0) if isinstance(target, str) else target
-    live = state.tasks.get(task_id)
+    task_id = state.tasks.keys.get(target, 0) if isinstance(target, str) else target
+    live = state.tasks.live.get(task_id)
     if live is not None:
         return live.status
-    ended = state.finished.get(task_id)
+    ended = state.tasks.finished.get(task_id)
     return ended.status if ended is not None else 0
 
 
@@ -197,14 +202,14 @@ def task_detail(state: State, task: Task) -> TaskDetail:
         task_view(state, task),
         task.history,
         parent_views(state, task.spec),
-        tuple(sorted(state.child_ids.get(task.id, ()))),
+        tuple(sorted(state.graph.child_ids.get(task.id, ()))),
     )
 
 
 def finished_detail(state: State, stored: StoredTask) -> TaskDetail:
     """A finished task, with its parents and with children that came after its end."""
     detail = stored_detail(stored)
-    children = sorted({*detail.children, *state.child_ids.get(stored.task_id, ())})
+    children = sorted({*detail.children, *state.graph.child_ids.get(stored.task_id, ())})
     return msgspec.structs.replace(
         detail, parents=parent_views(state, stored.spec), children=tuple(children[:CHILDREN_SHOWN])
     )
@@ -230,7 +235,7 @@ def _is_unresponsive(state: State, session: Session, lease_now: int) -> bool:
     """Whether it has missed a heartbeat; a busy worker sends one every third of the TTL."""
     if session.unresponsive:
         return True
-    ttl = state.pools[session.pool].leases.length
+    ttl = state.capacity.pools[session.pool].leases.length
     heard_at = session.heard_at if session.stuck else None
     oldest = next(iter(session.leases.values()), None)
     if heard_at is None and oldest is not None and oldest.released:
@@ -240,9 +245,9 @@ def _is_unresponsive(state: State, session: Session, lease_now: int) -> bool:
 
 def snapshot(state: State, scope: Scope, now: Now) -> SnapshotView:
     """Counts of all pools that the caller may see."""
-    pools = [pool for name, pool in state.pools.items() if scope is None or name in scope]
+    pools = [pool for name, pool in state.capacity.pools.items() if scope is None or name in scope]
     names = {pool.settings.name: None for pool in pools}
-    sessions = [s for s in state.sessions.values() if s.connected and s.pool in names]
+    sessions = [s for s in state.workers.sessions.values() if s.connected and s.pool in names]
     views = tuple(
         _pool_view(state, pool, [s for s in sessions if s.pool == pool.settings.name], now)
         for pool in pools
@@ -271,9 +276,11 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
     ]
     capacity = sum(group[0] for group in groups.values())
     busy = sum(group[1] for group in groups.values())
-    quality, lease_now = pool.quality, now.mono - state.ttl_shift
+    quality, lease_now = pool.quality, now.mono - state.workers.stalled
     gone = sum(
-        1 for s in state.sessions.values() if s.leases and s.pool == name and not s.connected
+        1
+        for s in state.workers.sessions.values()
+        if s.leases and s.pool == name and not s.connected
     )
     return PoolView(
         name,
@@ -303,7 +310,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         pool.suspended,
         quality.woke.spread(),
         by_status=tuple(counts),
-        waiting_for=waiting_for(state, state.tasks[min(since)[1]]) if since else (),
+        waiting_for=waiting_for(state, state.tasks.live[min(since)[1]]) if since else (),
         unresponsive=gone + sum(_is_unresponsive(state, s, lease_now) for s in sessions),
         workers_disconnected=gone,
     )
@@ -315,7 +322,7 @@ def _totals(state: State, pools: Sequence[Pool], scope: Scope) -> TotalsView:
     def ended(status: Status) -> int:
         return sum(pool.counts[status] for pool in pools)
 
-    totals = state.totals if scope is None else [0] * len(Total)
+    totals = state.totals.events if scope is None else [0] * len(Total)
     return TotalsView(
         totals[Total.SUBMITTED],
         sum(pool.dispatched for pool in pools),
@@ -330,9 +337,13 @@ def _totals(state: State, pools: Sequence[Pool], scope: Scope) -> TotalsView:
         totals[Total.TIMEOUTS],
         totals[Total.LEASE_EXPIRIES],
         totals[Total.STALE_REPORTS],
-        tuple((kind.name.lower(), count) for kind, count in state.entries.items() if scope is None),
-        tuple(state.signals.items()) if scope is None else (),
-        tuple(state.compensations.items()) if scope is None else (),
+        tuple(
+            (kind.name.lower(), count)
+            for kind, count in state.totals.entries.items()
+            if scope is None
+        ),
+        tuple(state.totals.signals.items()) if scope is None else (),
+        tuple(state.totals.compensations.items()) if scope is None else (),
     )
 
 
@@ -406,7 +417,7 @@ def live_page(
             task.status != Status.READY
             or task.spec.tenant
             or task.refusals
-            or task.id in state.held
+            or task.id in state.starts.held
         ):
             views.append(task_view(state, task))
             continue
@@ -426,7 +437,7 @@ def scan(
     """
     found: list[Task] = []
     looked_at = last = 0
-    tasks = state.tasks
+    tasks = state.tasks.live
     for task_id in _candidates(state, wanted, after, newest_first):
         task = tasks.get(task_id)
         if task is None:
@@ -442,24 +453,26 @@ def scan(
 
 def _candidates(state: State, wanted: TaskFilter, after: int, newest_first: bool) -> Iterable[int]:
     """Candidate ids for a filter, from a cursor on, in the page's order."""
-    pools = [name for name in state.pools if not wanted.pools or name in wanted.pools]
+    pools = [name for name in state.capacity.pools if not wanted.pools or name in wanted.pools]
     live = [s for s in range(1, FIRST_TERMINAL) if not wanted.statuses or s in wanted.statuses]
-    count = sum(state.pools[name].counts[status] for name in pools for status in live)
+    count = sum(state.capacity.pools[name].counts[status] for name in pools for status in live)
     if not count or wanted.ended_since is not None or wanted.ended_before is not None:
         return ()
     if wanted.keys:
-        named = [task_id for key in wanted.keys if (task_id := state.keys.get(key)) is not None]
+        named = [
+            task_id for key in wanted.keys if (task_id := state.tasks.keys.get(key)) is not None
+        ]
     elif wanted.statuses == (Status.RUNNING,):
-        sessions = state.sessions.values()
+        sessions = state.workers.sessions.values()
         named = [attempt.task.id for s in sessions for attempt in s.leases.values()]
     elif wanted.schedule:
-        named = list(state.occurrences.get(wanted.schedule, ()))
-    elif count <= LOOKED_AT_MAX < len(state.tasks) and (few := _few(state, pools, live, count)):
+        named = list(state.schedules.occurrences.get(wanted.schedule, ()))
+    elif count <= LOOKED_AT_MAX < len(state.tasks.live) and (
+        few := _few(state, pools, live, count)
+    ):
         named = few
     else:
-        narrowest = state.postings.narrowest(wanted)
-        order = state.index if narrowest is None else narrowest
-        return order.walk(after, newest_first)
+        return state.tasks.candidates(wanted, after, newest_first)
     behind = [i for i in named if not after or (i < after if newest_first else i > after)]
     return sorted(behind, reverse=newest_first)
 
@@ -470,7 +483,7 @@ def _few(state: State, pools: list[str], statuses: list[int], count: int) -> lis
     if Status.READY in statuses:
         found += (task_id for name in pools for task_id in ready_ids(state, name))
     if Status.RUNNING in statuses:
-        sessions = (s for s in state.sessions.values() if s.pool in pools)
+        sessions = (s for s in state.workers.sessions.values() if s.pool in pools)
         found += (attempt.task.id for s in sessions for attempt in s.leases.values())
     return found if len(found) == count else []
 

@@ -24,9 +24,11 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from cronoq_server.engine.core.lifecycle import Cause
-from cronoq_server.engine.core.records import Schedule, Task, TimerKind
+from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.linking import key_arrived
+from cronoq_server.engine.dependencies.resolution import edge_holds, impossible, pin_parents
 from cronoq_server.engine.effects import Backfilled, Done, ScheduleView, Triggered
 from cronoq_server.engine.events import (
     BackfillSchedule,
@@ -62,8 +64,9 @@ from cronoq_server.engine.schedules.cron import (
     trigger_key,
 )
 from cronoq_server.engine.schedules.starts import miss_if_late, tolerance_of
-from cronoq_server.engine.tasks.admission import arrived, new_task
-from cronoq_server.engine.tasks.ending import edge_holds, finish, impossible
+from cronoq_server.engine.schedules.table import Schedule
+from cronoq_server.engine.tasks.admission import new_task
+from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.readiness import settle
 from cronoq_server.engine.tasks.validation import resources_refusal
 
@@ -86,11 +89,11 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
     """Creates or replaces a schedule."""
     state, spec, wall = unit.state, event.spec, unit.now.wall
     template = spec.template
-    if not state.has_pool(template.pool):
+    if not state.capacity.has_pool(template.pool):
         message = f"template.pool: there is no pool {template.pool!r}"
         unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
         return
-    old = state.schedules.get(spec.name)
+    old = state.schedules.by_name.get(spec.name)
     if old is not None and old.stored.is_quarantined:
         old = None  # its pool and its state are unknown
     if old is not None and not _may_see(old, event.scope):
@@ -141,7 +144,7 @@ def _timing(stored: StoredSchedule) -> tuple[str, str, int, int]:
 def _save(unit: UnitOfWork, schedule: Schedule) -> None:
     """Applies a schedule's new state: writes it and arms its next instant."""
     name = schedule.stored.spec.name
-    unit.state.schedules[name] = schedule
+    unit.state.schedules.put(schedule)
     unit.saved[name] = schedule
     arm(unit.state, schedule)
 
@@ -150,7 +153,7 @@ def arm(state: State, schedule: Schedule) -> None:
     """Wakes the engine when the schedule is due."""
     at = schedule.due_at
     if at is not None:
-        state.wall_timers.arm(at, TimerKind.SCHEDULE, schedule.stored.spec.name)
+        state.timers.wall.arm(at, TimerKind.SCHEDULE, schedule.stored.spec.name)
 
 
 def _may_see(schedule: Schedule, scope: Scope) -> bool:
@@ -159,7 +162,7 @@ def _may_see(schedule: Schedule, scope: Scope) -> bool:
 
 def _find(unit: UnitOfWork, call: int, name: str, scope: Scope) -> Schedule | None:
     """The schedule of that name; refuses the call if it is missing or not visible."""
-    schedule = unit.state.schedules.get(name)
+    schedule = unit.state.schedules.by_name.get(name)
     if schedule is None or not _may_see(schedule, scope):
         unit.refuse(call, ErrorReason.SCHEDULE_UNKNOWN, f"name: there is no schedule {name!r}")
         return None
@@ -178,11 +181,11 @@ def _find_intact(unit: UnitOfWork, call: int, name: str, scope: Scope) -> Schedu
 
 def remove(unit: UnitOfWork, event: RemoveSchedule) -> None:
     """Removes a schedule; what it has created stays."""
-    schedule = unit.state.schedules.get(event.name)
+    schedule = unit.state.schedules.by_name.get(event.name)
     if schedule is None or not _may_see(schedule, event.scope):
         unit.reply(event.call, Done(False))
         return
-    del unit.state.schedules[event.name]
+    unit.state.schedules.remove(event.name)
     unit.saved.pop(event.name, None)
     unit.others.append(ScheduleRemoved(event.name))
     unit.reply(event.call, Done(True))
@@ -197,7 +200,7 @@ def get(unit: UnitOfWork, event: GetSchedule) -> None:
 
 def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
     """One page of the schedules that the caller may see, by name."""
-    schedules, after, text = unit.state.schedules, event.after, event.text.lower()
+    schedules, after, text = unit.state.schedules.by_name, event.after, event.text.lower()
     names = sorted(
         name
         for name, schedule in schedules.items()
@@ -230,7 +233,7 @@ def trigger(unit: UnitOfWork, event: TriggerSchedule) -> None:
         unit.refuse(event.call, ErrorReason.IDS_EXHAUSTED, "no task id is left in this range")
         return
     key = trigger_key(_key_base(schedule), unit.now.wall)
-    known = unit.state.keys.get(key)
+    known = unit.state.tasks.keys.get(key)
     task_id = known if known is not None else _create(unit, schedule, key, None)
     unit.reply(event.call, Triggered(task_id))
 
@@ -250,7 +253,7 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
     created = 0
     for instant in instants[:most]:
         key = occurrence_key(_key_base(schedule), instant)
-        if key in unit.state.keys or (event.found and key in event.found):
+        if key in unit.state.tasks.keys or (event.found and key in event.found):
             continue
         if not unit.state.ids.left():
             break
@@ -265,12 +268,12 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
 
 def backfill_keys(state: State, event: BackfillSchedule) -> list[str]:
     """Keys of a backfill that the engine does not hold: the store may know them."""
-    schedule = state.schedules.get(event.name)
+    schedule = state.schedules.by_name.get(event.name)
     if schedule is None or schedule.calendar is None:
         return []
     instants = schedule.calendar.between(event.start, event.end, state.settings.backfill_max)
     keys = [occurrence_key(_key_base(schedule), instant) for instant in instants]
-    return [key for key in keys if key not in state.keys]
+    return [key for key in keys if key not in state.tasks.keys]
 
 
 def fire_due(unit: UnitOfWork) -> None:
@@ -280,21 +283,14 @@ def fire_due(unit: UnitOfWork) -> None:
     """
     state, wall = unit.state, unit.now.wall
     for name in dict.fromkeys(unit.due_schedules):
-        stored = state.schedules[name].stored
+        stored = state.schedules.by_name[name].stored
         is_late = wall > (stored.next_at or 0) + tolerance_of(stored.spec.template)
-        if is_late:
-            state.late_schedules.append(name)
-        else:
-            state.due_schedules.append((name, wall))
+        state.schedules.enqueue(name, wall, is_late=is_late)
     unit.due_schedules.clear()
     budget = STEP_OCCURRENCES_MAX
     while budget > 0 and has_backlog(state):
-        if state.due_schedules:
-            # Decided as of when it came due: waiting for its turn does not make it missed.
-            name, seen_at = state.due_schedules.popleft()
-        else:
-            name, seen_at = state.late_schedules.popleft(), wall
-        schedule = state.schedules.get(name)
+        name, seen_at = state.schedules.take_due(wall)
+        schedule = state.schedules.by_name.get(name)
         if schedule is None or schedule.calendar is None or schedule.due_at is None:
             continue
         as_of = min(seen_at, wall)
@@ -306,7 +302,7 @@ def fire_due(unit: UnitOfWork) -> None:
 
 def has_backlog(state: State) -> bool:
     """Whether schedules that are due wait for another step."""
-    return state.dispatching and bool(state.due_schedules or state.late_schedules)
+    return state.schedules.has_due and not state.workers.is_stopping
 
 
 def _fire(unit: UnitOfWork, schedule: Schedule, calendar: Calendar, as_of: Instant) -> int:
@@ -328,15 +324,15 @@ def _fire(unit: UnitOfWork, schedule: Schedule, calendar: Calendar, as_of: Insta
         skips, behind = False, EdgeCondition.ON_COMPLETE
     for instant in (*due.late, *due.on_time):
         key = occurrence_key(_key_base(schedule), instant)
-        if key in unit.state.keys or instant == latest_at or not unit.state.ids.left():
+        if key in unit.state.tasks.keys or instant == latest_at or not unit.state.ids.left():
             continue
-        if skips and unit.state.occurrences.get(spec.name):
+        if skips and unit.state.schedules.occurrences.get(spec.name):
             skipped += 1
             continue
         _create(unit, schedule, key, instant, behind)
         latest_at = max(latest_at, instant)
         lag = max(0, unit.now.wall - instant)
-        unit.state.pools[spec.template.pool].quality.lagged.count(lag)
+        unit.state.capacity.pools[spec.template.pool].quality.lagged.count(lag)
     stored = schedule.stored
     if skipped:
         reason = "it was paused or no server was leading, and catch_up left it out"
@@ -356,10 +352,10 @@ def _fire(unit: UnitOfWork, schedule: Schedule, calendar: Calendar, as_of: Insta
 
 def _is_catching_up(state: State, spec: ScheduleSpec) -> bool:
     """Whether the oldest live occurrence is one that had been missed."""
-    alive = state.occurrences.get(spec.name)
+    alive = state.schedules.occurrences.get(spec.name)
     if not alive:
         return False
-    oldest = state.tasks[next(iter(alive))]
+    oldest = state.tasks.live[next(iter(alive))]
     start = oldest.spec.start_at
     return start is not None and oldest.created_at > start + tolerance_of(oldest.spec)
 
@@ -395,7 +391,7 @@ def _create(
     spec = _occurrence_spec(schedule, key, start, parent, behind)
     task = new_task(unit, state.ids.take(), spec)
     _place(unit, task, parent, behind)
-    arrived(unit, task)
+    key_arrived(unit, task)
     schedule.stored = replace(
         schedule.stored,
         last_task=task.id,
@@ -415,12 +411,12 @@ def _chained_to(state: State, schedule: Schedule, behind: EdgeCondition) -> int:
     """
     stored = schedule.stored
     last = stored.last_task
-    if last in state.tasks:
+    if last in state.tasks.live:
         return last
-    alive = state.occurrences.get(stored.spec.name)
+    alive = state.schedules.occurrences.get(stored.spec.name)
     if alive and (behind == EdgeCondition.ON_COMPLETE or not stored.chain_broken):
         return next(reversed(alive))
-    if stored.first_task and last in state.finished:
+    if stored.first_task and last in state.tasks.finished:
         return last
     return 0
 
@@ -453,7 +449,7 @@ def _occurrence_spec(
 def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | None) -> None:
     """Sets a new occurrence's status, chaining it to its predecessor if needed."""
     state = unit.state
-    chain_broken = state.schedules[task.schedule].stored.chain_broken
+    chain_broken = state.schedules.by_name[task.schedule].stored.chain_broken
     if chain_broken and behind == EdgeCondition.ON_SUCCESS:
         # Even if the previous one was redriven and succeeded: only a put repairs a chain.
         _skip(unit, task, "the chain of its schedule is broken")
@@ -461,13 +457,13 @@ def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | No
     if not parent or behind is None:
         settle(unit, task)
         return
-    state.set_parents(task, (parent,))
-    if parent in state.tasks:
-        state.children.setdefault(parent, []).append((task, behind))
+    pin_parents(state, task, (parent,))
+    if parent in state.tasks.live:
+        state.graph.add_edge(parent, task, behind)
         task.unmet = 1
         unit.transition(task, Cause.WAITS_FOR_PARENTS)
         return
-    status = state.finished[parent].status
+    status = state.tasks.finished[parent].status
     if edge_holds(behind, status):
         settle(unit, task)
     else:
@@ -482,7 +478,7 @@ def _skip(unit: UnitOfWork, task: Task, why: str) -> None:
 def clock_set(unit: UnitOfWork, skew: int = 0) -> None:
     """The wall clock was set back: schedules go on with their first occurrence after now."""
     wall = unit.now.wall
-    for schedule in list(unit.state.schedules.values()):
+    for schedule in list(unit.state.schedules.by_name.values()):
         calendar = schedule.calendar
         if calendar is not None and schedule.stored.processed_at > wall + skew:
             following = calendar.next_after(wall)
@@ -498,12 +494,12 @@ def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> Non
             if stored.is_quarantined:
                 reason = "its stored row cannot be read; put it again, or remove it"
                 shown = replace(stored, skipped_at=unit.now.wall, skip_reason=reason)
-                unit.state.schedules[spec.name] = Schedule(shown, None)
+                unit.state.schedules.put(Schedule(shown, None))
                 continue
             parsed = parse(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold))
             calendar = parsed if isinstance(parsed, Calendar) else None
             schedule = Schedule(stored, calendar)
-            unit.state.schedules[spec.name] = schedule
-            unit.state.keep_orphan(spec.template)
+            unit.state.schedules.put(schedule)
+            unit.state.capacity.keep_orphan(spec.template)
             arm(unit.state, schedule)
     clock_set(unit, CLOCK_SKEW_MAX)

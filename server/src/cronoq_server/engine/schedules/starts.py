@@ -8,12 +8,11 @@ task ends in any other way. From `max_hold` before the start one suitable slot i
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Pool, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     SECOND,
@@ -24,15 +23,11 @@ from cronoq_server.engine.model import (
     Refusal,
     TaskSpec,
 )
+from cronoq_server.engine.schedules.table import Stretch
 from cronoq_server.engine.tasks.ending import finish
-from cronoq_server.engine.tasks.validation import PlannedTask
 
 DEFAULT_TOLERANCE = SECOND
 """How late a fixed start may be when its spec does not say."""
-
-
-Stretch: TypeAlias = tuple[Instant, Instant]
-"""An interval of wall time: start included, end not."""
 
 
 def tolerance_of(spec: TaskSpec) -> int:
@@ -71,7 +66,7 @@ def book_all(unit: UnitOfWork, plan: list[PlannedTask]) -> dict[int, Stretch] | 
     booked: dict[int, Stretch] = {}
     for planned in plan:
         spec = planned.spec
-        pool = unit.state.pools[spec.pool]
+        pool = unit.state.capacity.pools[spec.pool]
         start = start_of(spec, unit.now.wall)
         limit = bookable(pool.settings)
         if start is None or limit is None or planned.unsatisfiable_reason:
@@ -95,32 +90,33 @@ def give_back_all(state: State, plan: list[PlannedTask], booked: dict[int, Stret
     for planned in plan:
         stretch = booked.get(planned.index)
         if stretch is not None:
-            state.pools[planned.spec.pool].bookings.remove(*stretch)
+            state.capacity.pools[planned.spec.pool].bookings.remove(*stretch)
 
 
 def book_again(state: State, task: Task) -> None:
     """Restores a recovered task's booking, without checking capacity."""
-    pool = state.pools[task.spec.pool]
+    pool = state.capacity.pools[task.spec.pool]
     if task.miss_at is None or bookable(pool.settings) is None:
         return
     assert task.due_at is not None
-    stretch = state.booked[task.id] = _stretch(pool, task.spec, task.due_at)
+    stretch = _stretch(pool, task.spec, task.due_at)
+    state.starts.assign(task, stretch)
     pool.bookings.add(*stretch)
 
 
 def watch_start(unit: UnitOfWork, task: Task) -> None:
     """Arranges for a slot to be held before a task's fixed start."""
     assert task.due_at is not None
-    hold_at = task.due_at - unit.state.pools[task.spec.pool].settings.max_hold
+    hold_at = task.due_at - unit.state.capacity.pools[task.spec.pool].settings.max_hold
     if hold_at <= unit.now.wall:
         hold(unit, task)
     else:
-        unit.state.wall_timers.arm(hold_at, TimerKind.HOLD, task)
+        unit.state.timers.wall.arm(hold_at, TimerKind.HOLD, task)
 
 
 def hold(unit: UnitOfWork, task: Task) -> None:
     """From now on a suitable slot is kept for this task."""
-    unit.state.held.add(task.id)
+    unit.state.starts.hold(task)
     unit.state.placement.hold(task)
 
 
@@ -135,7 +131,7 @@ def miss_if_late(unit: UnitOfWork, task: Task) -> None:
 
 def start_missed(unit: UnitOfWork, task: Task) -> None:
     """A fixed start passed by more than its tolerance: the miss policy decides."""
-    unit.state.pools[task.spec.pool].quality.starts.count(0, 1)
+    unit.state.capacity.pools[task.spec.pool].quality.starts.count(0, 1)
     policy = task.spec.on_miss
     if policy == MissPolicy.SKIP:
         finish(unit, task, Cause.MISSED, "missed its fixed start")
@@ -143,7 +139,7 @@ def start_missed(unit: UnitOfWork, task: Task) -> None:
         finish(unit, task, Cause.FAILED_PERMANENTLY, "missed its fixed start")
     else:
         task.miss_at = None
-        if task.id in unit.state.held:
-            unit.state.held.remove(task.id)
+        if task.id in unit.state.starts.held:
+            unit.state.starts.unhold(task)
             unit.state.placement.unhold(task)
         unit.state.unbook(task)

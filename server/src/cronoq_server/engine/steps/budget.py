@@ -11,13 +11,13 @@ _ONLY_ATTEMPT = LastAttempt(renewable=False)
 
 
 def _budget(state: State, task: Task) -> int:
-    return effective_retry(task.spec.retry, state.pools[task.spec.pool].retry).max_attempts
+    return effective_retry(task.spec.retry, state.capacity.pools[task.spec.pool].retry).max_attempts
 
 
 def renew_after_wait(state: State, task: Task) -> None:
     """Gives a task whose attempt ended without a failure its full budget."""
     task.attempts_max = task.attempt + _budget(state, task)
-    journal = state.journals.get(task.id)
+    journal = state.steps.journals.get(task.id)
     if journal is not None:
         journal.progressed, journal.place = False, ""
 
@@ -27,7 +27,7 @@ def renew_after_steps(state: State, task: Task, place: str) -> None:
 
     A task that fails where it failed before has made no progress, whatever it recorded.
     """
-    journal = state.journals.get(task.id)
+    journal = state.steps.journals.get(task.id)
     if journal is None:
         return
     if journal.progressed and not (place and place == journal.place):
@@ -40,5 +40,5 @@ def last_attempt(state: State, task: Task) -> LastAttempt:
     """What can still renew the budget of a task that starts its last attempt."""
     if task.attempts_max == 1 or _budget(state, task) == 1:
         return _ONLY_ATTEMPT
-    journal = state.journals.get(task.id)
+    journal = state.steps.journals.get(task.id)
     return LastAttempt(renewable=True, place="" if journal is None else journal.place)

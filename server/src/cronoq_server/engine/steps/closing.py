@@ -24,7 +24,7 @@ def defer_end(unit: UnitOfWork, task: Task, cause: Cause, message: str) -> bool:
     The task must hold no lease and no place in a queue. `compensation.advance` takes it from here.
     """
     state = unit.state
-    journal = state.journals.get(task.id)
+    journal = state.steps.journals.get(task.id)
     if journal is None or not journal.compensations or journal.ending or task.id in unit.forced:
         return False
     status = next_status(task.status, cause)
@@ -34,9 +34,9 @@ def defer_end(unit: UnitOfWork, task: Task, cause: Cause, message: str) -> bool:
     drop_waits(unit, task, EntryState.FAILED, f"its starter, task {task.id}, will not succeed")
     if not journal.suspended:
         journal.suspended = True
-        state.pools[task.spec.pool].suspended += 1
+        state.capacity.pools[task.spec.pool].suspended += 1
     elif task.due_at is not None:
-        state.wall_timers.disarmed()
+        state.timers.wall.disarmed()
     task.due_at = task.miss_at = task.retry_at = None
     task.same_attempt = False
     task.message = message
@@ -49,21 +49,20 @@ def defer_end(unit: UnitOfWork, task: Task, cause: Cause, message: str) -> bool:
 def close_journal(unit: UnitOfWork, task: Task) -> None:
     """A task has ended: its open waits fail, and its live subtasks are due to be cancelled."""
     state = unit.state
-    journal = state.journals[task.id]
+    journal = state.steps.journals[task.id]
     if journal.waits or journal.awaited:
         reason = f"its starter, task {task.id}, has ended"
         drop_waits(unit, task, EntryState.FAILED, reason)
-        for subtask in journal.awaited or ():
-            del state.awaited_subtasks[subtask]
+        for subtask in list(journal.awaited or ()):
+            state.steps.release_subtask(subtask)
             abandon(unit, task, subtask, reason)
     if journal.compensations and task.id in unit.forced:
-        state.compensations["skipped"] += journal.compensations
+        state.totals.compensations["skipped"] += journal.compensations
     if journal.suspended:
-        state.pools[task.spec.pool].suspended -= 1
+        state.capacity.pools[task.spec.pool].suspended -= 1
         if task.due_at is not None:
-            state.wall_timers.disarmed()
-    journal.ending = journal.awaited = None
+            state.timers.wall.disarmed()
+    journal.ending = None
     journal.restarting = False
     unit.waits_changed.pop(task.id, None)
-    state.journal_cache.discard(task.id)
-    unit.closed_journals[task.id] = state.journals.pop(task.id)
+    unit.closed_journals[task.id] = state.steps.remove(task)

@@ -27,7 +27,7 @@ from cronoq_server.engine.tasks.ending import finish
 
 def advance(unit: UnitOfWork, task: Task, journal: Journal) -> None:
     """Submits the next compensation if nothing is in its way; ends the task after the last."""
-    if journal.waits or journal.awaited or journal.reading or task.id in unit.state.lingering:
+    if journal.waits or journal.awaited or journal.reading or task.id in unit.state.steps.lingering:
         return
     if journal.registered is None and journal.compensations:
         unit.read_journal(task, journal)
@@ -44,7 +44,7 @@ def rows_read(
 ) -> None:
     """Takes the registrations from a journal's rows; None if those are damaged."""
     if rows is None:
-        unit.state.compensations["failed"] += journal.compensations
+        unit.state.totals.compensations["failed"] += journal.compensations
         end(unit, task, journal, f"compensations failed: {UNREADABLE}")
         return
     journal.registered = [entry for entry in fold(rows) if entry.spec is not None]
@@ -85,13 +85,13 @@ def end(unit: UnitOfWork, task: Task, journal: Journal, note: str = "") -> None:
 
 def is_compensating(state: State, task_id: int) -> bool:
     """Whether a live task only waits for its compensations."""
-    journal = state.journals.get(task_id)
+    journal = state.steps.journals.get(task_id)
     return journal is not None and journal.ending is not None
 
 
 def serves_compensation(state: State, task: Task) -> bool:
     """Whether a task is a running compensation, or a subtask of one at any depth."""
-    link = state.subtasks.get(task.id)
+    link = state.steps.subtasks.get(task.id)
     while link is not None and not link[1].compensates:
-        link = state.subtasks.get(link[0].id)
+        link = state.steps.subtasks.get(link[0].id)
     return link is not None

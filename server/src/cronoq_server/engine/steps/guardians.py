@@ -16,10 +16,10 @@ def guardian_of(unit: UnitOfWork, task: Task) -> Task | None:
     state = unit.state
     found: Task | None = task
     while found is not None:
-        journal = state.journals.get(found.id)
-        if journal and (journal.compensations or journal.ending) and found.id in state.tasks:
+        journal = state.steps.journals.get(found.id)
+        if journal and (journal.compensations or journal.ending) and found.id in state.tasks.live:
             return found
-        link = state.subtasks.get(found.id)
+        link = state.steps.subtasks.get(found.id)
         found = unit.guardians.get(found.id) if link is None else link[0]
     return None
 
@@ -37,48 +37,37 @@ def abandon(unit: UnitOfWork, starter: Task, subtask: int, reason: str) -> None:
 def await_subtask(unit: UnitOfWork, subtask: Task) -> None:
     """Makes the guardian of an abandoned subtask wait until that has compensated."""
     state, guardian = unit.state, unit.guardians.get(subtask.id)
-    if guardian is not None and guardian.id not in state.tasks:
+    if guardian is not None and guardian.id not in state.tasks.live:
         guardian = guardian_of(unit, guardian)
-    if guardian is None or subtask.id in state.awaited_subtasks:
+    if guardian is None or subtask.id in state.steps.awaited:
         return
-    journal = state.journals[guardian.id]
-    if journal.awaited is None:
-        journal.awaited = {}
-    journal.awaited[subtask.id] = None
-    state.awaited_subtasks[subtask.id] = guardian
+    state.steps.await_subtask(guardian, subtask.id)
     unit.changed[guardian.id] = guardian
 
 
 def awaited_ended(unit: UnitOfWork, subtask: int) -> None:
     """An abandoned subtask has finished compensating."""
-    guardian = unit.state.awaited_subtasks.pop(subtask)
-    awaited = unit.state.journals[guardian.id].awaited
-    assert awaited is not None
-    del awaited[subtask]
+    guardian = unit.state.steps.release_subtask(subtask)
     unit.changed[guardian.id] = unit.waits_changed[guardian.id] = guardian
 
 
 def await_handler(unit: UnitOfWork, guardian: Task) -> None:
     """Makes a guardian wait for one more aborted handler."""
-    lingering = unit.state.lingering
-    lingering[guardian.id] = lingering.get(guardian.id, 0) + 1
+    unit.state.steps.count_handler(guardian.id, 1)
     unit.changed[guardian.id] = guardian
 
 
 def awaited_handler_ended(unit: UnitOfWork, guardian_id: int) -> None:
     """An aborted handler has returned or lost its lease."""
     state = unit.state
-    state.lingering[guardian_id] -= 1
-    if state.lingering[guardian_id]:
-        return
-    del state.lingering[guardian_id]
-    if guardian_id in state.journals:
-        unit.changed[guardian_id] = unit.waits_changed[guardian_id] = state.tasks[guardian_id]
+    state.steps.count_handler(guardian_id, -1)
+    if guardian_id in state.steps.journals and guardian_id not in state.steps.lingering:
+        unit.changed[guardian_id] = unit.waits_changed[guardian_id] = state.tasks.live[guardian_id]
 
 
 def await_unknown_handlers(unit: UnitOfWork, guardian: Task) -> None:
     """Waits one lease TTL for the handlers that an earlier leader had aborted."""
     pool = guardian.spec.pool
     held = HeldPermits(pool=pool, session=0, lease=0, needs=(), guardian=guardian.id)
-    unit.state.pools[pool].leases.renew(held, unit.lease_now)
-    unit.state.lingering[guardian.id] = 1
+    unit.state.capacity.pools[pool].leases.renew(held, unit.lease_now)
+    unit.state.steps.count_handler(guardian.id, 1)

@@ -17,7 +17,7 @@ from cronoq_server.engine.workers.attempts import end_from_outside
 def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recorded) -> None:
     """Appends a step's outcome, a failed try or a registration; fails the task if it cannot."""
     state, task, spec = unit.state, attempt.task, report.compensation
-    journal = state.journals.get(task.id)
+    journal = state.steps.journals.get(task.id)
     row = _row(unit, task, report, 0 if journal is None else journal.generation)
     problem = no_room(state.settings, journal, 1 if spec is None else 3, size_of(row))
     if spec is not None:
@@ -33,7 +33,7 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
         journal.progressed = True
     elif not report.will_retry:
         journal.progressed = True
-        state.entries[EntryKind.STEP] += 1
+        state.totals.entries[EntryKind.STEP] += 1
 
 
 def _row(unit: UnitOfWork, task: Task, report: Recorded, generation: int) -> JournalEntry:
@@ -73,17 +73,18 @@ def _fail_running(unit: UnitOfWork, attempt: Attempt, message: str) -> None:
 
 def get_journal(unit: UnitOfWork, event: GetJournal) -> None:
     """Answers the holder of a lease from the cache, or tells the loader which rows to fetch."""
-    attempt = unit.state.attempt_of(event.lease)
+    attempt = unit.state.workers.attempt_of(event.lease)
     if attempt is None or (event.scope is not None and attempt.task.spec.pool not in event.scope):
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, f"lease {event.lease} is not held")
         return
     state, task_id = unit.state, attempt.task.id
-    cached = state.journal_cache.entries(task_id)
-    unit.reply(event.call, JournalView(event.lease, task_id, state.journal_rows(task_id), cached))
+    rows = state.steps.journals[task_id].rows if task_id in state.steps.journals else 0
+    cached = state.steps.cache.entries(task_id)
+    unit.reply(event.call, JournalView(event.lease, task_id, rows, cached))
 
 
 def journal_unreadable(unit: UnitOfWork, event: JournalUnreadable) -> None:
     """Fails a task rather than let it repeat a step whose row is damaged."""
-    attempt = unit.state.attempt_of(event.lease)
+    attempt = unit.state.workers.attempt_of(event.lease)
     if attempt is not None:
         _fail_running(unit, attempt, UNREADABLE)

@@ -33,7 +33,7 @@ def begin_restart(unit: UnitOfWork, task: Task, report: Restarted) -> Journal:
         report.content_type,
         generation=journal.generation,
     )
-    unit.state.entries[EntryKind.RESTART] += 1
+    unit.state.totals.entries[EntryKind.RESTART] += 1
     if journal.unread:
         unit.append(task, journal, row)
         journal.restarting = True

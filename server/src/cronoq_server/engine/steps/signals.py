@@ -20,7 +20,7 @@ SIGNAL_IDS_MAX = 100
 def signal(unit: UnitOfWork, event: Signal) -> None:
     """Delivers a signal, or says why not."""
     state = unit.state
-    found = state.resolve(event.target, event.scope)
+    found = state.tasks.resolve(event.target, event.scope)
     outcome = "no_live_task"
     if isinstance(found, Task):
         answer = _deliver(unit, found, event)
@@ -34,7 +34,7 @@ def signal(unit: UnitOfWork, event: Signal) -> None:
     else:
         target = event.target if found is None else found.task_id
         unit.reply(event.call, FromStore(target, Wanted.SIGNAL, event.scope, event.signal_id))
-    state.signals[outcome] += 1
+    state.totals.signals[outcome] += 1
 
 
 def answer_after_end(end: StatusChanged, signal_id: str) -> Done | Refusal:
@@ -48,7 +48,7 @@ def _deliver(unit: UnitOfWork, task: Task, event: Signal) -> Done | Refusal:
     state, settings = unit.state, unit.state.settings
     if not settings.store_journals:
         return Refusal(ErrorReason.UNSUPPORTED, "signals need a store that keeps journals")
-    journal = state.journals.get(task.id) or Journal()
+    journal = state.steps.journals.get(task.id) or Journal()
     digest = signal_digest(event.signal_id) if event.signal_id else b""
     if digest in journal.signal_ids:
         return Done(False)
@@ -70,11 +70,11 @@ def _deliver(unit: UnitOfWork, task: Task, event: Signal) -> Done | Refusal:
         full = f"it would pass max_unread_signals ({settings.max_unread_signals})"
     if full:
         return Refusal(ErrorReason.MAILBOX_FULL, f"task {task.id} can't take this signal: {full}")
-    state.journals[task.id] = journal
+    journal = state.steps.journal(task)
     unit.append(task, journal, entry)
     if journal.reading:
         journal.late_signals += (entry,)
-    state.entries[EntryKind.SIGNAL] += 1
+    state.totals.entries[EntryKind.SIGNAL] += 1
     if digest:
         journal.signal_ids = (*journal.signal_ids, digest)[-SIGNAL_IDS_MAX:]
     if wait is None:

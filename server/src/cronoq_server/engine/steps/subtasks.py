@@ -18,7 +18,7 @@ def subtask_problem(state: State, spec: TaskSpec, ids_needed: int) -> str:
     """Why a subtask cannot be submitted; empty if it can."""
     if spec.key or spec.dependencies:
         return "a subtask has no key and no dependencies"
-    if spec.pool and not state.has_pool(spec.pool):
+    if spec.pool and not state.capacity.has_pool(spec.pool):
         return f"pool: there is no pool {spec.pool!r}"
     if state.ids.left() < ids_needed:
         return "no task id is left in this range"

@@ -36,7 +36,7 @@ def suspended(unit: UnitOfWork, session: Session, attempt: Attempt, report: Susp
     if not _end_attempt(unit, session, attempt, _waits_problem(state, task, report)):
         return
     if not report.waits:
-        state.journals.setdefault(task.id, Journal())  # it tells recovery that the task has started
+        state.steps.journal(task)  # it tells recovery that the task has started
         became_ready(unit, task, task.since)
         return
     journal = state.use_journal(task, extended=bool(report.first))
@@ -109,13 +109,13 @@ def _waits_problem(state: State, task: Task, report: Suspended) -> str:
         names.add(wait.name)
         if wait.subtask is not None and (why := subtask_problem(state, wait.subtask, len(waits))):
             return f"subtask {wait.name!r}: {why}"
-    return no_room(state.settings, state.journals.get(task.id), 2 * len(waits), 0)
+    return no_room(state.settings, state.steps.journals.get(task.id), 2 * len(waits), 0)
 
 
 def suspend(unit: UnitOfWork, task: Task, journal: Journal) -> None:
     """Suspends a task on what its journal waits for; with nothing left, it is ready."""
     journal.suspended = True
-    unit.state.pools[task.spec.pool].suspended += 1
+    unit.state.capacity.pools[task.spec.pool].suspended += 1
     unit.waits_changed.pop(task.id, None)
     _settle(unit, task, journal)
 
@@ -123,29 +123,29 @@ def suspend(unit: UnitOfWork, task: Task, journal: Journal) -> None:
 def restore_waits(unit: UnitOfWork, task: Task) -> None:
     """Suspends a recovered task again. Limits that have passed are left to its timer."""
     state = unit.state
-    journal = state.journals[task.id]
+    journal = state.steps.journals[task.id]
     for wait in list(journal.waits.values()):
-        if wait.subtask in state.subtasks and wait.subtask not in state.tasks:
+        if wait.subtask in state.steps.subtasks and wait.subtask not in state.tasks.live:
             subtask_ended(unit, wait.subtask, Status.FAILED, "the store can't read it", None)
     if journal.ending is None:
         suspend(unit, task, journal)
         return
     # It goes on at the end of the step, when every recovered task has its status.
     journal.suspended = True
-    state.pools[task.spec.pool].suspended += 1
+    state.capacity.pools[task.spec.pool].suspended += 1
     unit.transition(task, Cause.COMPENSATES)
     unit.waits_changed[task.id] = task
 
 
 def journal_read(unit: UnitOfWork, event: JournalRead) -> None:
     """Passes a journal's rows to the compensation or the restart that asked for them."""
-    journal = unit.state.journals.get(event.task_id)
+    journal = unit.state.steps.journals.get(event.task_id)
     if journal is None or journal.reading != event.number:
         return
     rows = None if event.rows is None else (*event.rows, *journal.late_signals)
     journal.reading, journal.late_signals = 0, ()
     reader = restart if journal.restarting else compensation
-    reader.rows_read(unit, unit.state.tasks[event.task_id], journal, rows)
+    reader.rows_read(unit, unit.state.tasks.live[event.task_id], journal, rows)
 
 
 def settle_waits(unit: UnitOfWork) -> None:
@@ -156,15 +156,15 @@ def settle_waits(unit: UnitOfWork) -> None:
         _cancel_abandoned(unit)
         changed, unit.waits_changed = unit.waits_changed, {}
         for task in changed.values():
-            if task.status < FIRST_TERMINAL and state.journals[task.id].suspended:
-                _settle(unit, task, state.journals[task.id])
+            if task.status < FIRST_TERMINAL and state.steps.journals[task.id].suspended:
+                _settle(unit, task, state.steps.journals[task.id])
                 _cancel_abandoned(unit)
 
 
 def _cancel_abandoned(unit: UnitOfWork) -> None:
     while unit.abandoned:
         subtask_id, reason = unit.abandoned.pop()
-        subtask = unit.state.tasks.get(subtask_id)
+        subtask = unit.state.tasks.live.get(subtask_id)
         if subtask is not None:
             cancel_task(unit, subtask, reason)
             if subtask.status < FIRST_TERMINAL:
@@ -192,13 +192,13 @@ def _settle(unit: UnitOfWork, task: Task, journal: Journal) -> None:
             unit.transition(task, Cause.WAITS_FOR_EVENT)
     elif not waits:
         journal.suspended, journal.woke = False, True
-        state.pools[task.spec.pool].suspended -= 1
+        state.capacity.pools[task.spec.pool].suspended -= 1
         overdue = 0 if before is None else max(0, unit.now.wall - before)
-        became_ready(unit, task, max(state.last_mono, unit.now.mono - overdue))
+        became_ready(unit, task, max(state.timers.last_mono, unit.now.mono - overdue))
     elif task.status != Status.SCHEDULED:
         unit.transition(task, Cause.WAITS_FOR_TIME)
     if task.due_at != before:
         if before is not None and before > unit.now.wall:
-            state.wall_timers.disarmed()
+            state.timers.wall.disarmed()
         if task.due_at is not None:
-            state.wall_timers.arm(task.due_at, TimerKind.WAIT_LIMIT, task)
+            state.timers.wall.arm(task.due_at, TimerKind.WAIT_LIMIT, task)

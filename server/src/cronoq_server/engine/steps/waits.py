@@ -27,7 +27,7 @@ def _row(unit: UnitOfWork, task: Task, wait: OpenWait, state: EntryState) -> Jou
         limit_at=wait.limit_at,
         signal=wait.signal,
         subtask=wait.subtask,
-        first=unit.state.journals[task.id].first,
+        first=unit.state.steps.journals[task.id].first,
     )
 
 
@@ -48,9 +48,9 @@ def open_wait(
     if journal.first or opened_in:
         row = replace(row, limit_in=limit_in, opened_in=opened_in)
     unit.append(task, journal, row)
-    unit.state.entries[kind_of(wait)] += 1
+    unit.state.totals.entries[kind_of(wait)] += 1
     if wait.subtask:
-        unit.state.subtasks[wait.subtask] = (task, wait)
+        unit.state.steps.link(task, wait)
     elif wait.signal and (signal_row := _oldest_unread(journal, wait.signal)):
         journal.unread = tuple(each for each in journal.unread if each[0] != signal_row)
         take_signal(unit, task, wait, signal_row)
@@ -69,7 +69,7 @@ def is_over_at_once(unit: UnitOfWork, journal: Journal, wait: OpenWait) -> bool:
 
 def _close(unit: UnitOfWork, task: Task, row: JournalEntry) -> None:
     """Ends a wait with its outcome. The other waits of a `first` lose."""
-    journal = unit.state.journals[task.id]
+    journal = unit.state.steps.journals[task.id]
     del journal.waits[row.name]
     unit.append(task, journal, row)
     unit.waits_changed[task.id] = task
@@ -80,10 +80,10 @@ def _close(unit: UnitOfWork, task: Task, row: JournalEntry) -> None:
 
 def drop_waits(unit: UnitOfWork, task: Task, state: EntryState, reason: str) -> None:
     """Ends all open waits without an outcome, and has their subtasks cancelled for this reason."""
-    journal = unit.state.journals[task.id]
+    journal = unit.state.steps.journals[task.id]
     for wait in journal.waits.values():
         unit.append(task, journal, _row(unit, task, wait, state))
-        if unit.state.subtasks.pop(wait.subtask, None) is not None:
+        if unit.state.steps.unlink(wait.subtask):
             abandon(unit, task, wait.subtask, reason)
     journal.waits.clear()
     journal.first = ""
@@ -96,7 +96,7 @@ def take_signal(unit: UnitOfWork, task: Task, wait: OpenWait, signal_row: int) -
 
 def expire_waits(unit: UnitOfWork, task: Task) -> None:
     """Ends the sleeps and receives of a task whose time is up; of a `first`, the earliest."""
-    journal, wall = unit.state.journals[task.id], unit.now.wall
+    journal, wall = unit.state.steps.journals[task.id], unit.now.wall
     due = [w for w in journal.waits.values() if w.limit_at is not None and w.limit_at <= wall]
     if journal.first and due:
         due = [min(due, key=lambda wait: wait.limit_at or 0)]
@@ -109,11 +109,11 @@ def subtask_ended(
     unit: UnitOfWork, subtask: int, status: int, message: str, output: OutputStored | None
 ) -> None:
     """Copies a subtask's end into the journal of the starter that waits for it."""
-    starter, wait = unit.state.subtasks[subtask]
-    journal = unit.state.journals[starter.id]
+    starter, wait = unit.state.steps.subtasks[subtask]
+    journal = unit.state.steps.journals[starter.id]
     if journal.first:
         expire_waits(unit, starter)  # its timer may be behind many others
-    if unit.state.subtasks.pop(subtask, None) is None:
+    if not unit.state.steps.unlink(subtask):
         return
     state = EntryState.DONE if status == Status.SUCCEEDED else EntryState.FAILED
     row = replace(_row(unit, starter, wait, state), status=status, message=message)
@@ -134,7 +134,7 @@ def compensation_ended(unit: UnitOfWork, journal: Journal, row: JournalEntry) ->
     ending = journal.ending
     assert ending is not None
     has_failed = row.state == EntryState.FAILED
-    unit.state.compensations["failed" if has_failed else "succeeded"] += 1
+    unit.state.totals.compensations["failed" if has_failed else "succeeded"] += 1
     if has_failed:
         named = (*ending.failed, (row.name, row.subtask))[:FAILURES_NAMED_MAX]
         journal.ending = replace(ending, failed=named, failures=ending.failures + 1)

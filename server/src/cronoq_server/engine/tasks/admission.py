@@ -13,13 +13,15 @@ from typing import Final
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.policies import effective_retry
-from cronoq_server.engine.core.records import Pool, Task, TimerKind, Total
+from cronoq_server.engine.core.records import Pool, Task, TimerKind
 from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.linking import key_arrived, link
+from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.effects import Admitted
 from cronoq_server.engine.events import Found, Submit, SubmitMode
 from cronoq_server.engine.model import (
-    FIRST_TERMINAL,
     Overflow,
     Refusal,
     Status,
@@ -27,18 +29,19 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import TaskInserted
 from cronoq_server.engine.schedules.starts import (
-    Stretch,
     book_all,
     give_back_all,
     miss_if_late,
     start_of,
     tolerance_of,
 )
-from cronoq_server.engine.tasks.ending import edge_holds, finish, impossible
+from cronoq_server.engine.schedules.table import Stretch
+from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.overflow import queue_full, shed_for
 from cronoq_server.engine.tasks.readiness import settle
+from cronoq_server.engine.tasks.retention import unpark_call
 from cronoq_server.engine.tasks.runs import admit_like, outside_runs
-from cronoq_server.engine.tasks.validation import PlannedTask, resources_refusal, validate_batch
+from cronoq_server.engine.tasks.validation import resources_refusal, validate_batch
 
 PARKED_GONE_MIN: Final = 64
 """Abandoned calls tolerated in a pool's queue of parked calls before it is compacted."""
@@ -97,17 +100,20 @@ def _is_simple(
 ) -> bool:
     """The fast path's test: a valid new task that involves no other task and fits the queue."""
     key = spec.key
-    pool = state.pools.get(spec.pool)
+    pool = state.capacity.pools.get(spec.pool)
     return (
         pool is not None
         and pool.configured
-        and not (key and (key in state.keys or key in state.awaited or (found and key in found)))
+        and not (
+            key
+            and (key in state.tasks.keys or key in state.graph.awaited or (found and key in found))
+        )
         and not spec.dependencies
         and (spec.resources == valid_resources or resources_refusal(state, spec) is None)
         and spec.start_at is None
         and spec.start_in is None
         and not pool.parked
-        and state.pending < state.settings.max_pending_total
+        and state.capacity.pending < state.settings.max_pending_total
         and pool.pending < pool.settings.max_pending
         and state.ids.left() > 0
     )
@@ -143,12 +149,12 @@ def _enter(
     booked = book_all(unit, plan)
     if isinstance(booked, Refusal):
         return booked
-    pending = unit.state.pending
+    pending = unit.state.capacity.pending
     full = shed_for(unit, plan, was_parked)
     if full is not None:
         give_back_all(unit.state, plan, booked)
         return full
-    if unit.state.pending < pending:
+    if unit.state.capacity.pending < pending:
         # What was pushed out may be a parent of a new task.
         validated = validate_batch(unit.state, specs, event)
         assert not isinstance(validated, Refusal)
@@ -165,30 +171,30 @@ def _park(unit: UnitOfWork, event: Submit, pool: Pool) -> None:
         unit.reply(event.call, queue_full(pool))
         return
     pool.parked.append(event.call)
-    state.park(event)
-    if len(pool.parked) > PARKED_GONE_MIN + 2 * len(state.parked):
+    state.calls.park(event)
+    if len(pool.parked) > PARKED_GONE_MIN + 2 * len(state.calls.parked):
         # Otherwise abandoned calls would stay as long as the waiting call ahead of them.
-        pool.parked = deque(call for call in pool.parked if call in state.parked)
-    state.mono_timers.arm(event.until, TimerKind.PARK, event.call)
+        pool.parked = deque(call for call in pool.parked if call in state.calls.parked)
+    state.timers.mono.arm(event.until, TimerKind.PARK, event.call)
 
 
 def unpark(unit: UnitOfWork) -> None:
     """Admits parked calls, first come first served, now that there may be room."""
     state = unit.state
     for call in unit.overdue:
-        event = state.unpark(call)
+        event = unpark_call(state, call)
         if event is not None:
-            pool = state.pools[event.specs[0].pool]
+            pool = state.capacity.pools[event.specs[0].pool]
             unit.reply(call, queue_full(pool))
             unit.room_made = True  # those behind it may want less
     unit.overdue.clear()
-    if not unit.room_made or not state.parked:
+    if not unit.room_made or not state.calls.parked:
         return
     unit.room_made = False
-    for pool in state.pools.values():
+    for pool in state.capacity.pools.values():
         parked = pool.parked
         while parked:
-            event = state.parked.get(parked[0])
+            event = state.calls.parked.get(parked[0])
             if event is None:
                 parked.popleft()
                 continue
@@ -199,15 +205,15 @@ def unpark(unit: UnitOfWork) -> None:
             if isinstance(outcome, Pool):
                 outcome.parked.append(event.call)
                 continue
-            state.unpark(event.call)
-            state.mono_timers.disarmed()
+            unpark_call(state, event.call)
+            state.timers.mono.disarmed()
             unit.reply(event.call, outcome)
 
 
 def new_task(unit: UnitOfWork, task_id: int, spec: TaskSpec) -> Task:
     """Puts a task into the tables; its status is decided by the caller."""
     state, wall = unit.state, unit.now.wall
-    retry = state.pools[spec.pool].retry
+    retry = state.capacity.pools[spec.pool].retry
     if spec.retry is not None:
         retry = effective_retry(spec.retry, retry)
     task = Task(
@@ -224,7 +230,7 @@ def new_task(unit: UnitOfWork, task_id: int, spec: TaskSpec) -> Task:
         arm_instants(state, task)
     state.adopt(task)
     unit.inserted.append(TaskInserted(task_id, wall, spec))
-    state.totals[_SUBMITTED] += 1
+    state.totals.events[_SUBMITTED] += 1
     return task
 
 
@@ -261,9 +267,9 @@ def drop_past(task: Task, wall: int) -> None:
 def arm_instants(state: State, task: Task) -> None:
     """Arms the timers for a task's expiry and missed start."""
     if task.expires_at is not None:
-        state.wall_timers.arm(task.expires_at, TimerKind.EXPIRES, task)
+        state.timers.wall.arm(task.expires_at, TimerKind.EXPIRES, task)
     if task.miss_at is not None:
-        state.wall_timers.arm(task.miss_at, TimerKind.MISS, task)
+        state.timers.wall.arm(task.miss_at, TimerKind.MISS, task)
 
 
 def _create(
@@ -276,11 +282,11 @@ def _create(
         task = new_task(unit, state.ids.take(), planned.spec)
         known[planned.index] = task.id
         if planned.index in booked:
-            state.booked[task.id] = booked[planned.index]
+            state.starts.assign(task, booked[planned.index])
         created[planned.index] = task
     for planned in plan:
         if planned.spec.dependencies:
-            _tie(unit, created[planned.index], planned, created)
+            link(unit, created[planned.index], planned, created)
     for planned in plan:
         task = created[planned.index]
         if task.unmet or planned.unsatisfiable_reason:
@@ -293,48 +299,6 @@ def _create(
             finish(unit, task, Cause.PARENT_IMPOSSIBLE, planned.unsatisfiable_reason)
     for planned in plan:
         if planned.spec.key:
-            arrived(unit, created[planned.index])
+            key_arrived(unit, created[planned.index])
     for task in created.values():
         miss_if_late(unit, task)
-
-
-def _tie(unit: UnitOfWork, task: Task, planned: PlannedTask, created: dict[int, Task]) -> None:
-    """Registers a task with the parents it waits for."""
-    state = unit.state
-    parents = dict.fromkeys(planned.parents)
-    for edge in planned.edges:
-        if edge.parent == 0:
-            state.await_key(edge.key, task, edge.condition)
-        else:
-            parent = edge.parent if edge.parent > 0 else created[-edge.parent - 1].id
-            state.children.setdefault(parent, []).append((task, edge.condition))
-            parents[parent] = None
-    task.unmet = len(planned.edges)
-    state.set_parents(task, tuple(parents))
-    if task.awaiting:
-        until = state.pools[task.spec.pool].settings.await_unknown_dependencies
-        state.mono_timers.arm(unit.now.mono + until, TimerKind.AWAIT, task)
-
-
-def arrived(unit: UnitOfWork, parent: Task) -> None:
-    """Points the edges that awaited a key at the task that now has it."""
-    state = unit.state
-    waiting = state.awaited.pop(parent.spec.key, None)
-    if waiting is None:
-        return
-    for child, condition in [entry for entries in waiting.values() for entry in entries]:
-        if child.status != Status.BLOCKED:
-            continue  # it ended with one of the others
-        child.awaiting -= 1
-        if not child.awaiting:
-            state.mono_timers.disarmed()
-        if parent.status < FIRST_TERMINAL:
-            state.children.setdefault(parent.id, []).append((child, condition))
-            state.set_parents(child, (*state.parents.get(child.id, ()), parent.id))
-        elif edge_holds(condition, parent.status):
-            child.unmet -= 1
-            if not child.unmet:
-                unit.unblocked.append(child)
-        else:
-            why = impossible(parent.id, condition, parent.status)
-            finish(unit, child, Cause.PARENT_IMPOSSIBLE, why)

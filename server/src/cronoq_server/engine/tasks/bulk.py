@@ -13,6 +13,7 @@ from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.engine.steps.compensation import serves_compensation
 from cronoq_server.engine.tasks.cancellation import cancel_task
 from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, put_back
+from cronoq_server.engine.tasks.retention import forget_task
 
 
 def bulk(unit: UnitOfWork, event: Bulk) -> None:
@@ -44,19 +45,19 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> Bulked:
     matched = changed = 0
     for stored in event.found or ():
         task_id, change = stored.task_id, stored.change
-        if change is None or task_id in state.tasks or task_id in state.deleted:
+        if change is None or task_id in state.tasks.live or task_id in state.tasks.deleted:
             continue
-        ended = state.finished.get(task_id)
+        ended = state.tasks.finished.get(task_id)
         if ended is not None and is_outdated(change, ended):
             continue  # redriven and ended again since the look-up
         if not passes(stored.spec, change.status, wanted, change.message, change.at):
             continue
         matched += 1
-        if event.dry_run or task_id in state.pinned:
+        if event.dry_run or task_id in state.graph.pinned:
             continue
         if ended is not None:
-            state.drop_finished(ended)
-        state.forget_deleted(task_id)
+            forget_task(state, ended)
+        state.tasks.note_deleted(task_id)
         unit.others.append(TaskDeleted(task_id))
         changed += 1
     return Bulked(matched, changed, event.found_next)
@@ -70,8 +71,8 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> Bulked:
         for stored in event.found or ()
         if (end := stored.change) is not None
         and end.status in REDRIVABLE
-        and stored.task_id not in state.tasks
-        and stored.task_id not in state.deleted
+        and stored.task_id not in state.tasks.live
+        and stored.task_id not in state.tasks.deleted
         and passes(stored.spec, end.status, wanted, end.message, end.at)
     ]
     roots = [stored for stored in matching if not stored.spec.starter]

@@ -20,12 +20,12 @@ def cancel_task(
     """
     if force:
         unit.forced.add(task.id)
-    journal = unit.state.journals.get(task.id)
+    journal = unit.state.steps.journals.get(task.id)
     if journal is not None and journal.ending is not None:
         if task.id in unit.forced:
             compensation.end(unit, task, journal, "a forced cancel skipped its compensations")
     elif task.status == Status.RUNNING:
-        attempt = unit.state.sessions[task.session].leases[task.lease]
+        attempt = unit.state.workers.sessions[task.session].leases[task.lease]
         end_from_outside(unit, attempt, Outcome.CANCELLED_BY_CLIENT, message, Cause.CANCELLED)
     else:
         finish(unit, task, Cause.CANCELLED, message)

@@ -10,22 +10,23 @@ from cronoq_server.engine.insight.queries import is_hidden
 from cronoq_server.engine.model import ErrorReason
 from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.engine.tasks.ending import refuse_unknown
+from cronoq_server.engine.tasks.retention import forget_task
 
 
 def delete(unit: UnitOfWork, event: Delete) -> None:
     """Removes one finished task permanently."""
     state = unit.state
-    known = state.resolve(event.target, event.scope)
+    known = state.tasks.resolve(event.target, event.scope)
     if isinstance(known, Task):
         unit.refuse(event.call, ErrorReason.NOT_TERMINAL, f"task {known.id} has not ended")
         return
     if known is not None:
         task_id = known.task_id
-        if state.pinned.get(task_id):
+        if state.graph.pinned.get(task_id):
             message = f"a task that has not ended depends on task {task_id}"
             unit.refuse(event.call, ErrorReason.NOT_TERMINAL, message)
             return
-        state.drop_finished(known)
+        forget_task(state, known)
     else:
         stored = event.found.get(event.target) if event.found else None
         hidden = event.scope is not None and stored and stored.spec.pool not in event.scope
@@ -33,10 +34,10 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
             refuse_unknown(unit, event.call, event.target)
             return
         task_id = stored.task_id
-        if task_id in state.tasks or task_id in state.deleted:
+        if task_id in state.tasks.live or task_id in state.tasks.deleted:
             # The store lookup is stale: events of this or an earlier step came after it.
             refuse_unknown(unit, event.call, event.target)
             return
-    state.forget_deleted(task_id)
+    state.tasks.note_deleted(task_id)
     unit.others.append(TaskDeleted(task_id))
     unit.reply(event.call, Done(True))

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Finished, Task
-from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.resolution import child_ended, parent_ended
 from cronoq_server.engine.effects import Result
-from cronoq_server.engine.model import EdgeCondition, ErrorReason, Overlap, Status, no_task_with
+from cronoq_server.engine.model import ErrorReason, Overlap, Status, no_task_with
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.steps.closing import close_journal, defer_end
 from cronoq_server.engine.steps.guardians import awaited_ended
@@ -24,19 +24,8 @@ from cronoq_server.engine.steps.waits import subtask_ended
 
 _READY = Status.READY
 _RUNNING = Status.RUNNING
-_SUCCEEDED = Status.SUCCEEDED
 _BLOCKED = Status.BLOCKED
-_FAILURES = (Status.FAILED, Status.DEAD_LETTERED)
 _COMPLETED = Cause.COMPLETED
-
-
-def edge_holds(condition: int, parent_status: int) -> bool:
-    """Whether a parent's terminal status satisfies an edge."""
-    if condition == EdgeCondition.ON_COMPLETE:
-        return True
-    if condition == EdgeCondition.ON_FAILURE:
-        return parent_status in _FAILURES
-    return parent_status == _SUCCEEDED
 
 
 def finish(
@@ -74,9 +63,10 @@ def _end_one(
     task_id = task.id
     if task.status == _READY:
         state.placement.withdraw(task)
-    elif task_id in state.held:
+    elif task_id in state.starts.held:
         state.placement.unhold(task)
-    state.held.discard(task_id)
+    if state.starts.held:
+        state.starts.unhold(task)
     state.unbook(task)
     if task.status != _RUNNING:
         state.disarm(task)
@@ -90,10 +80,9 @@ def _end_one(
     unit.changed[task_id] = task
     if output is not None:
         unit.outputs.append(output)
-    state.retire(task)
     status = task.status
     has_output = output is not None
-    state.finished[task_id] = Finished(
+    ended = Finished(
         task_id,
         spec.key,
         spec.pool,
@@ -105,26 +94,26 @@ def _end_one(
         now.mono,
         spec.tenant,
     )
-    state.retention.append((now.mono, task_id))
-    if state.journals:
-        if task_id in state.journals:
+    state.retire(task, ended)
+    if state.steps.journals:
+        if task_id in state.steps.journals:
             close_journal(unit, task)
-        if task_id in state.subtasks:
+        if task_id in state.steps.subtasks:
             subtask_ended(unit, task_id, status, message, output)
-        elif task_id in state.awaited_subtasks:
+        elif task_id in state.steps.awaited:
             awaited_ended(unit, task_id)
-    if task_id in state.waiters:
-        _tell_waiters(unit, task, output)
+    if task_id in state.calls.waiters:
+        _answer_waiters(unit, task, output)
     if spec.dependencies:
-        _leave_parents(unit, task)
-    if task_id in state.children:
-        return _resolve_children(unit, task)
+        child_ended(unit, task)
+    if task_id in state.graph.children:
+        return parent_ended(unit, task)
     return []
 
 
 def _end_occurrence(unit: UnitOfWork, task: Task, cause: Cause) -> None:
     """An occurrence that does not succeed breaks the chain of its schedule, if it has one."""
-    schedule = unit.state.schedules.get(task.schedule)
+    schedule = unit.state.schedules.by_name.get(task.schedule)
     if schedule is None or cause == _COMPLETED or schedule.stored.chain_broken:
         return
     stored = schedule.stored
@@ -133,78 +122,13 @@ def _end_occurrence(unit: UnitOfWork, task: Task, cause: Cause) -> None:
         unit.saved[task.schedule] = schedule
 
 
-def _tell_waiters(unit: UnitOfWork, task: Task, output: OutputStored | None) -> None:
+def _answer_waiters(unit: UnitOfWork, task: Task, output: OutputStored | None) -> None:
     if output is None:
         result = Result(task.id, task.status, task.message)
     else:
         result = Result(task.id, task.status, task.message, output.output, output.content_type)
-    for call in unit.state.waiters.pop(task.id):
-        unit.tell(call, result)
-
-
-def _leave_parents(unit: UnitOfWork, task: Task) -> None:
-    """Removes a finished child from its parents' lists, and unpins them."""
-    state = unit.state
-    if task.unmet:
-        for edge in task.spec.dependencies:
-            target = edge.target
-            if isinstance(target, str):
-                waiting = state.awaited.get(target)
-                if waiting is not None:
-                    waiting.pop(task.id, None)
-                    if not waiting:
-                        del state.awaited[target]
-        for parent in state.parents.get(task.id, ()):
-            state.child_left(parent)
-    state.unpin(state.parents.pop(task.id, ()), unit.now.mono)
-
-
-def _resolve_children(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
-    """Passes a parent's end on: satisfied edges count down, impossible ones skip the child."""
-    skipped: list[tuple[Task, str]] = []
-    status = parent.status
-    unit.state.children_gone.pop(parent.id, None)
-    for child, condition in unit.state.children.pop(parent.id):
-        if child.status != _BLOCKED:
-            continue
-        if edge_holds(condition, status):
-            ahead = ahead_of(unit.state, child) if child.schedule == parent.schedule else 0
-            if ahead:
-                queue_behind(unit.state, child, ahead)
-                continue
-            child.unmet -= 1
-            if not child.unmet:
-                unit.unblocked.append(child)
-        else:
-            skipped.append((child, impossible(parent.id, condition, status)))
-    return skipped
-
-
-def ahead_of(state: State, task: Task) -> int:
-    """An earlier occurrence of the same schedule that still lives; 0 = none, or no chain.
-
-    A queued occurrence that is cancelled or missed releases nothing while earlier ones are live.
-    """
-    if not task.schedule or len(task.spec.dependencies) != 1:
-        return 0
-    first = next(iter(state.occurrences[task.schedule]))
-    return first if first < task.id else 0
-
-
-def queue_behind(state: State, task: Task, ahead: int) -> None:
-    """Makes a chained occurrence wait for a different predecessor."""
-    state.children.setdefault(ahead, []).append((task, EdgeCondition.ON_COMPLETE))
-    parents = state.parents.get(task.id, ())
-    if ahead not in parents:
-        state.set_parents(task, (*parents, ahead))
-
-
-def impossible(parent: int, condition: int, status: int) -> str:
-    """The message that explains why a child is skipped."""
-    return (
-        f"dependency on task {parent} ({EdgeCondition(condition).name.lower()}) can no longer "
-        f"hold: it ended {Status(status).name.lower()}"
-    )
+    for call in unit.state.calls.take_waiters(task.id):
+        unit.add_result(call, result)
 
 
 def refuse_unknown(unit: UnitOfWork, call: int, target: int | str) -> None:

@@ -12,6 +12,7 @@ from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Pool, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.model import (
     PENDING,
     ErrorReason,
@@ -20,8 +21,7 @@ from cronoq_server.engine.model import (
     Refusal,
 )
 from cronoq_server.engine.tasks.ending import finish
-from cronoq_server.engine.tasks.readiness import line_up
-from cronoq_server.engine.tasks.validation import PlannedTask
+from cronoq_server.engine.tasks.readiness import enqueue_ready
 
 
 def queue_full(pool: Pool) -> Refusal:
@@ -53,10 +53,10 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False
         if not planned.unsatisfiable_reason:
             wanted.setdefault(planned.spec.pool, []).append(planned.spec.priority)
     total = sum(len(priorities) for priorities in wanted.values())
-    over = state.pending + total - state.settings.max_pending_total
+    over = state.capacity.pending + total - state.settings.max_pending_total
     excess: list[tuple[Pool, int, int]] = []
     for name, priorities in wanted.items():
-        pool = state.pools[name]
+        pool = state.capacity.pools[name]
         if not was_parked and _has_parked(state, pool):
             return pool
         lacking = pool.pending + len(priorities) - pool.settings.max_pending
@@ -78,7 +78,7 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False
 def _has_parked(state: State, pool: Pool) -> bool:
     """Whether calls wait for room in a pool."""
     parked = pool.parked
-    while parked and parked[0] not in state.parked:
+    while parked and parked[0] not in state.calls.parked:
         parked.popleft()
     return bool(parked)
 
@@ -98,7 +98,7 @@ def _victim(unit: UnitOfWork, pool: Pool, lowest: int) -> Task:
     if pool.settings.overflow == Overflow.SHED_LOWEST:
         classes = range(Priority.LOW, lowest, -1)
         return next(task for p in classes for task in _pending(state, pool, p, newest_first=True))
-    line_up(unit)
+    enqueue_ready(unit)
     longest = state.placement.longest_waiting(pool.settings.name, Priority.LOW)
     if longest is not None and longest.id in state.sheddable:
         assert isinstance(longest, Task)
@@ -109,6 +109,6 @@ def _victim(unit: UnitOfWork, pool: Pool, lowest: int) -> Task:
 def _pending(state: State, pool: Pool, priority: int, newest_first: bool) -> Iterator[Task]:
     """Pending tasks of one class in order of arrival."""
     for task_id in pool.by_class[priority].walk(0, newest_first):
-        task = state.tasks.get(task_id)
+        task = state.tasks.live.get(task_id)
         if task is not None and task.status in PENDING and task_id in state.sheddable:
             yield task

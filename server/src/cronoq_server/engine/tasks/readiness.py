@@ -33,7 +33,7 @@ def settle(unit: UnitOfWork, task: Task) -> None:
     due = task.due_at
     if due is not None and due > unit.now.wall:
         unit.transition(task, Cause.WAITS_FOR_TIME)
-        unit.state.wall_timers.arm(due, TimerKind.DUE, task)
+        unit.state.timers.wall.arm(due, TimerKind.DUE, task)
         if task.miss_at is not None:
             watch_start(unit, task)
     else:
@@ -43,14 +43,14 @@ def settle(unit: UnitOfWork, task: Task) -> None:
 def became_ready(unit: UnitOfWork, task: Task, since: int) -> None:
     """Marks a task as ready; its wait counts from the monotonic instant `since`."""
     task.since = since
-    unit.state.pools[task.spec.pool].arrived += 1
+    unit.state.capacity.pools[task.spec.pool].arrived += 1
     unit.transition(task, _BECAME_READY)
     unit.newly_ready.append(task)
 
 
 def all_became_ready(unit: UnitOfWork, tasks: list[Task]) -> None:
     """`became_ready` for new tasks of one pool, each with its `since` set."""
-    unit.state.pools[tasks[0].spec.pool].arrived += len(tasks)
+    unit.state.capacity.pools[tasks[0].spec.pool].arrived += len(tasks)
     unit.transition_all(tasks, _BECAME_READY)
     unit.newly_ready += tasks
 
@@ -63,18 +63,18 @@ def settle_unblocked(unit: UnitOfWork) -> None:
     unit.unblocked.clear()
 
 
-def line_up(unit: UnitOfWork) -> None:
+def enqueue_ready(unit: UnitOfWork) -> None:
     """Enqueues the step's newly ready tasks, oldest first."""
     ready = unit.newly_ready
     if not ready:
         return
     for before, after in pairwise(ready):
         if before.since > after.since or (before.since == after.since and before.id > after.id):
-            ready.sort(key=_line_order)
+            ready.sort(key=_queue_order)
             break
     mono = unit.now.mono
     to_mono = mono - unit.now.wall
-    pools, placement = unit.state.pools, unit.state.placement
+    pools, placement = unit.state.capacity.pools, unit.state.placement
     last: Task | None = None  # was pushed; `run` has the like tasks that follow it
     run: list[Task] = []
     for task in ready:
@@ -109,14 +109,14 @@ def line_up(unit: UnitOfWork) -> None:
 def clock_moved(state: State, now: Now) -> None:
     """Recomputes the urgency of tasks with deadlines after a wall clock jump."""
     to_mono = now.mono - now.wall
-    for task in list(state.tasks.values()):
+    for task in list(state.tasks.live.values()):
         deadline = task.deadline_at
         if deadline is not None and task.status == Status.READY:
             latest = deadline - task.expected + to_mono
             state.placement.set_latest(task, now.mono, latest, task.expected)
 
 
-def _line_order(task: Task) -> tuple[int, int]:
+def _queue_order(task: Task) -> tuple[int, int]:
     return task.since, task.id
 
 
@@ -127,14 +127,14 @@ def wake(unit: UnitOfWork) -> bool:
         False if wall timers are left over. Nothing may start then: it might have expired.
     """
     now, state = unit.now, unit.state
-    if not (state.wall_timers.has_due(now.wall) or state.mono_timers.has_due(now.mono)):
+    if not (state.timers.wall.has_due(now.wall) or state.timers.mono.has_due(now.mono)):
         return True
-    for at, kind, task in islice(state.wall_timers.due(now.wall), STEP_TIMERS_MAX):
+    for at, kind, task in islice(state.timers.wall.due(now.wall), STEP_TIMERS_MAX):
         if isinstance(task, str):
             unit.due_schedules.append(task)
         elif kind == TimerKind.DUE:
             # The due instant counts, not the step's; but queue order must not go back in time.
-            since = now.mono - min(now.wall - at, now.mono - state.last_mono)
+            since = now.mono - min(now.wall - at, now.mono - state.timers.last_mono)
             became_ready(unit, task, since)
         elif kind == TimerKind.WAIT_LIMIT:
             expire_waits(unit, task)
@@ -144,7 +144,7 @@ def wake(unit: UnitOfWork) -> bool:
             hold(unit, task)
         else:
             finish(unit, task, Cause.MISSED, "expired: it had not started in time")
-    for at, kind, owner in islice(state.mono_timers.due(now.mono), STEP_TIMERS_MAX):
+    for at, kind, owner in islice(state.timers.mono.due(now.mono), STEP_TIMERS_MAX):
         if isinstance(owner, int):
             if kind == TimerKind.PARK:
                 unit.overdue.append(owner)
@@ -152,32 +152,20 @@ def wake(unit: UnitOfWork) -> bool:
                 _wait_over(unit, owner)
         elif kind == TimerKind.BACKOFF:
             owner.retry_at = None
-            became_ready(unit, owner, max(at, state.last_mono))
+            became_ready(unit, owner, max(at, state.timers.last_mono))
         elif kind == TimerKind.AWAIT:
             missing = next(
-                (e.target for e in owner.spec.dependencies if e.target in state.awaited), "?"
+                (e.target for e in owner.spec.dependencies if e.target in state.graph.awaited), "?"
             )
             message = f"no task with key {missing!r} was submitted in time"
             finish(unit, owner, Cause.PARENT_IMPOSSIBLE, message)
         elif owner.status == Status.READY:
             state.placement.forgive(owner, owner.excluded(now.mono))
-    return state.wall_timers.next() > now.wall
+    return state.timers.wall.next() > now.wall
 
 
 def _wait_over(unit: UnitOfWork, call: int) -> None:
     """Times out a waiting call."""
-    forget_wait(unit, call)
-    told = unit.results.pop(call, [])
-    unit.effects.append(Results(call, told, last=True, timed_out=True))
-
-
-def forget_wait(unit: UnitOfWork, call: int) -> None:
-    """Takes a waiting call off its tasks."""
-    state = unit.state
-    wait = state.waits.pop(call)
-    for task_id in wait.tasks:
-        calls = state.waiters.get(task_id)
-        if calls is not None and call in calls:
-            calls.remove(call)
-            if not calls:
-                del state.waiters[task_id]
+    unit.state.calls.stop_waiting(call)
+    results = unit.results.pop(call, [])
+    unit.effects.append(Results(call, results, last=True, timed_out=True))

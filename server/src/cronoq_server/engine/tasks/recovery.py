@@ -17,6 +17,7 @@ from cronoq_server.engine.core.policies import effective_retry, remaining
 from cronoq_server.engine.core.records import Finished, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.restoring import has_started, restore_edges, show_as_child
 from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredTask
 from cronoq_server.engine.schedules.recurring import restore_schedules
@@ -24,13 +25,7 @@ from cronoq_server.engine.schedules.starts import book_again
 from cronoq_server.engine.steps.guardians import await_unknown_handlers, awaited_ended
 from cronoq_server.engine.steps.suspension import restore_waits
 from cronoq_server.engine.tasks.admission import arm_instants, derive_instants, drop_past
-from cronoq_server.engine.tasks.ending import (
-    ahead_of,
-    edge_holds,
-    finish,
-    impossible,
-    queue_behind,
-)
+from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.readiness import all_became_ready, became_ready, settle
 from cronoq_server.engine.tasks.runs import is_plain, outside_runs, recover_like
 from cronoq_server.engine.workers.takeover import take_over
@@ -86,16 +81,16 @@ class Restoration:
 
     def _restore_guardians(self, unit: UnitOfWork) -> None:
         state = unit.state
-        for task_id in state.journals:
+        for task_id in state.steps.journals:
             change = self._changes.get(task_id)
             if change is not None and change.journal is not None and change.journal.lingering:
-                await_unknown_handlers(unit, state.tasks[task_id])
+                await_unknown_handlers(unit, state.tasks.live[task_id])
         # These are left only by tasks that the store could not read.
-        for subtask in [each for each in state.awaited_subtasks if each not in state.tasks]:
+        for subtask in [each for each in state.steps.awaited if each not in state.tasks.live]:
             awaited_ended(unit, subtask)
         for subtask in self._subtasks:
-            if subtask not in state.subtasks:
-                starter = state.tasks[subtask].spec.starter
+            if subtask not in state.steps.subtasks:
+                starter = state.tasks.live[subtask].spec.starter
                 unit.abandoned.append((subtask, f"its starter, task {starter}, has ended"))
 
     def settle(self, unit: UnitOfWork) -> None:
@@ -106,12 +101,12 @@ class Restoration:
         for stored in sorted(self._ended, key=_ended_at):
             _remember(unit, stored)
         for stored in self._ended:
-            _note_as_child(unit.state, stored)
+            show_as_child(unit.state, stored)
         live, last = self._live, self._changes.get
         unsatisfiable: dict[int, str] = {}
         for task in live:
             if task.spec.dependencies:
-                unsatisfiable_reason = _tie(unit, task, last(task.id), self._put_back)
+                unsatisfiable_reason = restore_edges(unit, task, last(task.id), self._put_back)
                 if unsatisfiable_reason is not None:
                     unsatisfiable[task.id] = unsatisfiable_reason
         # All children are linked before the first parent can end.
@@ -126,7 +121,7 @@ class Restoration:
                     created_at, since = task.created_at, mono - (wall - task.created_at)
                 task.since = since
                 ready[task.spec.pool].append(task)
-            elif change is not None and _has_started(change):
+            elif change is not None and has_started(change):
                 started.append((task, change))
             else:
                 _place(unit, task, change, task.id in unsatisfiable, self._put_back)
@@ -135,7 +130,7 @@ class Restoration:
         for task, change in started:
             _go_on(unit, task, change)
         for task_id, unsatisfiable_reason in unsatisfiable.items():
-            skipped = unit.state.tasks.get(task_id)
+            skipped = unit.state.tasks.live.get(task_id)
             if skipped is not None and skipped.status == Status.BLOCKED:
                 finish(unit, skipped, Cause.PARENT_IMPOSSIBLE, unsatisfiable_reason)
 
@@ -148,32 +143,17 @@ def remember_more(unit: UnitOfWork, tasks: Iterable[StoredTask]) -> None:
     state = unit.state
     for stored in tasks:
         task_id = stored.task_id
-        if task_id in state.tasks or task_id in state.deleted or task_id in state.finished:
+        if (
+            task_id in state.tasks.live
+            or task_id in state.tasks.deleted
+            or task_id in state.tasks.finished
+        ):
             continue
         ended = _slim(unit, stored)
         if ended is None:
             continue
-        state.finished[task_id] = ended
-        state.retention.appendleft((ended.kept_from, task_id))
-        if ended.key:
-            state.keys.setdefault(ended.key, task_id)
-        _note_as_child(state, stored)
-
-
-def _note_as_child(state: State, stored: StoredTask) -> None:
-    """Lists a finished task among the children of those parents that are remembered."""
-    for edge in stored.spec.dependencies:
-        parent = state.keys.get(edge.target, 0) if isinstance(edge.target, str) else edge.target
-        # A newer task may have taken over the parent's key.
-        if parent < stored.task_id and (parent in state.tasks or parent in state.finished):
-            state.note_child(parent, stored.task_id)
-
-
-def _has_started(change: StatusChanged | None) -> bool:
-    """Whether a live task has had an attempt since its submit or last redrive."""
-    if change is None:
-        return False
-    return change.status != Status.READY or (change.journal is not None and change.journal.started)
+        state.tasks.remember_older(ended)
+        show_as_child(state, stored)
 
 
 def _was_only_signalled(change: StatusChanged) -> bool:
@@ -189,10 +169,10 @@ def _ended_at(stored: StoredTask) -> tuple[int, int]:
 def _live_task(state: State, stored: StoredTask) -> Task:
     """A task with everything that its rows say; its status is decided later."""
     spec, change = stored.spec, stored.change
-    pool = state.pools.get(spec.pool)
+    pool = state.capacity.pools.get(spec.pool)
     if pool is None or spec.resources:
-        state.keep_orphan(spec)
-        pool = state.pools[spec.pool]
+        state.capacity.keep_orphan(spec)
+        pool = state.capacity.pools[spec.pool]
     retry = pool.retry if spec.retry is None else effective_retry(spec.retry, pool.retry)
     task = Task(
         stored.task_id,
@@ -221,13 +201,9 @@ def _live_task(state: State, stored: StoredTask) -> Task:
 def _remember(unit: UnitOfWork, stored: StoredTask) -> None:
     """Keeps a compact record of a finished task for its retention period."""
     state = unit.state
-    ended = None if stored.task_id in state.finished else _slim(unit, stored)
-    if ended is None:
-        return
-    state.finished[stored.task_id] = ended
-    if ended.key and state.keys.get(ended.key) not in state.tasks:
-        state.keys[ended.key] = stored.task_id
-    state.retention.append((ended.kept_from, stored.task_id))
+    ended = None if stored.task_id in state.tasks.finished else _slim(unit, stored)
+    if ended is not None:
+        state.tasks.remember(ended)
 
 
 def _slim(unit: UnitOfWork, stored: StoredTask) -> Finished | None:
@@ -247,94 +223,6 @@ def _slim(unit: UnitOfWork, stored: StoredTask) -> Finished | None:
         unit.now.mono - max(0, unit.now.wall - change.at),
         spec.tenant,
     )
-
-
-def _tie(
-    unit: UnitOfWork, task: Task, change: StatusChanged | None, put_back: dict[int, int]
-) -> str | None:
-    """Reconnects a task to its parents; returns why it can never run, if so.
-
-    The edges of a task that has started stay satisfied. Those of a redriven task were checked at
-    the redrive, so it waits only for live parents. A task that was waiting when its parent was
-    redriven has already seen that parent end: its edge stays satisfied.
-
-    Args:
-        unit: The step.
-        task: The child.
-        change: Its last change.
-        put_back: The id allocated at each task's last redrive.
-    """
-    state = unit.state
-    came = task.put_back or task.id
-    parents: dict[int, None] = {}
-    unsatisfiable_reason: str | None = None
-    for edge in task.spec.dependencies:
-        target, condition = edge.target, edge.condition
-        parent = state.keys.get(target) if isinstance(target, str) else target
-        if parent is None:
-            if change is None and _still_awaits(unit, task):
-                state.await_key(str(target), task, condition)
-                task.unmet += 1
-            continue
-        if parent > came and _came_too_late(unit, parent, task):
-            continue
-        parents[parent] = None
-        if came < put_back.get(parent, 0):
-            continue
-        ended = state.finished.get(parent)
-        if parent in state.tasks and not _has_started(change):
-            state.children.setdefault(parent, []).append((task, condition))
-            task.unmet += 1
-        elif change is None and ended is not None and not edge_holds(condition, ended.status):
-            unsatisfiable_reason = unsatisfiable_reason or impossible(
-                parent, condition, ended.status
-            )
-    state.set_parents(task, tuple(parents))
-    if change is None and not task.unmet and unsatisfiable_reason is None:
-        ahead = _ahead(state, task, put_back)
-        if ahead:
-            queue_behind(state, task, ahead)
-            task.unmet = 1
-    return unsatisfiable_reason
-
-
-def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
-    """Whether a task reused a parent's key after that parent was evicted.
-
-    A redriven child awaits no key. Otherwise, in a pool that awaits unknown keys, the task may be
-    the awaited parent.
-    """
-    if task.put_back:
-        return True
-    live = unit.state.tasks.get(other)
-    awaits = unit.state.pools[task.spec.pool].settings.await_unknown_dependencies
-    return live is not None and not awaits and live.created_at > task.created_at
-
-
-def _ahead(state: State, task: Task, put_back: dict[int, int]) -> int:
-    """The first occurrence that a chained one waits for; those redriven since it came don't count.
-
-    Returns:
-        Its id; 0 = none.
-    """
-    if ahead_of(state, task):
-        for other in state.occurrences[task.schedule]:
-            if other >= task.id:
-                break
-            if put_back.get(other, 0) <= task.id:
-                return other
-    return 0
-
-
-def _still_awaits(unit: UnitOfWork, task: Task) -> bool:
-    """Whether a key that nobody has submitted may still come for this task."""
-    longest = unit.state.pools[task.spec.pool].settings.await_unknown_dependencies
-    if not longest:
-        return False
-    left = remaining(task.created_at + longest, unit.now.wall, longest)
-    if not task.awaiting:
-        unit.state.mono_timers.arm(unit.now.mono + left, TimerKind.AWAIT, task)
-    return True
 
 
 def _place(
@@ -357,7 +245,7 @@ def _place(
         seen: list[int] = []
         if task.spec.dependencies:
             came = task.put_back or task.id
-            seen = [p for p in state.parents.get(task.id, ()) if put_back.get(p, 0) <= came]
+            seen = [p for p in state.graph.parents.get(task.id, ()) if put_back.get(p, 0) <= came]
         _settle_since(unit, task, task.created_at if change is None else change.at, seen)
 
 
@@ -397,7 +285,7 @@ def _settle_since(unit: UnitOfWork, task: Task, ready_at: Instant, parents: list
     if task.due_at is not None:
         ready_at = max(ready_at, task.due_at)
     for parent in parents:
-        ended = unit.state.finished.get(parent)
+        ended = unit.state.tasks.finished.get(parent)
         if ended is not None:
             ready_at = max(ready_at, ended.finished_at)
     if ready_at > now.wall:
@@ -411,4 +299,4 @@ def _retry(unit: UnitOfWork, task: Task, wait: int) -> None:
     task.retry_at = unit.now.wall + wait
     task.since = unit.now.mono + wait
     unit.transition(task, Cause.WILL_RETRY)
-    unit.state.mono_timers.arm(task.since, TimerKind.BACKOFF, task)
+    unit.state.timers.mono.arm(task.since, TimerKind.BACKOFF, task)

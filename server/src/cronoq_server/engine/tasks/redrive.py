@@ -17,6 +17,9 @@ from cronoq_server.engine.core.policies import effective_retry
 from cronoq_server.engine.core.records import Finished, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.linking import key_arrived
+from cronoq_server.engine.dependencies.resolution import pin_parents
+from cronoq_server.engine.dependencies.restoring import check_edges
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Found, Histories, Redrive
 from cronoq_server.engine.model import FIRST_TERMINAL, ErrorReason, Refusal, Rewind, Status, TaskRef
@@ -26,8 +29,8 @@ from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reopen_waits
 from cronoq_server.engine.steps.repair import Repair, not_redrivable, plan_repair
 from cronoq_server.engine.steps.suspension import suspend
-from cronoq_server.engine.tasks.admission import arm_instants, arrived, derive_instants, drop_past
-from cronoq_server.engine.tasks.ending import edge_holds, refuse_unknown
+from cronoq_server.engine.tasks.admission import arm_instants, derive_instants, drop_past
+from cronoq_server.engine.tasks.ending import refuse_unknown
 from cronoq_server.engine.tasks.readiness import settle
 from cronoq_server.engine.tasks.validation import resources_refusal
 
@@ -50,7 +53,7 @@ class _Plan(msgspec.Struct, frozen=True):
 def redrive(unit: UnitOfWork, event: Redrive) -> None:
     """Redrives one finished task."""
     state = unit.state
-    known = state.resolve(event.target, event.scope)
+    known = state.tasks.resolve(event.target, event.scope)
     if isinstance(known, Task):
         doing = "is compensating" if is_compensating(state, known.id) else "has not ended"
         unit.refuse(event.call, ErrorReason.NOT_TERMINAL, f"task {known.id} {doing}")
@@ -62,7 +65,7 @@ def redrive(unit: UnitOfWork, event: Redrive) -> None:
         message = f"task {known.task_id} had not ended when this call came"
         unit.refuse(event.call, ErrorReason.NOT_TERMINAL, message)
         return
-    if stored is None or stored.change is None or hidden or stored.task_id in state.deleted:
+    if stored is None or stored.change is None or hidden or stored.task_id in state.tasks.deleted:
         refuse_unknown(unit, event.call, event.target)
         return
     if Status.SUCCEEDED in (stored.change.status, known.status if known is not None else 0):
@@ -101,7 +104,7 @@ def put_back(
         tuple(signal.name for signal in repair.dropped),
         tuple(name for _, name, _ in journal.unread) if journal else (),
         tuple(plan.stored.task_id for plan in plans[1:]),
-        tuple(each for each in repair.abandoned if each in unit.state.tasks),
+        tuple(each for each in repair.abandoned if each in unit.state.tasks.live),
         any(plan.repair.repeats_failure for plan in plans),
     )
     if not dry_run:
@@ -139,14 +142,14 @@ def _ended_subtask(
     task_id, name = wait.subtask, f"subtask {wait.name!r} (task {wait.subtask})"
     if is_compensating(state, task_id):
         return not_redrivable(task_id, "compensated", f"{name} is compensating")
-    if task_id in state.tasks:
+    if task_id in state.tasks.live:
         return None
     stored = histories.subtasks.get(task_id)
     if stored is not None and (stored.change is None or stored.change.status < FIRST_TERMINAL):
         return Refusal(ErrorReason.NOT_TERMINAL, f"{name} had not ended when this call came")
     if task_id in histories.outputs:
         return None
-    if stored is None or task_id in state.deleted or _has_succeeded(stored):
+    if stored is None or task_id in state.tasks.deleted or _has_succeeded(stored):
         message = f"{name} was pruned or deleted; a redrive from that entry starts a new one"
         return not_redrivable(task_id, "subtask_gone", message)
     return stored
@@ -172,7 +175,7 @@ def _plan(
     repair = plan_repair(end, rows, rewind)
     if isinstance(repair, Refusal):
         return repair
-    edges = _check_edges(state, stored, found)
+    edges = check_edges(state, stored, found)
     if isinstance(edges, Refusal):
         return edges
     waits = contenders(repair, end.journal, histories.outputs, unit.now.wall)
@@ -190,9 +193,9 @@ def _rows_of(end: StatusChanged, histories: Histories) -> Sequence[JournalEntry]
 
 def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | None:
     spec = stored.spec
-    if not state.has_pool(spec.pool):
+    if not state.capacity.has_pool(spec.pool):
         return Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {spec.pool!r} any more")
-    ended = state.finished.get(stored.task_id)
+    ended = state.tasks.finished.get(stored.task_id)
     if ended is not None and is_outdated(end, ended):
         return Refusal(
             ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was put back and ended meanwhile"
@@ -200,7 +203,7 @@ def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | 
     lacking = resources_refusal(state, spec)
     if lacking is not None and lacking.reason == ErrorReason.RESOURCE_UNKNOWN:
         return lacking
-    if spec.key and state.keys.get(spec.key, stored.task_id) in state.tasks:
+    if spec.key and state.tasks.keys.get(spec.key, stored.task_id) in state.tasks.live:
         return Refusal(
             ErrorReason.KEY_IN_USE, f"key: {spec.key!r} is the key of another task that lives"
         )
@@ -215,12 +218,12 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
         stored, rows = end.journal or JournalState(0, 0), histories.journals.get(task.id, ())
         journal = reopen_journal(unit, task, stored, rows, plan.repair, plan.rewind)
     for child in end.children:
-        state.note_child(task.id, child)
+        state.graph.show_child(task.id, child)
     for parent, condition in plan.live_parents:
-        state.children.setdefault(parent, []).append((task, condition))
+        state.graph.add_edge(parent, task, condition)
     task.unmet = len(plan.live_parents)
     if spec.dependencies:
-        state.set_parents(task, tuple(plan.parents))
+        pin_parents(state, task, tuple(plan.parents))
     if journal is not None and plan.waits:
         task.due_at = task.miss_at = None
         state.unbook(task)
@@ -232,13 +235,13 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
         settle(unit, task)
     unit.changed[task.id] = task
     if spec.key:
-        arrived(unit, task)
+        key_arrived(unit, task)
 
 
 def _adopt(unit: UnitOfWork, stored: StoredTask, end: StatusChanged) -> Task:
     """Puts an ended task into the tables of live ones, with a fresh budget and no status."""
     state, spec = unit.state, stored.spec
-    retry = effective_retry(spec.retry, state.pools[spec.pool].retry)
+    retry = effective_retry(spec.retry, state.capacity.pools[spec.pool].retry)
     task = Task(
         id=stored.task_id,
         priority=spec.priority,
@@ -257,7 +260,6 @@ def _adopt(unit: UnitOfWork, stored: StoredTask, end: StatusChanged) -> Task:
     drop_past(task, unit.now.wall)
     arm_instants(state, task)
     book_again(state, task)
-    state.finished.pop(task.id, None)
     state.adopt(task)
     unit.closed_journals.pop(task.id, None)
     return task
@@ -270,55 +272,8 @@ def is_outdated(change: StatusChanged, ended: Finished) -> bool:
     return (ended.status, ended.attempt) != (change.status, change.attempt)
 
 
-def _check_edges(
-    state: State, stored: StoredTask, found: Found
-) -> tuple[list[tuple[int, int]], dict[int, None]] | Refusal:
-    """Looks at a task's edges again: which parents still live, which are known."""
-    live: list[tuple[int, int]] = []
-    parents: dict[int, None] = {}
-    for edge in stored.spec.dependencies:
-        target = edge.target
-        known = found.get(target) if found else None
-        parent = state.keys.get(target) if isinstance(target, str) else target
-        if parent is None and known is not None:
-            parent = known.task_id
-        if parent is None or parent == stored.task_id:
-            continue
-        if parent in state.tasks:
-            live.append((parent, edge.condition))
-            parents[parent] = None
-            continue
-        status = _ended_status(state, parent, known)
-        if not status:
-            continue
-        parents[parent] = None
-        if not edge_holds(edge.condition, status):
-            return Refusal(
-                ErrorReason.DEPENDENCY_IMPOSSIBLE,
-                f"dependencies: task {parent} ended {Status(status).name.lower()}, so that "
-                "this task could not run",
-            )
-    return live, parents
-
-
-def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:
-    """The terminal status of a finished parent; 0 = no longer known.
-
-    Args:
-        state: What the engine remembers, which takes precedence.
-        parent: Its id.
-        known: What the store holds under the parent's name.
-    """
-    ended = state.finished.get(parent)
-    if ended is not None:
-        return ended.status
-    if known is None or known.change is None or known.task_id != parent or parent in state.deleted:
-        return 0
-    return known.change.status
-
-
 def lookups(state: State, target: TaskRef) -> tuple[list[int], list[str]]:
     """What of the store a redrive or a deletion needs: nothing for a live task."""
-    if isinstance(state.resolve(target, None), Task):
+    if isinstance(state.tasks.resolve(target, None), Task):
         return [], []
     return ([], [target]) if isinstance(target, str) else ([target], [])

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.policies import learned_mean_of
-from cronoq_server.engine.core.records import Attempt, Finished, Session, Task, Total
+from cronoq_server.engine.core.records import Attempt, Finished, Session, Task
 from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Result
 from cronoq_server.engine.events import Completed, Found, Report
@@ -68,10 +69,10 @@ def admit_like(
     if not is_plain(model):
         return []
     state, wall = unit.state, unit.now.wall
-    pool = state.pools[model.spec.pool]
+    pool = state.capacity.pools[model.spec.pool]
     room = min(
         len(specs) - start,
-        state.settings.max_pending_total - state.pending,
+        state.settings.max_pending_total - state.capacity.pending,
         pool.settings.max_pending - pool.pending,
         state.ids.left(),
     )
@@ -82,7 +83,12 @@ def admit_like(
         if not _is_like(spec, model.spec):
             break
         if key := spec.key:
-            if key in keys or key in state.keys or key in state.awaited or (found and key in found):
+            if (
+                key in keys
+                or key in state.tasks.keys
+                or key in state.graph.awaited
+                or (found and key in found)
+            ):
                 break
             keys.add(key)
         run.append(spec)
@@ -95,7 +101,7 @@ def admit_like(
     ]
     state.adopt_run(tasks)
     unit.inserted += [TaskInserted(task.id, wall, task.spec) for task in tasks]
-    state.totals[Total.SUBMITTED] += len(tasks)
+    state.totals.events[Total.SUBMITTED] += len(tasks)
     all_became_ready(unit, tasks)
     return ids
 
@@ -125,7 +131,7 @@ def complete(unit: UnitOfWork, session: Session, reports: Sequence[Report], star
     """Takes the successes of similar tasks from `start` on; returns how many."""
     state, leases = unit.state, session.leases
     first = leases.get(reports[start].lease)
-    if first is None or state.pools[first.task.spec.pool].settings.fair_share:
+    if first is None or state.capacity.pools[first.task.spec.pool].settings.fair_share:
         return 0
     demand, tenant, tags = first.task.demand, first.task.spec.tenant, first.task.spec.tags
     run: dict[int, Attempt] = {}
@@ -139,9 +145,9 @@ def complete(unit: UnitOfWork, session: Session, reports: Sequence[Report], star
         spec = task.spec
         if task.demand is not demand or spec.tenant != tenant or spec.tags != tags:
             break
-        if task.id in state.booked or task.schedule or spec.dependencies or spec.starter:
+        if task.id in state.starts.booked or task.schedule or spec.dependencies or spec.starter:
             break
-        if task.id in state.children or task.id in state.journals:
+        if task.id in state.graph.children or task.id in state.steps.journals:
             break
         run[report.lease] = attempt
         outputs.append(OutputStored(task.id, report.output, report.content_type))
@@ -155,14 +161,13 @@ def complete(unit: UnitOfWork, session: Session, reports: Sequence[Report], star
 def _end_attempts(unit: UnitOfWork, session: Session, attempts: list[Attempt]) -> list[Task]:
     """`attempts.end_attempt` for a run, whose run times are learned; returns its tasks."""
     state, mono, spec = unit.state, unit.now.mono, attempts[0].task.spec
-    pool = state.pools[spec.pool]
+    pool = state.capacity.pools[spec.pool]
     for attempt in attempts:
         del session.leases[attempt.lease]
         attempt.task.lease = attempt.task.session = 0
         pool.leases.remove(attempt)
-        if (timeout := attempt.timeout) is not None:
-            attempt.timeout = None
-            state.end_timeout(timeout, attempt.task.spec.timeout or 0)
+        if attempt.timeout is not None:
+            state.workers.end_timeout(attempt)
     times = [mono - attempt.began for attempt in attempts]
     pool.quality.ran.count_all(times)
     pool.means[spec.kind] = learned_mean_of(pool.means.get(spec.kind), times)
@@ -179,16 +184,17 @@ def _end_attempts(unit: UnitOfWork, session: Session, attempts: list[Attempt]) -
 def _succeed(unit: UnitOfWork, tasks: list[Task], outputs: list[OutputStored]) -> None:
     """`ending.finish` for a run."""
     state, wall, mono, status = unit.state, unit.now.wall, unit.now.mono, Status.SUCCEEDED
+    records = []
     for task, output in zip(tasks, outputs, strict=True):
         task_id, spec = task.id, task.spec
         task.message = ""
         unit.changed[task_id] = task
-        state.finished[task_id] = Finished(
+        ended = Finished(
             task_id, spec.key, spec.pool, status, task.attempt, wall, "", True, mono, spec.tenant
         )
-        state.retention.append((mono, task_id))
-        for call in state.waiters.pop(task_id, ()):
-            unit.tell(call, Result(task_id, status, "", output.output, output.content_type))
+        records.append(ended)
+        for call in state.calls.take_waiters(task_id):
+            unit.add_result(call, Result(task_id, status, "", output.output, output.content_type))
     unit.outputs += outputs
     unit.transition_all(tasks, Cause.COMPLETED)
-    state.retire_run(tasks)
+    state.retire_run(tasks, records)

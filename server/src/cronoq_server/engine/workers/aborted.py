@@ -16,18 +16,18 @@ from cronoq_server.engine.steps.guardians import await_handler, awaited_handler_
 def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits | None:
     """Takes a task's permits on behalf of its handler; None if nothing waits for that to end."""
     state = unit.state
-    guardian = guardian_of(unit, task) if state.journals else None
+    guardian = guardian_of(unit, task) if state.steps.journals else None
     needs: Needs = ()
     if not all(account.is_bucket for account, _ in task.demand.needs):
-        needs = state.resources.needs(task.spec.resources)
-        state.resources.occupy(needs)
+        needs = state.capacity.resources.needs(task.spec.resources)
+        state.capacity.resources.occupy(needs)
     elif guardian is None:
         return None
     held = HeldPermits(pool=task.spec.pool, session=task.session, lease=task.lease, needs=needs)
     if guardian is not None:
         held.guardian = guardian.id
         await_handler(unit, guardian)
-    state.pools[held.pool].leases.renew(held, unit.lease_now)
+    state.capacity.pools[held.pool].leases.renew(held, unit.lease_now)
     return held
 
 
@@ -35,7 +35,7 @@ def renew_permits(unit: UnitOfWork, session: Session, lease: int) -> None:
     """The aborted handler of this lease may still run: its permits get a full TTL."""
     held = session.stuck.get(lease)
     if held is not None:
-        unit.state.pools[held.pool].leases.renew(held, unit.lease_now)
+        unit.state.capacity.pools[held.pool].leases.renew(held, unit.lease_now)
 
 
 def handler_ended(unit: UnitOfWork, session: Session, lease: int) -> None:
@@ -52,7 +52,7 @@ def handler_ended(unit: UnitOfWork, session: Session, lease: int) -> None:
 def permits_expired(unit: UnitOfWork, held: HeldPermits) -> None:
     """No heartbeat named the handler in time: it keeps only its slot."""
     _release(unit, held)
-    session = unit.state.sessions.get(held.session)
+    session = unit.state.workers.sessions.get(held.session)
     if session is not None:
         session.stuck[held.lease] = None
         session.unresponsive = True
@@ -61,8 +61,8 @@ def permits_expired(unit: UnitOfWork, held: HeldPermits) -> None:
 
 def _release(unit: UnitOfWork, held: HeldPermits) -> None:
     state = unit.state
-    state.pools[held.pool].leases.remove(held)
-    state.resources.give(held.needs)
-    state.resources.unneed(held.needs)
+    state.capacity.pools[held.pool].leases.remove(held)
+    state.capacity.resources.give(held.needs)
+    state.capacity.resources.unneed(held.needs)
     if held.guardian:
         awaited_handler_ended(unit, held.guardian)

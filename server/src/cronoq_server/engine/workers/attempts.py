@@ -30,8 +30,8 @@ from cronoq_server.engine.core.records import (
     Task,
     Timeout,
     TimerKind,
-    Total,
 )
+from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Lease
 from cronoq_server.engine.events import (
@@ -70,18 +70,19 @@ def dispatch(unit: UnitOfWork) -> None:
         if session.connected:
             state.placement.slots(session.number, session.free)
         elif not session.leases and not any(session.stuck.values()):
-            state.drop_session(session)
+            state.workers.remove(session)
     unit.touched.clear()
-    if not state.dispatching or state.resting or not unit.may_dispatch:
+    if not (state.workers.may_dispatch and unit.may_dispatch):
         return
     started = cast("list[tuple[Task, int]]", state.placement.run(unit.now.mono))
     if not started:
         return
     by_pool: defaultdict[str, list[Task]] = defaultdict(list)
-    sessions, lease, wall, mono = state.sessions, state.lease, unit.now.wall, unit.now.mono
-    pools, changed = state.pools, unit.changed
-    dispatches, attempts, journals = unit.dispatches, unit.attempts, state.journals
-    for task, number in started:
+    sessions, wall, mono = state.workers.sessions, unit.now.wall, unit.now.mono
+    pools, changed = state.capacity.pools, unit.changed
+    dispatches, attempts, journals = unit.dispatches, unit.attempts, state.steps.journals
+    leases = state.workers.take_leases(len(started))
+    for (task, number), lease in zip(started, leases, strict=True):
         if task.same_attempt:
             task.same_attempt = False
         else:
@@ -90,8 +91,9 @@ def dispatch(unit: UnitOfWork) -> None:
             task.attempt += 1
             task.nacks = 0
             if task.miss_at is not None:
-                state.pools[task.spec.pool].quality.starts.count(int(wall <= task.miss_at), 1)
-        lease += 1
+                state.capacity.pools[task.spec.pool].quality.starts.count(
+                    int(wall <= task.miss_at), 1
+                )
         attempt = Attempt(lease=lease, task=task, began=mono)
         session = sessions[number]
         session.leases[lease] = attempt
@@ -121,10 +123,10 @@ def dispatch(unit: UnitOfWork) -> None:
             pool.settings.lease_ttl,
             task.deadline_at,
             task.progress,
-            state.parents[task.id] if spec.dependencies else (),
+            state.graph.parents[task.id] if spec.dependencies else (),
             waited,
             journal_rows,
-            state.journal_cache.entries(task.id) if journal_rows else (),
+            state.steps.cache.entries(task.id) if journal_rows else (),
             journal_bytes,
             generation,
             last_attempt(state, task) if task.attempt >= task.attempts_max else None,
@@ -134,10 +136,10 @@ def dispatch(unit: UnitOfWork) -> None:
             dispatches[number] = [offer]
         else:
             offers.append(offer)
-    state.lease = lease
-    if state.held:
-        state.held.difference_update([task.id for task, _ in started])
-    state.totals[Total.DISPATCHED] += len(started)
+    if state.starts.held:
+        for task, _ in started:
+            state.starts.unhold(task)
+    state.totals.events[Total.DISPATCHED] += len(started)
     _count_starts(unit, by_pool)
     if len(by_pool) == 1:
         unit.transition_all(by_pool.popitem()[1], _STARTED)
@@ -154,7 +156,7 @@ def _count_starts(unit: UnitOfWork, by_pool: dict[str, list[Task]]) -> None:
         for before, task in pairwise(tasks):
             if before.priority != task.priority or before.since > task.since:
                 in_order -= score(before, mono) < score(task, mono)
-        pool = unit.state.pools[name]
+        pool = unit.state.capacity.pools[name]
         pool.dispatched += len(tasks)
         pool.quality.adherence.count(in_order, len(tasks))
         pool.quality.count_waits([mono - task.since for task in tasks])
@@ -162,25 +164,20 @@ def _count_starts(unit: UnitOfWork, by_pool: dict[str, list[Task]]) -> None:
 
 def released(unit: UnitOfWork, event: Released) -> None:
     """The leases of these steps have gone out: their TTLs and timeouts start now."""
-    state, unreleased = unit.state, unit.state.unreleased
-    now = unit.lease_now
-    pools = state.pools
-    while unreleased and unreleased[0][0] <= event.step:
-        for attempt in unreleased.popleft()[1]:
-            task = attempt.task
-            if task.lease != attempt.lease:
-                continue
-            attempt.released = True
-            pools[task.spec.pool].leases.renew(attempt, now)
-            length = task.spec.timeout
-            if length is not None:
-                attempt.timeout = timeout = Timeout(attempt=attempt)
-                state.timeouts(length).renew(timeout, unit.now.mono)
+    workers, pools, now = unit.state.workers, unit.state.capacity.pools, unit.lease_now
+    for attempt in workers.take_released(event.step):
+        task = attempt.task
+        if task.lease != attempt.lease:
+            continue
+        attempt.released = True
+        pools[task.spec.pool].leases.renew(attempt, now)
+        if task.spec.timeout is not None:
+            workers.start_timeout(attempt, task.spec.timeout, unit.now.mono)
 
 
 def unsent(unit: UnitOfWork, event: Unsent) -> None:
     """These leases never left: each is offered again within its attempt, or frees its slot."""
-    session = unit.state.sessions.get(event.session)
+    session = unit.state.workers.sessions.get(event.session)
     if session is None:
         return
     for lease in event.leases:
@@ -226,7 +223,7 @@ def retry_or_dead_letter(
         return
     state, now = unit.state, unit.now
     if retry_after is None:
-        policy = effective_retry(task.spec.retry, state.pools[task.spec.pool].retry)
+        policy = effective_retry(task.spec.retry, state.capacity.pools[task.spec.pool].retry)
         number = task.attempt - task.attempts_max + policy.max_attempts
         wait = backoff(policy, number, state.chance)
     else:
@@ -235,10 +232,10 @@ def retry_or_dead_letter(
     task.message = message
     task.retry_at = now.wall + wait
     task.since = now.mono + wait
-    state.totals[Total.RETRIES] += 1
+    state.totals.events[Total.RETRIES] += 1
     unit.transition(task, Cause.WILL_RETRY)
     unit.changed[task.id] = task
-    state.mono_timers.arm(task.since, TimerKind.BACKOFF, task)
+    state.timers.mono.arm(task.since, TimerKind.BACKOFF, task)
 
 
 def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
@@ -261,7 +258,7 @@ def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     state = unit.state
     task = attempt.task
     del session.leases[attempt.lease]
-    pool, used = state.pools[task.spec.pool], unit.now.mono - attempt.began
+    pool, used = state.capacity.pools[task.spec.pool], unit.now.mono - attempt.began
     pool.quality.ran.count(used)
     if task.spec.tenant:
         pool.tenants.usage[task.spec.tenant].charge(used, unit.now.mono)
@@ -271,10 +268,8 @@ def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     task.session = 0
     if attempt.released:
         pool.leases.remove(attempt)
-        timeout = attempt.timeout
-        if timeout is not None:
-            attempt.timeout = None
-            state.end_timeout(timeout, task.spec.timeout or 0)
+        if attempt.timeout is not None:
+            state.workers.end_timeout(attempt)
     state.placement.finished(task)
     unit.touched[session.number] = session
 
@@ -295,11 +290,11 @@ def end_from_outside(
 
     With a `cause` the task ends by it; without, the attempt counts as failed and retryable.
     """
-    session = unit.state.sessions[attempt.task.session]
+    session = unit.state.workers.sessions[attempt.task.session]
     lease, task = attempt.lease, attempt.task
     if session.protocol >= RESUMABLE_PROTOCOL:
         if not session.stuck:
-            ttl = unit.state.pools[session.pool].leases.length
+            ttl = unit.state.capacity.pools[session.pool].leases.length
             session.heard_at = attempt.at - ttl if attempt.released else unit.lease_now
         if outcome in (Outcome.LEASE_EXPIRED, Outcome.LEADER_LOST):
             session.stuck[lease] = None
@@ -320,21 +315,21 @@ def end_from_outside(
 
 def _prefer_other_workers(unit: UnitOfWork, session: Session, task: Task) -> None:
     """Offers a retry to other workers first, if there are any: this one may be frozen."""
-    if unit.state.pools[session.pool].granted > session.granted:
+    if unit.state.capacity.pools[session.pool].granted > session.granted:
         until = task.since + EXCLUDE_AFTER_ABORT
         task.refused(session.number, until)
-        unit.state.mono_timers.arm(until, TimerKind.FORGIVE, task)
+        unit.state.timers.mono.arm(until, TimerKind.EXCLUSION, task)
 
 
 def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
     """Renews the leases that a heartbeat names, and detects those that never arrived."""
-    session = unit.state.sessions.get(event.session)
+    session = unit.state.workers.sessions.get(event.session)
     if session is None:
         return
     if session.unresponsive:
         session.unresponsive = False
         unit.touched[session.number] = session
-    leases, pools, now = session.leases, unit.state.pools, unit.lease_now
+    leases, pools, now = session.leases, unit.state.capacity.pools, unit.lease_now
     session.heard_at = now
     for lease in event.leases:
         attempt = leases.get(lease)
@@ -346,7 +341,7 @@ def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
         attempt = leases.get(lease)
         if attempt is not None:
             attempt.task.progress = progress
-            if unit.state.watches:
+            if unit.state.calls.watches:
                 unit.publish(attempt.task)
     if session.protocol >= RESUMABLE_PROTOCOL:
         session.last_lease = event.last_lease
@@ -368,43 +363,43 @@ def _find_lost(unit: UnitOfWork, session: Session, event: HeartbeatsRead) -> Non
 def expire(unit: UnitOfWork) -> None:
     """Ends expired leases and timed-out attempts; runs after the step's events."""
     state = unit.state
-    for leases in state.lease_lists.values():
+    for leases in state.workers.lease_lists.values():
         while (node := leases.first_due(unit.lease_now)) is not None:
             if isinstance(node, HeldPermits):
                 permits_expired(unit, node)
             else:
                 assert isinstance(node, Attempt)
                 _lease_expired(unit, node)
-    for timeouts in list(state.timeout_lists.values()):
+    for timeouts in list(state.workers.timeout_lists.values()):
         while (node := timeouts.first_due(unit.now.mono)) is not None:
             assert isinstance(node, Timeout)
             if unit.now.mono - node.at > STALLED_AFTER:
                 _await_report(unit, node)
             else:
                 _timed_out(unit, node.attempt)
-    if state.late_timeouts:
-        for _, _, attempt in state.late_timeouts.due(unit.now.mono):
+    if state.workers.late_timeouts:
+        for _, _, attempt in state.workers.late_timeouts.due(unit.now.mono):
             _timed_out(unit, attempt)
 
 
 def _await_report(unit: UnitOfWork, timeout: Timeout) -> None:
     """The leader stalled past a timeout, so a report that came in time may still be unread."""
     attempt = timeout.attempt
-    attempt.timeout = None
-    unit.state.end_timeout(timeout, attempt.task.spec.timeout or 0)
-    unit.state.late_timeouts.arm(unit.now.mono + STALL_GRACE, TimerKind.TIMEOUT, attempt)
+    unit.state.workers.end_timeout(attempt)
+    unit.state.workers.late_timeouts.arm(unit.now.mono + STALL_GRACE, TimerKind.TIMEOUT, attempt)
 
 
 def _lease_expired(unit: UnitOfWork, attempt: Attempt) -> None:
-    unit.state.totals[Total.LEASE_EXPIRIES] += 1
-    if unit.state.sessions[attempt.task.session].is_recovered:
+    unit.state.totals.events[Total.LEASE_EXPIRIES] += 1
+    if unit.state.workers.sessions[attempt.task.session].is_recovered:
         outcome, message = Outcome.LEADER_LOST, f"{LEADER_LOST}, and its worker did not return"
     else:
         outcome, message = Outcome.LEASE_EXPIRED, "lease expired: no heartbeat in time"
+        unit.expired.add(attempt.task.session)
     end_from_outside(unit, attempt, outcome, message)
 
 
 def _timed_out(unit: UnitOfWork, attempt: Attempt) -> None:
-    unit.state.totals[Total.TIMEOUTS] += 1
+    unit.state.totals.events[Total.TIMEOUTS] += 1
     message = f"timeout: ran longer than {(attempt.task.spec.timeout or 0) / SECOND:g} s"
     end_from_outside(unit, attempt, Outcome.TIMED_OUT, message)

@@ -10,13 +10,8 @@ from cronoq_server.engine.core.policies import (
     effective_retry,
     learned_mean,
 )
-from cronoq_server.engine.core.records import (
-    Attempt,
-    Session,
-    Task,
-    TimerKind,
-    Total,
-)
+from cronoq_server.engine.core.records import Attempt, Session, Task, TimerKind
+from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.events import (
     AttemptsReported,
@@ -57,9 +52,9 @@ _COMPLETED = Cause.COMPLETED
 
 def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
     """Takes a message of reports; its receipt goes out when all of it is durable."""
-    session = unit.state.sessions.get(event.session)
+    session = unit.state.workers.sessions.get(event.session)
     if session is None:
-        unit.state.totals[Total.STALE_REPORTS] += len(event.reports)
+        unit.state.totals.events[Total.STALE_REPORTS] += len(event.reports)
         return
     if event.number:
         if event.number <= session.reports_seen:
@@ -105,14 +100,14 @@ def _stale(unit: UnitOfWork, session: Session, report: Report) -> None:
         handler_ended(unit, session, lease)
         if type(report) is CancelledByWorker:
             return
-    unit.state.totals[Total.STALE_REPORTS] += 1
+    unit.state.totals.events[Total.STALE_REPORTS] += 1
 
 
 def _completed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Completed) -> None:
     task = attempt.task
     end_attempt(unit, session, attempt)
     spec = task.spec
-    pool = unit.state.pools[spec.pool]
+    pool = unit.state.capacity.pools[spec.pool]
     kind = spec.kind
     elapsed = unit.now.mono - attempt.began
     pool.means[kind] = learned_mean(pool.means.get(kind), elapsed)
@@ -124,8 +119,8 @@ def _completed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Com
 def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
     task, message, wait = attempt.task, report.message, report.retry_after
     if report.permanent:
-        if task.id in unit.state.journals:
-            unit.state.journals[task.id].unhandled = report.unhandled
+        if task.id in unit.state.steps.journals:
+            unit.state.steps.journals[task.id].unhandled = report.unhandled
         end_attempt(unit, session, attempt)
         record_attempt(unit, task, session.name, Outcome.FAILED_PERMANENTLY, message)
         finish(unit, task, Cause.FAILED_PERMANENTLY, message)
@@ -147,7 +142,7 @@ def _refund(unit: UnitOfWork, task: Task) -> None:
 
 
 def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
-    of_task = effective_retry(task.spec.retry, unit.state.pools[task.spec.pool].retry)
+    of_task = effective_retry(task.spec.retry, unit.state.capacity.pools[task.spec.pool].retry)
     return backoff(effective_retry(retry.policy, of_task), retry.tries, unit.state.chance)
 
 
@@ -159,8 +154,8 @@ def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked
         message = f"refused {task.nacks} times: {report.reason}"
         fail_retryable(unit, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
         return
-    policy = effective_retry(task.spec.retry, unit.state.pools[task.spec.pool].retry)
+    policy = effective_retry(task.spec.retry, unit.state.capacity.pools[task.spec.pool].retry)
     forgive_at = unit.now.mono + policy.initial_backoff
     task.refused(session.number, forgive_at)
     give_back(unit, session, attempt)
-    unit.state.mono_timers.arm(forgive_at, TimerKind.FORGIVE, task)
+    unit.state.timers.mono.arm(forgive_at, TimerKind.EXCLUSION, task)

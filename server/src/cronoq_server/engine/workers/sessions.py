@@ -15,7 +15,6 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Dropped, Joined, NotJoined
 from cronoq_server.engine.events import SlotsSet, WorkerJoined, WorkerLost
-from cronoq_server.engine.ids import last_lease_after
 from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
 from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.steps.journal import EXTENDED_PROTOCOL, JOURNAL_PROTOCOL
@@ -29,7 +28,7 @@ REPORT_GRACE = 2 * SECOND
 def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
     """Registers a worker; a matching token resumes its previous session."""
     state = unit.state
-    pool = state.pools.get(event.pool)
+    pool = state.capacity.pools.get(event.pool)
     if pool is None or not pool.configured:
         refusal = Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {event.pool!r}")
         unit.effects.append(NotJoined(event.session, refusal))
@@ -49,10 +48,9 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
     session.asked = event.slots
     session.granted = grantable(state, pool, event.slots)
     pool.granted += session.granted
-    state.sessions[session.number] = session
     if event.protocol >= RESUMABLE_PROTOCOL and not event.in_process:
         session.holder = _holder(session.token, event)
-        state.holders[session.holder] = session.number
+    state.workers.add(session)
     labels = [f"{name}={value}" for name, value in session.labels]
     if event.protocol >= JOURNAL_PROTOCOL:
         labels.append(JOURNAL_LABEL)
@@ -99,11 +97,11 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
     if resume is None or event.protocol < RESUMABLE_PROTOCOL:
         return ()
     state = unit.state
-    state.lease = last_lease_after(state.lease, resume.leases)
-    number = state.holders.get(_holder(resume.token, event))
+    state.workers.skip_leases(resume.leases)
+    number = state.workers.holders.get(_holder(resume.token, event))
     if number is None:
         return ()
-    old = state.sessions[number]
+    old = state.workers.sessions[number]
     if old.connected:
         _disconnect(unit, old)
         unit.effects.append(Dropped(old.number))
@@ -121,16 +119,16 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
         session.leases[lease] = attempt
         attempt.task.session = session.number
         if attempt.released:
-            state.pools[session.pool].leases.renew(attempt, unit.lease_now)
+            state.capacity.pools[session.pool].leases.renew(attempt, unit.lease_now)
         if old.is_recovered:
             _resume_timeout(unit, attempt)
-        if session.reports_seen and attempt.task.id in state.journals:
+        if session.reports_seen and attempt.task.id in state.steps.journals:
             unit.receipts[session.number] = session  # a step may wait for one that was lost
         adopted.append(lease)
     adopted += _resume_aborted(unit, old, session, named)
     session.last_lease = max(adopted, default=0)
     unit.touched.pop(old.number, None)
-    state.drop_session(old)
+    state.workers.remove(old)
     return tuple(adopted)
 
 
@@ -139,7 +137,7 @@ def _resume_timeout(unit: UnitOfWork, attempt: Attempt) -> None:
     timeout = attempt.task.spec.timeout
     if timeout is not None:
         at = max(attempt.began + timeout, unit.now.mono + REPORT_GRACE)
-        unit.state.late_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
+        unit.state.workers.late_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
 
 
 def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set[int]) -> list[int]:
@@ -166,7 +164,7 @@ def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set
 def lost(unit: UnitOfWork, event: WorkerLost) -> None:
     """A stream has ended."""
     state = unit.state
-    session = state.sessions.get(event.session)
+    session = state.workers.sessions.get(event.session)
     if session is None:
         return
     if session.connected:
@@ -181,7 +179,7 @@ def lost(unit: UnitOfWork, event: WorkerLost) -> None:
         for lease in list(session.stuck):
             handler_ended(unit, session, lease)
     else:
-        leases = state.pools[session.pool].leases
+        leases = state.capacity.pools[session.pool].leases
         for attempt in session.leases.values():
             if attempt.released:
                 leases.renew(attempt, unit.lease_now)
@@ -203,7 +201,7 @@ def _may_have_run(session: Session, attempt: Attempt) -> bool:
 def _disconnect(unit: UnitOfWork, session: Session) -> None:
     """A session without a stream is zero capacity."""
     session.connected = False
-    pool = unit.state.pools[session.pool]
+    pool = unit.state.capacity.pools[session.pool]
     pool.granted -= session.granted
     session.granted = 0
     unit.regrant[session.pool] = pool
@@ -213,10 +211,10 @@ def _disconnect(unit: UnitOfWork, session: Session) -> None:
 def slots_set(unit: UnitOfWork, event: SlotsSet) -> None:
     """A worker asks for more or fewer slots; 0 = it drains."""
     state = unit.state
-    session = state.sessions.get(event.session)
+    session = state.workers.sessions.get(event.session)
     if session is None or not session.connected:
         return
-    pool = state.pools[session.pool]
+    pool = state.capacity.pools[session.pool]
     session.unresponsive = False
     pool.granted -= session.granted
     session.asked = event.slots
@@ -234,7 +232,7 @@ def top_up(unit: UnitOfWork) -> None:
     for name, pool in unit.regrant.items():
         if pool.settings.max is None or pool.granted >= pool.settings.max:
             continue
-        for session in unit.state.sessions.values():
+        for session in unit.state.workers.sessions.values():
             if session.pool != name or not session.connected:
                 continue
             more = grantable(unit.state, pool, session.asked, session.granted)

@@ -31,7 +31,7 @@ def take_over(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
 
 def _keep(unit: UnitOfWork, session: Session, task: Task, change: StatusChanged) -> None:
     state, now, spec = unit.state, unit.now, task.spec
-    pool = state.pools[spec.pool]
+    pool = state.capacity.pools[spec.pool]
     # The clock of the leader before may have been ahead of this one.
     began = now.mono - max(0, now.wall - (change.started_at or change.at))
     attempt = Attempt(lease=change.lease, task=task, began=began, released=True)
@@ -46,13 +46,12 @@ def _keep(unit: UnitOfWork, session: Session, task: Task, change: StatusChanged)
 
 def _session_of(unit: UnitOfWork, pool: str, holder: bytes) -> Session:
     state = unit.state
-    number = state.holders.get(holder)
+    number = state.workers.holders.get(holder)
     if number is not None:
-        return state.sessions[number]
-    number = state.holders[holder] = -1 - len(state.holders)
-    session = state.sessions[number] = Session(
-        number, pool, "", (), (), RESUMABLE_PROTOCOL, b"", "", unit.now.wall
-    )
+        return state.workers.sessions[number]
+    number = -1 - len(state.workers.holders)
+    session = Session(number, pool, "", (), (), RESUMABLE_PROTOCOL, b"", "", unit.now.wall)
     session.holder = holder
     session.connected = False
+    state.workers.add(session)
     return session

@@ -1,0 +1,108 @@
+"""The table of pools and resources: what is configured, resized, and pending."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from cronoq_server.engine.core.records import Pool
+from cronoq_server.engine.core.timers import ExpiryList
+from cronoq_server.engine.model import (
+    Duration,
+    EngineSettings,
+    PoolSettings,
+    ResourceSettings,
+    TaskSpec,
+)
+from cronoq_server.engine.mutations import ResourceResized
+from cronoq_server.engine.placement import NANO, Placement, PoolRules, ResourceRules, Resources
+
+WEIGHT_ONE = 1000
+"""What a tenant of weight 1 weighs in placement, which wants whole numbers."""
+
+
+class Capacity:
+    """Pools and resources, and the placement that is built on them.
+
+    Attributes:
+        pools: By name, including those that only recovered tasks still name.
+        configured: The rules of each resource as the configuration has them.
+        overrides: Resizes made at run time, by resource or value.
+        orphans: Resources that tasks use and the configuration lacks.
+    """
+
+    def __init__(self, settings: EngineSettings, leases: Callable[[Duration], ExpiryList]) -> None:
+        """`leases` gives the list of lease deadlines for a TTL."""
+        self._leases = leases
+        self._pools = {pool.name: Pool(pool, leases(pool.lease_ttl)) for pool in settings.pools}
+        self._configured = {each.name: resource_rules(each) for each in settings.resources}
+        self._overrides: dict[str, ResourceResized] = {}
+        self._orphans: dict[str, None] = {}
+        self._pending = 0
+        self.pools: Final[Mapping[str, Pool]] = self._pools
+        self.configured: Final[Mapping[str, ResourceRules]] = self._configured
+        self.overrides: Final[Mapping[str, ResourceResized]] = self._overrides
+        self.orphans: Final[Mapping[str, None]] = self._orphans
+        self.resources: Final = Resources(tuple(self._configured.values()))
+        self.placement: Final = Placement(list(map(_pool_rules, settings.pools)), self.resources)
+
+    @property
+    def pending(self) -> int:
+        """Pending tasks over all pools."""
+        return self._pending
+
+    def count_pending(self, pool: Pool, change: int) -> None:
+        """Notes that a pool has so many more pending tasks."""
+        pool.pending += change
+        self._pending += change
+
+    def has_pool(self, name: str) -> bool:
+        """Whether the configuration has this pool."""
+        pool = self._pools.get(name)
+        return pool is not None and pool.configured
+
+    def keep_orphan(self, spec: TaskSpec) -> None:
+        """Makes room for a recovered task whose pool or resources are no longer configured."""
+        if spec.pool not in self._pools:
+            settings = PoolSettings(spec.pool)
+            pool = self._pools[spec.pool] = Pool(settings, self._leases(settings.lease_ttl))
+            pool.configured = False
+            self.placement.add_pool(_pool_rules(settings))
+        for name, _ in spec.resources:
+            if self.resources.rules_of(name) is None:
+                self._orphans[name] = None
+                self.resources.add(ResourceRules(name, 0))
+
+    def set_configured(self, rules: Iterable[ResourceRules]) -> None:
+        """Takes the resources of a reloaded configuration; those that it lacks become orphans."""
+        wanted = {each.name: each for each in rules}
+        self._orphans.update(dict.fromkeys(name for name in self._configured if name not in wanted))
+        self._configured.clear()
+        self._configured.update(wanted)
+
+    def readmit(self, name: str) -> None:
+        """Lets new tasks use a resource that is configured again."""
+        self._orphans.pop(name, None)
+
+    def override(self, resized: ResourceResized) -> None:
+        """Notes a resize."""
+        self._overrides[resized.name] = resized
+
+    def take_override(self, name: str) -> ResourceResized | None:
+        """Removes and returns a resize, if there is one."""
+        return self._overrides.pop(name, None)
+
+
+def _pool_rules(settings: PoolSettings) -> PoolRules:
+    weights = {
+        tenant: max(1, round(weight * WEIGHT_ONE)) for tenant, weight in settings.tenant_weights
+    }
+    return PoolRules(settings.name, settings.fair_share, weights, WEIGHT_ONE, settings.max)
+
+
+def resource_rules(settings: ResourceSettings) -> ResourceRules:
+    """Converts a configured resource to placement's rules."""
+    if settings.kind == "token_bucket":
+        rate = round(settings.rate * NANO)
+        return ResourceRules(settings.name, None, rate, settings.burst, settings.per_value)
+    return ResourceRules(settings.name, settings.permits, per_value=settings.per_value)

@@ -1,0 +1,1 @@
+"""Dependencies between tasks: planning, linking, resolving and restoring edges."""

@@ -1,0 +1,87 @@
+"""What the end of a task means for its parents and its children."""
+
+from __future__ import annotations
+
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.model import EdgeCondition, Status
+
+_FAILURES = (Status.FAILED, Status.DEAD_LETTERED)
+
+
+def edge_holds(condition: int, parent_status: int) -> bool:
+    """Whether a parent's terminal status satisfies an edge."""
+    if condition == EdgeCondition.ON_COMPLETE:
+        return True
+    if condition == EdgeCondition.ON_FAILURE:
+        return parent_status in _FAILURES
+    return parent_status == Status.SUCCEEDED
+
+
+def impossible(parent: int, condition: int, status: int) -> str:
+    """The message that explains why a child is skipped."""
+    return (
+        f"dependency on task {parent} ({EdgeCondition(condition).name.lower()}) can no longer "
+        f"hold: it ended {Status(status).name.lower()}"
+    )
+
+
+def parent_ended(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
+    """Passes a parent's end on: satisfied edges count down, impossible ones skip the child.
+
+    Children whose last edge holds go to `unit.unblocked`, and become ready at the end of the step.
+    Those to skip are returned, each with the reason.
+    """
+    skipped: list[tuple[Task, str]] = []
+    status = parent.status
+    for child, condition in unit.state.graph.take_edges(parent.id):
+        if child.status != Status.BLOCKED:
+            continue
+        if edge_holds(condition, status):
+            ahead = ahead_of(unit.state, child) if child.schedule == parent.schedule else 0
+            if ahead:
+                queue_behind(unit.state, child, ahead)
+                continue
+            child.unmet -= 1
+            if not child.unmet:
+                unit.unblocked.append(child)
+        else:
+            skipped.append((child, impossible(parent.id, condition, status)))
+    return skipped
+
+
+def ahead_of(state: State, task: Task) -> int:
+    """An earlier occurrence of the same schedule that still lives; 0 = none, or no chain.
+
+    A queued occurrence that is cancelled or missed releases nothing while earlier ones are live.
+    """
+    if not task.schedule or len(task.spec.dependencies) != 1:
+        return 0
+    first = next(iter(state.schedules.occurrences[task.schedule]))
+    return first if first < task.id else 0
+
+
+def queue_behind(state: State, task: Task, ahead: int) -> None:
+    """Makes a chained occurrence wait for a different predecessor."""
+    state.graph.add_edge(ahead, task, EdgeCondition.ON_COMPLETE)
+    if ahead not in state.graph.parents.get(task.id, ()):
+        pin_parents(state, task, (ahead,))
+
+
+def pin_parents(state: State, child: Task, parents: tuple[int, ...]) -> None:
+    """Keeps parents in memory and in the store while a child is live."""
+    state.graph.pin(child.id, parents)
+    for parent in parents:
+        if parent not in state.tasks.live and parent not in state.tasks.finished:
+            state.graph.mark_expired(parent)  # only the store knows it
+
+
+def child_ended(unit: UnitOfWork, child: Task) -> None:
+    """Removes a child's edges; a finished parent that it had kept begins its retention anew."""
+    state = unit.state
+    for parent in state.graph.remove_child(child):
+        if parent in state.tasks.finished:
+            state.tasks.retain_anew(parent, unit.now.mono)
+        elif parent not in state.tasks.live:
+            state.graph.forget(parent)

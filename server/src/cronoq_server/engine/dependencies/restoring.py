@@ -1,0 +1,178 @@
+"""Rebuilds the edges of a recovered task, and checks those of a task to be redriven."""
+
+from __future__ import annotations
+
+from cronoq_server.engine.core.policies import remaining
+from cronoq_server.engine.core.records import Task, TimerKind
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.resolution import (
+    ahead_of,
+    edge_holds,
+    impossible,
+    pin_parents,
+    queue_behind,
+)
+from cronoq_server.engine.events import Found
+from cronoq_server.engine.model import ErrorReason, Refusal, Status
+from cronoq_server.engine.mutations import StatusChanged, StoredTask
+
+
+def has_started(change: StatusChanged | None) -> bool:
+    """Whether a live task has had an attempt since its submit or last redrive."""
+    if change is None:
+        return False
+    return change.status != Status.READY or (change.journal is not None and change.journal.started)
+
+
+def restore_edges(
+    unit: UnitOfWork, task: Task, change: StatusChanged | None, put_back: dict[int, int]
+) -> str | None:
+    """Reconnects a task to its parents; returns why it can never run, if so.
+
+    The edges of a task that has started stay satisfied. Those of a redriven task were checked at
+    the redrive, so it waits only for live parents. A task that was waiting when its parent was
+    redriven has already seen that parent end: its edge stays satisfied.
+
+    Args:
+        unit: The step.
+        task: The child.
+        change: Its last change.
+        put_back: The id allocated at each task's last redrive.
+    """
+    state = unit.state
+    came = task.put_back or task.id
+    parents: dict[int, None] = {}
+    unsatisfiable_reason: str | None = None
+    for edge in task.spec.dependencies:
+        target, condition = edge.target, edge.condition
+        parent = state.tasks.keys.get(target) if isinstance(target, str) else target
+        if parent is None:
+            if change is None and _still_awaits(unit, task):
+                state.graph.await_key(str(target), task, condition)
+                task.unmet += 1
+            continue
+        if parent > came and _came_too_late(unit, parent, task):
+            continue
+        parents[parent] = None
+        if came < put_back.get(parent, 0):
+            continue
+        ended = state.tasks.finished.get(parent)
+        if parent in state.tasks.live and not has_started(change):
+            state.graph.add_edge(parent, task, condition)
+            task.unmet += 1
+        elif change is None and ended is not None and not edge_holds(condition, ended.status):
+            unsatisfiable_reason = unsatisfiable_reason or impossible(
+                parent, condition, ended.status
+            )
+    pin_parents(state, task, tuple(parents))
+    if change is None and not task.unmet and unsatisfiable_reason is None:
+        ahead = _ahead(state, task, put_back)
+        if ahead:
+            queue_behind(state, task, ahead)
+            task.unmet = 1
+    return unsatisfiable_reason
+
+
+def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
+    """Whether a task reused a parent's key after that parent was evicted.
+
+    A redriven child awaits no key. Otherwise, in a pool that awaits unknown keys, the task may be
+    the awaited parent.
+    """
+    if task.put_back:
+        return True
+    live = unit.state.tasks.live.get(other)
+    awaits = unit.state.capacity.pools[task.spec.pool].settings.await_unknown_dependencies
+    return live is not None and not awaits and live.created_at > task.created_at
+
+
+def _ahead(state: State, task: Task, put_back: dict[int, int]) -> int:
+    """The first occurrence that a chained one waits for; those redriven since it came don't count.
+
+    Returns:
+        Its id; 0 = none.
+    """
+    if ahead_of(state, task):
+        for other in state.schedules.occurrences[task.schedule]:
+            if other >= task.id:
+                break
+            if put_back.get(other, 0) <= task.id:
+                return other
+    return 0
+
+
+def _still_awaits(unit: UnitOfWork, task: Task) -> bool:
+    """Whether a key that nobody has submitted may still come for this task."""
+    longest = unit.state.capacity.pools[task.spec.pool].settings.await_unknown_dependencies
+    if not longest:
+        return False
+    left = remaining(task.created_at + longest, unit.now.wall, longest)
+    if not task.awaiting:
+        unit.state.timers.mono.arm(unit.now.mono + left, TimerKind.AWAIT, task)
+    return True
+
+
+def show_as_child(state: State, stored: StoredTask) -> None:
+    """Lists a finished task among the children of those parents that are remembered."""
+    for edge in stored.spec.dependencies:
+        parent = (
+            state.tasks.keys.get(edge.target, 0) if isinstance(edge.target, str) else edge.target
+        )
+        # A newer task may have taken over the parent's key.
+        if parent < stored.task_id and (
+            parent in state.tasks.live or parent in state.tasks.finished
+        ):
+            state.graph.show_child(parent, stored.task_id)
+
+
+def check_edges(
+    state: State, stored: StoredTask, found: Found
+) -> tuple[list[tuple[int, int]], dict[int, None]] | Refusal:
+    """Looks at a task's edges again: which parents still live, which are known."""
+    live: list[tuple[int, int]] = []
+    parents: dict[int, None] = {}
+    for edge in stored.spec.dependencies:
+        target = edge.target
+        known = found.get(target) if found else None
+        parent = state.tasks.keys.get(target) if isinstance(target, str) else target
+        if parent is None and known is not None:
+            parent = known.task_id
+        if parent is None or parent == stored.task_id:
+            continue
+        if parent in state.tasks.live:
+            live.append((parent, edge.condition))
+            parents[parent] = None
+            continue
+        status = _ended_status(state, parent, known)
+        if not status:
+            continue
+        parents[parent] = None
+        if not edge_holds(edge.condition, status):
+            return Refusal(
+                ErrorReason.DEPENDENCY_IMPOSSIBLE,
+                f"dependencies: task {parent} ended {Status(status).name.lower()}, so that "
+                "this task could not run",
+            )
+    return live, parents
+
+
+def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:
+    """The terminal status of a finished parent; 0 = no longer known.
+
+    Args:
+        state: What the engine remembers, which takes precedence.
+        parent: Its id.
+        known: What the store holds under the parent's name.
+    """
+    ended = state.tasks.finished.get(parent)
+    if ended is not None:
+        return ended.status
+    if (
+        known is None
+        or known.change is None
+        or known.task_id != parent
+        or parent in state.tasks.deleted
+    ):
+        return 0
+    return known.change.status

@@ -1,0 +1,121 @@
+"""The tables of recurring schedules and of fixed starts."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Reversible, Set
+from typing import Final, TypeAlias
+
+from cronoq_server.engine.core.records import Pool, Task
+from cronoq_server.engine.model import Instant
+from cronoq_server.engine.mutations import StoredSchedule
+from cronoq_server.engine.schedules.cron import Calendar
+
+Stretch: TypeAlias = tuple[Instant, Instant]
+"""An interval of wall time: start included, end not."""
+
+
+class Schedule:
+    """A schedule at work: its stored state, and the calendar made from its expression.
+
+    `calendar` is None when the stored expression or zone can't be read (any more): it is kept,
+    shown, and never due.
+    """
+
+    __slots__ = ("calendar", "stored")
+
+    def __init__(self, stored: StoredSchedule, calendar: Calendar | None) -> None:
+        self.stored = stored
+        self.calendar = calendar
+
+    @property
+    def due_at(self) -> Instant | None:
+        """When it creates its next occurrence; None = none is planned."""
+        stored = self.stored
+        return None if stored.paused or self.calendar is None else stored.next_at
+
+
+class Schedules:
+    """Schedules, their live occurrences, and those that are due.
+
+    Attributes:
+        by_name: All schedules.
+        occurrences: The ids of each schedule's live tasks, oldest first.
+    """
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, Schedule] = {}
+        self._occurrences: dict[str, dict[int, None]] = {}
+        self._due: deque[tuple[str, Instant]] = deque()
+        self._late: deque[str] = deque()
+        self.by_name: Final[Mapping[str, Schedule]] = self._by_name
+        self.occurrences: Final[Mapping[str, Reversible[int]]] = self._occurrences
+
+    def put(self, schedule: Schedule) -> None:
+        """Adds or replaces a schedule."""
+        self._by_name[schedule.stored.spec.name] = schedule
+
+    def remove(self, name: str) -> None:
+        """Removes a schedule; its occurrences stay."""
+        del self._by_name[name]
+
+    def add_occurrence(self, task: Task) -> None:
+        """Notes a live task of the schedule that it names."""
+        self._occurrences.setdefault(task.schedule, {})[task.id] = None
+
+    def remove_occurrence(self, task: Task) -> None:
+        """Notes that an occurrence has ended."""
+        alive = self._occurrences[task.schedule]
+        del alive[task.id]
+        if not alive:
+            del self._occurrences[task.schedule]
+
+    def enqueue(self, name: str, wall: Instant, *, is_late: bool) -> None:
+        """Queues a schedule that was found due at this instant."""
+        if is_late:
+            self._late.append(name)
+        else:
+            self._due.append((name, wall))
+
+    @property
+    def has_due(self) -> bool:
+        """Whether any schedule is queued."""
+        return bool(self._due or self._late)
+
+    def take_due(self, wall: Instant) -> tuple[str, Instant]:
+        """The next queued schedule, punctual ones first, and the instant to decide it as of.
+
+        Waiting for its turn does not make a punctual schedule late.
+        """
+        return self._due.popleft() if self._due else (self._late.popleft(), wall)
+
+
+class Starts:
+    """Fixed starts; kept beside the tasks, so that others take no memory for them.
+
+    Attributes:
+        booked: The interval that each task has booked in its pool.
+        held: The tasks for which a slot is kept free.
+    """
+
+    def __init__(self) -> None:
+        self._booked: dict[int, Stretch] = {}
+        self._held: set[int] = set()
+        self.booked: Final[Mapping[int, Stretch]] = self._booked
+        self.held: Final[Set[int]] = self._held
+
+    def assign(self, task: Task, stretch: Stretch) -> None:
+        """Gives a task an interval that has been added to its pool's bookings."""
+        self._booked[task.id] = stretch
+
+    def unbook(self, task: Task, pool: Pool) -> None:
+        """Releases a task's interval."""
+        pool.bookings.remove(*self._booked.pop(task.id))
+
+    def hold(self, task: Task) -> None:
+        """Notes that a slot is kept for a task."""
+        self._held.add(task.id)
+
+    def unhold(self, task: Task) -> None:
+        """Notes that no slot is kept for a task."""
+        self._held.discard(task.id)

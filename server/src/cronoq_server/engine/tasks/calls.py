@@ -1,0 +1,112 @@
+"""The table of open calls: parked submits, waits for results, and watches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from cronoq_server.engine.events import Submit
+from cronoq_server.engine.model import TaskRef
+
+
+class WaitState:
+    """A call that waits for the ends of tasks."""
+
+    __slots__ = ("left", "tasks")
+
+    def __init__(self, tasks: list[int]) -> None:
+        self.tasks = tasks
+        self.left = len(tasks)
+
+
+class Calls:
+    """The calls that the engine has not finished answering.
+
+    Attributes:
+        parked: Submits that wait for room, by call.
+        named: How many of those name each key or parent; their store look-ups go stale meanwhile.
+        waits: Calls that wait for results.
+        waiters: The calls that wait for each live task.
+    """
+
+    def __init__(self) -> None:
+        self._parked: dict[int, Submit] = {}
+        self._named: dict[TaskRef, int] = {}
+        self._waits: dict[int, WaitState] = {}
+        self._waiters: dict[int, list[int]] = {}
+        self._watches = 0
+        self.parked: Final[Mapping[int, Submit]] = self._parked
+        self.named: Final[Mapping[TaskRef, int]] = self._named
+        self.waits: Final[Mapping[int, WaitState]] = self._waits
+        self.waiters: Final[Mapping[int, Sequence[int]]] = self._waiters
+
+    def park(self, event: Submit) -> None:
+        """Parks a submit."""
+        self._parked[event.call] = event
+        for name in _names_in(event):
+            self._named[name] = self._named.get(name, 0) + 1
+
+    def unpark(self, call: int) -> list[TaskRef]:
+        """Removes a parked submit; returns the names that no other one has."""
+        released = []
+        for name in _names_in(self._parked.pop(call)):
+            self._named[name] -= 1
+            if not self._named[name]:
+                del self._named[name]
+                released.append(name)
+        return released
+
+    def wait(self, call: int, task_ids: list[int]) -> None:
+        """Makes a call wait for these live tasks."""
+        self._waits[call] = WaitState(task_ids)
+        waiters = self._waiters
+        for task_id in task_ids:
+            calls = waiters.get(task_id)
+            if calls is None:
+                waiters[task_id] = [call]
+            else:
+                calls.append(call)
+
+    def take_waiters(self, task_id: int) -> Sequence[int]:
+        """Removes and returns the calls that wait for a task."""
+        return self._waiters.pop(task_id, ())
+
+    def answered(self, call: int, count: int) -> bool:
+        """Counts results sent to a waiting call; returns whether they were its last."""
+        wait = self._waits[call]
+        wait.left -= count
+        if not wait.left:
+            del self._waits[call]
+        return not wait.left
+
+    def stop_waiting(self, call: int) -> None:
+        """Takes a waiting call off its tasks."""
+        for task_id in self._waits.pop(call).tasks:
+            calls = self._waiters.get(task_id)
+            if calls is not None and call in calls:
+                calls.remove(call)
+                if not calls:
+                    del self._waiters[task_id]
+
+    @property
+    def watches(self) -> int:
+        """How many watches are open; without one, no status events are published."""
+        return self._watches
+
+    def count_watch(self, change: int) -> None:
+        """Notes that a watch has opened (1) or closed (-1)."""
+        self._watches += change
+        assert self._watches >= 0
+
+    def close(self) -> None:
+        """Drops the parked specs."""
+        self._parked.clear()
+
+
+def _names_in(event: Submit) -> Iterator[TaskRef]:
+    """The keys and parents of a call's tasks."""
+    for spec in event.specs:
+        if spec.key:
+            yield spec.key
+        for edge in spec.dependencies:
+            yield edge.target

@@ -1,0 +1,51 @@
+"""Forgets finished tasks, and has the store prune them, unless something still needs them."""
+
+from __future__ import annotations
+
+from cronoq_server.engine.core.records import Finished
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Done
+from cronoq_server.engine.events import Prune, Submit
+from cronoq_server.engine.model import Instant
+from cronoq_server.engine.mutations import TasksPruned
+
+
+def forget_expired(state: State, mono: Instant) -> None:
+    """Forgets the finished tasks beyond retention that no live child or parked call names."""
+    settings, named = state.settings, state.calls.named
+    for ended in state.tasks.take_expired(mono - settings.key_retention, settings.finished_max):
+        if ended.task_id in state.graph.pinned:
+            state.graph.mark_expired(ended.task_id)
+        elif not (named and (ended.task_id in named or ended.key in named)):
+            forget_task(state, ended)
+
+
+def forget_task(state: State, ended: Finished) -> None:
+    """Removes a finished task from memory."""
+    state.tasks.forget(ended)
+    if state.graph.child_ids:
+        state.graph.forget(ended.task_id)
+
+
+def unpark_call(state: State, call: int) -> Submit | None:
+    """Removes a parked call, and lets the tasks that it named expire; None if it is not parked."""
+    event = state.calls.parked.get(call)
+    for name in () if event is None else state.calls.unpark(call):
+        task_id = state.tasks.keys.get(name, 0) if isinstance(name, str) else name
+        state.tasks.retain_anew(task_id, state.timers.last_mono)
+    return event
+
+
+def prune(unit: UnitOfWork, event: Prune) -> None:
+    """Asks the store to delete old finished tasks, which the engine evicted long before.
+
+    Parents of live tasks are kept, because a later leader needs them.
+    """
+    state = unit.state
+    # `expired` lacks an old parent whose retention restarted when an earlier child ended.
+    ended = state.graph.pinned.keys() & state.tasks.finished.keys()
+    old = {parent for parent in ended if state.tasks.finished[parent].finished_at < event.before}
+    keep = tuple(sorted(old.union(state.graph.expired)))
+    unit.others.append(TasksPruned(event.before, event.limit, keep, event.grace))
+    unit.reply(event.call, Done(True))

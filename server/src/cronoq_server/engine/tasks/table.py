@@ -1,0 +1,142 @@
+"""The table of tasks: live ones, recently finished ones, and the keys of both."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from cronoq_server.engine.core.records import Finished, Task
+from cronoq_server.engine.events import Scope
+from cronoq_server.engine.model import Instant, TaskFilter, TaskRef
+from cronoq_server.engine.tasks.index import IdIndex, Postings
+
+DELETED_MAX = 50_000
+"""Deleted tasks remembered: more than can be deleted while a look-up is under way."""
+
+
+class Tasks:
+    """Every task that the engine holds; each is either live or finished.
+
+    Attributes:
+        live: By id, in submission order except for redriven tasks.
+        finished: Compact records, until their retention is over.
+        keys: The id of the task that has each key.
+        deleted: Tasks deleted lately, for events whose look-ups came before.
+    """
+
+    def __init__(self) -> None:
+        self._live: dict[int, Task] = {}
+        self._finished: dict[int, Finished] = {}
+        self._keys: dict[str, int] = {}
+        self._deleted: OrderedDict[int, None] = OrderedDict()
+        self._retention: deque[tuple[Instant, int]] = deque()
+        self._index = IdIndex(self._live)
+        self._postings = Postings(self._live)
+        self.live: Final[Mapping[int, Task]] = self._live
+        self.finished: Final[Mapping[int, Finished]] = self._finished
+        self.keys: Final[Mapping[str, int]] = self._keys
+        self.deleted: Final[Mapping[int, None]] = self._deleted
+
+    def resolve(self, target: TaskRef, scope: Scope) -> Task | Finished | None:
+        """The task, live or finished, if the caller may know of it."""
+        task_id = self._keys.get(target) if isinstance(target, str) else target
+        if task_id is None:
+            return None
+        task = self._live.get(task_id)
+        if task is not None:
+            return task if scope is None or task.spec.pool in scope else None
+        ended = self._finished.get(task_id)
+        if ended is not None and scope is not None and ended.pool not in scope:
+            return None
+        return ended
+
+    def candidates(self, wanted: TaskFilter, after: int, newest_first: bool) -> Iterator[int]:
+        """Ids after a cursor, among which are all live tasks that pass a filter."""
+        narrowest = self._postings.narrowest(wanted)
+        return (self._index if narrowest is None else narrowest).walk(after, newest_first)
+
+    def add(self, task: Task) -> None:
+        """Adds a live task: a new, a recovered or a redriven one."""
+        self._live[task.id] = task
+        self._index.add(task.id)
+        self._postings.add(task.id, task.spec)
+        if task.spec.key:
+            self._keys[task.spec.key] = task.id
+        if task.put_back:
+            self._finished.pop(task.id, None)
+
+    def add_run(self, run: list[Task]) -> None:
+        """`add` for new tasks with the same kind, tenant and tags."""
+        for task in run:
+            self._live[task.id] = task
+            if task.spec.key:
+                self._keys[task.spec.key] = task.id
+        task_ids = sorted([task.id for task in run])
+        self._index.add_all(task_ids)
+        self._postings.add_all(task_ids, run[0].spec)
+
+    def end(self, task: Task, ended: Finished) -> None:
+        """Replaces a live task with its compact record."""
+        del self._live[task.id]
+        self._index.left(task.id)
+        self._postings.left(task.id, task.spec)
+        self._finished[task.id] = ended
+        self._retention.append((ended.kept_from, task.id))
+
+    def end_run(self, run: list[Task], records: list[Finished]) -> None:
+        """`end` for tasks with the same kind, tenant and tags."""
+        for ended in records:
+            del self._live[ended.task_id]
+            self._finished[ended.task_id] = ended
+            self._retention.append((ended.kept_from, ended.task_id))
+        task_ids = sorted([task.id for task in run])
+        self._index.all_left(task_ids)
+        self._postings.all_left(task_ids, run[0].spec)
+
+    def remember(self, ended: Finished) -> None:
+        """Adds a recovered task that ended after all finished ones."""
+        self._finished[ended.task_id] = ended
+        self._retention.append((ended.kept_from, ended.task_id))
+        if ended.key and self._keys.get(ended.key) not in self._live:
+            self._keys[ended.key] = ended.task_id
+
+    def remember_older(self, ended: Finished) -> None:
+        """Adds a recovered task that ended before all finished ones."""
+        self._finished[ended.task_id] = ended
+        self._retention.appendleft((ended.kept_from, ended.task_id))
+        if ended.key:
+            self._keys.setdefault(ended.key, ended.task_id)
+
+    def retain_anew(self, task_id: int, mono: Instant) -> None:
+        """Begins the retention of a finished task again, since something had kept it."""
+        ended = self._finished.get(task_id)
+        if ended is not None:
+            ended.kept_from = mono
+            self._retention.append((mono, task_id))
+
+    def take_expired(self, horizon: Instant, most: int) -> Iterator[Finished]:
+        """Yields the tasks whose retention is over, oldest first; each stays until `forget`."""
+        retention = self._retention
+        while retention and (retention[0][0] < horizon or len(retention) > most):
+            kept_from, task_id = retention.popleft()
+            ended = self._finished.get(task_id)
+            if ended is not None and ended.kept_from == kept_from:
+                yield ended
+
+    def forget(self, ended: Finished) -> None:
+        """Removes a finished task and its key."""
+        del self._finished[ended.task_id]
+        if ended.key and self._keys.get(ended.key) == ended.task_id:
+            del self._keys[ended.key]
+
+    def note_deleted(self, task_id: int) -> None:
+        """Notes that a task was deleted from the store."""
+        self._deleted[task_id] = None
+        if len(self._deleted) > DELETED_MAX:
+            self._deleted.popitem(last=False)
+
+    def close(self) -> None:
+        """Drops all tasks."""
+        for table in (self._live, self._finished, self._retention, self._index, self._postings):
+            table.clear()

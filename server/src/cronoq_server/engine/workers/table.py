@@ -1,0 +1,137 @@
+"""The table of workers: their sessions, and the deadlines of the leases that they hold."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from cronoq_server.engine import ids
+from cronoq_server.engine.core.records import Attempt, Session, Timeout
+from cronoq_server.engine.core.timers import ExpiryList, TimerHeap
+from cronoq_server.engine.model import Duration, Instant
+
+
+class Workers:
+    """Sessions and leases.
+
+    Attributes:
+        sessions: By number; one without a stream stays while it holds anything.
+        holders: The number of each session that can be resumed, by `Session.holder`.
+        lease_lists: Lease deadlines by TTL; pools with the same TTL share a list.
+        timeout_lists: The timeouts of running attempts, by length.
+        late_timeouts: Those of odd lengths: taken over from another leader, or put off.
+    """
+
+    def __init__(self, epoch: int) -> None:
+        self._sessions: dict[int, Session] = {}
+        self._holders: dict[bytes, int] = {}
+        self._lease_lists: dict[Duration, ExpiryList] = {}
+        self._timeout_lists: dict[Duration, ExpiryList] = {}
+        self._unreleased: deque[tuple[int, list[Attempt]]] = deque()
+        self._last_lease = ids.lease_base(epoch)
+        self._stalled: Duration = 0
+        self._is_stopping = self._is_resting = False
+        self.sessions: Final[Mapping[int, Session]] = self._sessions
+        self.holders: Final[Mapping[bytes, int]] = self._holders
+        self.lease_lists: Final[Mapping[Duration, ExpiryList]] = self._lease_lists
+        self.timeout_lists: Final[Mapping[Duration, ExpiryList]] = self._timeout_lists
+        self.late_timeouts: Final[TimerHeap[Attempt]] = TimerHeap(_still_runs)
+
+    def add(self, session: Session) -> None:
+        """Adds a session."""
+        self._sessions[session.number] = session
+        if session.holder:
+            self._holders[session.holder] = session.number
+
+    def remove(self, session: Session) -> None:
+        """Forgets a session that holds nothing any more."""
+        if self._sessions.pop(session.number, None) is not None:
+            self._holders.pop(session.holder, None)
+
+    def attempt_of(self, lease: int) -> Attempt | None:
+        """The attempt that holds a lease, in whichever session."""
+        return next((s.leases[lease] for s in self._sessions.values() if lease in s.leases), None)
+
+    def take_leases(self, count: int) -> range:
+        """The ids of the next leases."""
+        first = self._last_lease + 1
+        self._last_lease += count
+        return range(first, first + count)
+
+    def skip_leases(self, held: Iterable[int]) -> None:
+        """Keeps later leases above those that a resuming worker names."""
+        self._last_lease = ids.last_lease_after(self._last_lease, held)
+
+    def hold_until_released(self, step: int, attempts: list[Attempt]) -> None:
+        """Keeps a step's attempts, whose clocks start only when its effects are out."""
+        self._unreleased.append((step, attempts))
+
+    def take_released(self, step: int) -> Iterator[Attempt]:
+        """Yields the attempts of all steps up to this one."""
+        while self._unreleased and self._unreleased[0][0] <= step:
+            yield from self._unreleased.popleft()[1]
+
+    def leases_with(self, ttl: Duration) -> ExpiryList:
+        """The list of lease deadlines for this TTL."""
+        return self._lease_lists.setdefault(ttl, ExpiryList(ttl))
+
+    def start_timeout(self, attempt: Attempt, length: Duration, mono: Instant) -> None:
+        """Starts the timeout of an attempt."""
+        timeouts = self._timeout_lists.get(length)
+        if timeouts is None:
+            timeouts = self._timeout_lists[length] = ExpiryList(length)
+        attempt.timeout = Timeout(attempt=attempt)
+        timeouts.renew(attempt.timeout, mono)
+
+    def end_timeout(self, attempt: Attempt) -> None:
+        """Stops the running timeout of an attempt."""
+        assert attempt.timeout is not None
+        length = attempt.task.spec.timeout or 0
+        self._timeout_lists[length].remove(attempt.timeout)
+        attempt.timeout = None
+        if self._timeout_lists[length].is_empty:
+            del self._timeout_lists[length]
+
+    @property
+    def stalled(self) -> Duration:
+        """For how long this leader has stalled in all. Leases age by the mono clock less this."""
+        return self._stalled
+
+    def note_stall(self, length: Duration) -> None:
+        """Keeps leases from aging while the leader could not read heartbeats."""
+        self._stalled += length
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the server is shutting down."""
+        return self._is_stopping
+
+    @property
+    def may_dispatch(self) -> bool:
+        """Whether attempts may start."""
+        return not (self._is_stopping or self._is_resting)
+
+    def stop(self) -> None:
+        """Starts no more attempts."""
+        self._is_stopping = True
+
+    def rest(self, is_resting: bool) -> None:
+        """Starts no attempts while the store is slow."""
+        self._is_resting = is_resting
+
+    def close(self) -> None:
+        """Cuts the links between attempts, their tasks and their deadlines."""
+        for expiries in (*self._lease_lists.values(), *self._timeout_lists.values()):
+            expiries.clear()
+        for session in self._sessions.values():
+            for attempt in session.leases.values():
+                attempt.timeout = None
+            session.leases.clear()
+        self._sessions.clear()
+        self._unreleased.clear()
+        self.late_timeouts.clear()
+
+
+def _still_runs(_at: int, _kind: int, attempt: Attempt) -> bool:
+    return attempt.task.lease == attempt.lease
