@@ -146,7 +146,7 @@ docs:
     python -m pytest tests/tidy/test_docs.py tests/tidy/test_doc_blocks.py tests/docs
 
 # Resolve the lock file anew from the pyproject files (--upgrade: to the newest versions)
-lock *args: && (lock-frameworks "newest" "3.12" "--extra pydantic-ai" args) (lock-frameworks "oldest" "3.11" args)
+lock *args: && (lock-frameworks "newest" "3.12" "--extra cli --extra pydantic-ai" args) (lock-frameworks "oldest" "3.11" "--extra cli" args)
     uv pip compile --quiet --system-certs --universal --python-version 3.11 --generate-hashes \
       --no-header --no-emit-index-url --no-emit-find-links --output-file requirements/dev.txt \
       --group pyproject.toml:dev --extra cli --extra otel --extra pydantic "$@" server/pyproject.toml sdk-python/pyproject.toml
