@@ -19,8 +19,9 @@ from typing import Any, NoReturn
 
 import cronoq
 from tests.bench.environment import describe, print_result, quantile, save
-from tests.bench.processes import cpu_seconds, running, started
+from tests.bench.system import running
 from tests.bench.worker import WORKING
+from tests.processes import cpu_seconds, started
 
 TOKENS_PER_S = 50
 TOKENS_PER_GROUP = 5

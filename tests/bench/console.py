@@ -11,14 +11,11 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import re
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
-from pathlib import Path
 from typing import Any, Final
 
 from playwright.async_api import Browser, Page, async_playwright
@@ -30,10 +27,10 @@ from cronoq.cli.show import Output
 from cronoq.cli.top import Top
 from tests.bench.console_calls import RESOURCES, fill, time_pages
 from tests.bench.environment import describe, print_result, save
-from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
+from tests.bench.system import CONFIG
 from tests.bench.worker import WORKING
 from tests.console.conftest import SWITCHES, find_browser
-from tests.ports import free_port
+from tests.processes import cpu_seconds, running_server, started
 from tests.stores.pg import running_cluster
 
 FLOWING: Final = "flowing to "
@@ -159,17 +156,11 @@ async def measure(load: Load, pages: list[str], options: argparse.Namespace) -> 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Starts a server with its work, and measures."""
-    with tempfile.TemporaryDirectory(prefix="cronoq-bench-") as folder, ExitStack() as stack:
-        port = free_port()
-        config = Path(folder, "cronoq.toml")
-        config.write_text(
-            re.sub(r'http_addr = ".*"', f'http_addr = "127.0.0.1:{port}"', CONFIG) + RESOURCES
-        )
-        store = f"sqlite:{folder}/queue.db" if options.store == "sqlite" else options.store
+    with ExitStack() as stack:
+        store = options.store
         if store == "postgres":
             store = stack.enter_context(running_cluster(fsync=True)).url
-        module = ("cronoq_server", "--config", str(config), "--store", store)
-        pid, grpc = stack.enter_context(started(module, SERVING))
+        pid, grpc, port = stack.enter_context(running_server(CONFIG + RESOURCES, store=store))
         pages = asyncio.run(fill(grpc, options.backlog, mostly_ended=options.mostly_ended))
         worker = ("tests.bench.worker", grpc, "200", "default")
         stack.enter_context(started(worker, WORKING))

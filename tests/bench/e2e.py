@@ -35,8 +35,9 @@ import cronoq
 from cronoq import TaskStatus
 from tests.bench import picture
 from tests.bench.environment import RESULTS, describe, print_result, quantile, save
-from tests.bench.processes import CALLS, SEATS, System, cpu_seconds, resident_mb, running
+from tests.bench.system import CALLS, SEATS, System, running
 from tests.bench.worker import MARK_BYTES, mark, stamp
+from tests.processes import cpu_seconds, resident_mb
 from tests.stores.pg import running_cluster
 
 STORES = ("memory", "sqlite", "postgres")

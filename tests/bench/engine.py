@@ -18,7 +18,6 @@ import statistics
 import time
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
@@ -33,6 +32,7 @@ from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import TimeBase
 from tests.bench.engine_mix import STEP_SIZE, measure_mix
 from tests.bench.environment import describe, print_result, quantile, save
+from tests.processes import resident_bytes
 
 STEP_SIZES = (1, 10, 100, 1000)
 SHORT, LONG = 1_000, 1_000_000
@@ -135,12 +135,6 @@ class Bench:
 
 def _leases(step: Step) -> list[Lease]:
     return [lease for effect in step.effects if type(effect) is Dispatch for lease in effect.leases]
-
-
-def resident_bytes() -> int:
-    """Returns the memory that this process has in use."""
-    pages = int(Path("/proc/self/statm").read_text().split()[1])
-    return pages * os.sysconf("SC_PAGE_SIZE")
 
 
 def _serve(pending: int, pipe: Connection) -> None:

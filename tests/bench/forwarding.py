@@ -9,17 +9,15 @@ from __future__ import annotations
 import argparse
 import asyncio
 import statistics
-import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 from cronoq import Client, CronoqError
 from tests.bench.environment import describe, print_result, quantile, save
-from tests.bench.processes import SERVING, started
 from tests.ports import free_ports
+from tests.processes import running_server
 
 CONFIG = """
 [server]
@@ -82,12 +80,11 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--save", action="store_true", help="keep the result beside the docs")
     wanted = parser.parse_args(arguments)
     ports = free_ports(2)
-    with tempfile.TemporaryDirectory(prefix="cronoq-bench-") as folder, ExitStack() as stack:
-        file = Path(folder, "cronoq.toml")
-        file.write_text(CONFIG.format(one=ports[0], two=ports[1]))
+    config = CONFIG.format(one=ports[0], two=ports[1])
+    with ExitStack() as stack:
         for name, port in zip(("one", "two"), ports, strict=True):
-            module = ("cronoq_server", "--config", str(file), "--shard", name)
-            stack.enter_context(started((*module, "--grpc-addr", f"127.0.0.1:{port}"), SERVING))
+            address = f"127.0.0.1:{port}"
+            stack.enter_context(running_server(config, "--shard", name, "--grpc-addr", address))
         found = asyncio.run(measure(ports, wanted.calls))
     result = {**describe("forwarding"), "calls": wanted.calls, "figures": found}
     rows = [("call", "p50 ms", "p99 ms")]

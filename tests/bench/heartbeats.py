@@ -21,7 +21,7 @@ import grpc
 
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
 from tests.bench.environment import ROOT, describe, print_result, save
-from tests.bench.processes import running
+from tests.bench.system import running
 
 CLIENTS = 50
 PROCESSES = 2

@@ -9,17 +9,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
 import statistics
-import tempfile
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from tests.bench.environment import describe, print_result, quantile, save
-from tests.bench.processes import CONFIG, SERVING, cpu_seconds, resident_mb, started
-from tests.ports import free_port
+from tests.bench.system import CONFIG
+from tests.processes import cpu_seconds, resident_mb, running_server
 
 WARM_UP = 200
 
@@ -109,16 +106,8 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     names = ("store", "connections", "tasks", "batch", "payload", "rounds")
     result = {**describe("http"), **{name: getattr(options, name) for name in names}}
-    port = free_port()
-    with tempfile.TemporaryDirectory(prefix="cronoq-bench-") as folder:
-        config = Path(folder) / "cronoq.toml"
-        config.write_text(CONFIG)
-        store = options.store
-        if store == "sqlite":
-            store = f"sqlite:{os.path.join(folder, 'store.sqlite3')}"
-        module = ("cronoq_server", "--config", str(config), "--store", store)
-        with started((*module, "--http-addr", f"127.0.0.1:{port}"), SERVING) as (server, _):
-            result |= asyncio.run(measure(options, port, server))
+    with running_server(CONFIG, store=options.store) as server:
+        result |= asyncio.run(measure(options, server.http_port, server.pid))
     if options.save:
         save(result, f"http-{options.store.partition(':')[0]}")
     rows = [(name, str(value)) for name, value in result.items()]

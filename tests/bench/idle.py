@@ -18,7 +18,8 @@ import grpc
 
 from cronoq._proto import workers_pb2, workers_pb2_grpc
 from tests.bench.environment import describe, print_result, save
-from tests.bench.processes import System, cpu_seconds, resident_mb, running
+from tests.bench.system import System, running
+from tests.processes import cpu_seconds, resident_mb
 
 SLOTS = 10
 BEATS_PER_LEASE = 3

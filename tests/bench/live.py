@@ -18,13 +18,10 @@ import asyncio
 import multiprocessing
 import random
 import re
-import socket
-import tempfile
 import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor, wait
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
@@ -33,7 +30,8 @@ import cronoq
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
 from cronoq.feeds._writer import BLOCK_ROOM, MESSAGE_BYTES_MAX
 from tests.bench.environment import describe, print_result, save
-from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
+from tests.bench.system import CONFIG
+from tests.processes import Server, cpu_seconds, running_server
 
 TICK_S = 0.1
 SUBMIT_PAUSE_MAX_S = 0.006
@@ -51,14 +49,6 @@ class Load(NamedTuple):
     attempts: int
     rate: int
     readers: int = 0
-
-
-class Server(NamedTuple):
-    """A running server."""
-
-    pid: int
-    address: str
-    http_port: int
 
 
 class Delays:
@@ -231,20 +221,9 @@ def _percentile_ms(times: list[float], percent: int) -> float | None:
 
 
 def _start(stack: ExitStack, store: str | None) -> Server:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="cronoq-bench-"))
-    config = Path(folder, "cronoq.toml")
-    config.write_text(_config(port))
-    store = store or f"sqlite:{folder}/store.sqlite3"
-    module = ("cronoq_server", "--config", str(config), "--store", store)
-    return Server(*stack.enter_context(started(module, SERVING)), port)
-
-
-def _config(http_port: int) -> str:
     pool = "[[pools]]\nname = 'live'\nlease_ttl_s = 3600\nretry = { max_attempts = 1 }\n"
-    server = f'shutdown_grace_s = 0\nhttp_addr = "127.0.0.1:{http_port}"'
-    return CONFIG.replace('http_addr = "127.0.0.1:0"', server) + pool
+    config = CONFIG.replace("[server]", "[server]\nshutdown_grace_s = 0") + pool
+    return stack.enter_context(running_server(config, store=store or "sqlite"))
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -16,9 +16,10 @@ from typing import Any
 
 from cronoq import Client, outbox_text
 from tests.bench.environment import describe, print_result, quantile, save
-from tests.bench.processes import CONFIG, SERVING, cpu_seconds, started
+from tests.bench.system import CONFIG
 from tests.bench.worker import WORKING
 from tests.outbox.rig import SUBMIT, Shop
+from tests.processes import cpu_seconds, running_server, started
 from tests.stores.pg import Cluster, running_cluster
 
 WRITERS = 8
@@ -88,12 +89,10 @@ async def measure(options: argparse.Namespace, shop: Shop, client: Client, serve
 async def run(options: argparse.Namespace, cluster: Cluster, folder: Path) -> Any:
     """Measures with a server and a worker in processes of their own."""
     async with Shop(cluster) as shop:
-        config = folder / "cronoq.toml"
-        config.write_text(CONFIG + shop.outbox(poll_s=0.1))
-        store = cluster.url if options.store == "postgres" else f"sqlite:{folder / 'store.sqlite3'}"
-        module = ("cronoq_server", "--config", str(config), "--store", store)
+        config = CONFIG + shop.outbox(poll_s=0.1)
+        store = cluster.url if options.store == "postgres" else "sqlite"
         with (
-            started(module, SERVING) as (server, address),
+            running_server(config, store=store, folder=folder) as (server, address, _),
             started(("tests.bench.worker", address, "64"), WORKING),
         ):
             async with Client(address) as client:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
 import resource
 import subprocess
 import sys
@@ -33,6 +32,7 @@ from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite.file import SqliteSettings
 from tests.bench.environment import ROOT, describe, print_result, save
 from tests.bench.store import BATCH, PAYLOAD, Bench
+from tests.processes import resident_bytes
 from tests.stores.pg import running_cluster
 
 FILL_BATCH = 2000
@@ -64,7 +64,7 @@ async def recover(kind: str, place: str) -> dict[str, Any]:
     """Leads, and recovers as a server does."""
     tame_gc()
     store, clock = open_store(_settings(kind, place)), SystemClock()
-    before = _resident()
+    before = resident_bytes()
     began, processor = time.perf_counter(), time.process_time()
     leadership = await store.acquire_leadership("again", clock.now().wall, TimeBase())
     assert leadership is not None
@@ -80,7 +80,7 @@ async def recover(kind: str, place: str) -> dict[str, Any]:
     took, used = time.perf_counter() - began, time.process_time() - processor
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     tame_gc()
-    after = _resident()
+    after = resident_bytes()
     result = {
         "live": live,
         "acquire_s": round(acquired - began, 3),
@@ -97,11 +97,6 @@ async def recover(kind: str, place: str) -> dict[str, Any]:
     await store.release_leadership(leadership)
     await store.close()
     return result
-
-
-def _resident() -> int:
-    with open("/proc/self/statm", encoding="ascii") as file:
-        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 @contextmanager

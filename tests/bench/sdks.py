@@ -27,7 +27,7 @@ from cronoq_conformance.run import environment
 
 from cronoq_server._proto import admin_pb2_grpc, task_pb2, tasks_pb2, tasks_pb2_grpc
 from tests.bench.environment import describe
-from tests.bench.processes import cpu_seconds
+from tests.processes import cpu_seconds
 
 TASKS = 40_000
 WARM_UP_TASKS = 2_000

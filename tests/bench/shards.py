@@ -29,9 +29,9 @@ from tests.bench import picture
 from tests.bench.e2e import run_tasks
 from tests.bench.environment import RESULTS, describe, print_result, quantile, save
 from tests.bench.neighbours import READY, config_text, pool_of
-from tests.bench.processes import SERVING, cpu_seconds, started
 from tests.bench.worker import WORKING
 from tests.ports import free_ports
+from tests.processes import cpu_seconds, running_server, started
 
 STORES: Final = ("memory", "sqlite")
 COUNTS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 255)
@@ -57,12 +57,9 @@ class Cluster:
             if shards == 1:  # one server has what two shards have
                 text = text.partition("[[shards]]")[0].replace('shard = "1"\n', "")
                 text += f'[[pools]]\nname = "{pool_of(2)}"\nmax_pending = 10_000_000\n'
-            file = folder / f"{shards}-{number}.toml"
-            file.write_text(text)
             name = "one" if shards == 1 else "{shard}"
             where = store if store == "memory" else f"sqlite:{folder}/{name}.sqlite3"
-            module = ("cronoq_server", "--config", str(file), "--store", where)
-            pid, address = stack.enter_context(started(module, SERVING))
+            pid, address, _ = stack.enter_context(running_server(text, store=where))
             self.pids.append(pid)
             self.addresses.append(address)
 
@@ -186,15 +183,13 @@ async def measure_reads(
 def reads_of(count: int, calls: int) -> list[dict[str, Any]]:
     """Starts so many shards and measures the second part."""
     entry, *ports = free_ports(count)
-    with tempfile.TemporaryDirectory(prefix="cronoq-bench-") as folder, ExitStack() as stack:
+    with ExitStack() as stack:
         others = []
         if ports:
             module = ("tests.bench.neighbours", str(entry), ",".join(map(str, ports)))
             others.append(stack.enter_context(started(module, READY))[0])
-        file = Path(folder, "entry.toml")
-        file.write_text(config_text(1, dict(enumerate((entry, *ports), start=1))))
-        module = ("cronoq_server", "--config", str(file))
-        pid, address = stack.enter_context(started(module, SERVING))
+        config = config_text(1, dict(enumerate((entry, *ports), start=1)))
+        pid, address, _ = stack.enter_context(running_server(config))
         return asyncio.run(measure_reads(address, pid, others, count, calls))
 
 

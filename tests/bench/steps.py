@@ -24,8 +24,9 @@ from pathlib import Path
 import cronoq
 from tests.bench.environment import describe, print_result, save
 from tests.bench.peers import installing
-from tests.bench.processes import running, started
+from tests.bench.system import running
 from tests.bench.worker import WORKING
+from tests.processes import started
 from tests.stores.pg import running_cluster
 
 STEPS, SLEEPS, SLOTS, SIGNALS_IN_FLIGHT = 20, 5, 500, 100

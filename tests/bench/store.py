@@ -44,7 +44,7 @@ from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite.file import SqliteSettings
 from tests.bench import picture
 from tests.bench.environment import RESULTS, describe, print_result, save
-from tests.bench.processes import TICKS_PER_S
+from tests.processes import tree_cpu_seconds
 from tests.stores.pg import running_cluster
 
 PAYLOAD = os.urandom(200)
@@ -221,7 +221,7 @@ class Bench:
 
     def _server_s(self) -> float:
         """Processor time of the database server and all of its processes, in seconds."""
-        return 0.0 if self._server is None else family_s(self._server)
+        return 0.0 if self._server is None else tree_cpu_seconds(self._server)
 
     async def size(self) -> dict[str, Any]:
         """How large everything is, and how many dead rows there are."""
@@ -231,23 +231,6 @@ class Bench:
             return {}
         files = [Path(self.place + suffix) for suffix in ("", "-wal")]
         return {"mb": round(sum(f.stat().st_size for f in files if f.exists()) / 1e6, 1)}
-
-
-def family_s(pid: int) -> float:
-    """Processor time of a process and its children, those included that have ended, in seconds."""
-    ticks = 0
-    for entry in Path("/proc").iterdir():
-        if not entry.name.isdecimal():
-            continue
-        try:
-            fields = (entry / "stat").read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
-            continue  # it has just ended
-        if int(entry.name) == pid:
-            ticks += sum(map(int, fields[11:15]))
-        elif int(fields[1]) == pid:
-            ticks += sum(map(int, fields[11:13]))
-    return ticks / TICKS_PER_S
 
 
 async def _postgres_size(url: str) -> dict[str, Any]:

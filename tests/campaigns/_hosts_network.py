@@ -24,7 +24,7 @@ from contextlib import asynccontextmanager
 import msgspec
 
 from tests.campaigns._hosts_wire import Rule
-from tests.e2e.replicas import ROOT
+from tests.processes import ROOT
 
 SUBNET = "10.97.0"
 _SET_DEVICE = 0x400454CA

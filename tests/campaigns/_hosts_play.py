@@ -23,7 +23,8 @@ from tests.campaigns._hosts_faults import CLIENTS, DATABASE, FAULTS, READERS, WO
 from tests.campaigns._hosts_network import Network, NotPermitted
 from tests.campaigns._hosts_relays import Relays
 from tests.e2e.audit import Audit, PostgresAudit, SqliteAudit, judge
-from tests.e2e.replicas import ROOT, Group, ReplicaProcess
+from tests.e2e.replicas import Group, ReplicaProcess
+from tests.processes import ROOT
 from tests.stores.pg import Cluster
 
 STORES = ("postgres", "sqlite")
@@ -330,7 +331,7 @@ async def lay_hosts(*, relays: bool) -> AsyncIterator[Network | Relays]:
                 return
         except NotPermitted as reason:
             print(f"no hosts of their own, relays stand in: {reason}", flush=True)
-    async with Relays(names).open() as stand_in:
+    async with Relays(names) as stand_in:
         yield stand_in
 
 

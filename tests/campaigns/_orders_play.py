@@ -18,7 +18,9 @@ from cronoq import Client, RetryPolicy, TaskFilter, TaskSpec, TaskStatus, errors
 from tests.campaigns import _orders_worker
 from tests.campaigns._orders_ledger import EFFECTS, Event, Ledger
 from tests.campaigns._orders_worker import NOTES, Order
-from tests.e2e.replicas import ROOT, Balancer, Group, ReplicaProcess
+from tests.e2e.replicas import Group, ReplicaProcess
+from tests.processes import ROOT
+from tests.relay import Relay
 
 WORKERS = 2
 CALL_DEADLINE_S = 120
@@ -68,7 +70,7 @@ async def play(directory: Path, store: str, plan: Plan, timeout_s: float) -> Out
         for server in servers:
             stack.push_async_callback(server.kill)
             await server.start()
-        balancer = await stack.enter_async_context(Balancer([s.port for s in servers]).open())
+        balancer = await stack.enter_async_context(Relay([s.port for s in servers]))
         client = await stack.enter_async_context(Client(balancer.address, deadline=CALL_DEADLINE_S))
         path = directory / "ledger.db"
         run = Run(plan, client, stack.enter_context(closing(Ledger(path))))

@@ -5,15 +5,15 @@ Nothing here knows servers or faults; series go in and figures come out.
 
 from __future__ import annotations
 
-import os
 from bisect import bisect_left
 from collections.abc import Sequence
-from pathlib import Path
 from statistics import fmean
 
 import msgspec
+import psutil
 
 from tests.bench.environment import quantile
+from tests.processes import resident_bytes
 
 WARM_UP = 0.25
 """Share of a run after which a process has what it needs."""
@@ -28,7 +28,6 @@ SLOWER = 2.0
 """So much slower than before a fault still counts as recovered."""
 SOON_S = 0.5
 """So does whatever is faster than this."""
-PAGE_MIB = os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -80,11 +79,10 @@ class Growth(msgspec.Struct, frozen=True):
 def look(pid: int, at_s: float) -> Sample | None:
     """Looks at a process; None if it is gone."""
     try:
-        pages = int(Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1])
-        files = len(os.listdir(f"/proc/{pid}/fd"))
-    except (FileNotFoundError, ProcessLookupError):
+        resident, files = resident_bytes(pid), psutil.Process(pid).num_fds()
+    except psutil.NoSuchProcess:
         return None
-    return Sample(round(at_s, 1), round(pages * PAGE_MIB, 2), files, pid)
+    return Sample(round(at_s, 1), round(resident / 2**20, 2), files, pid)
 
 
 def growth(samples: Sequence[Sample]) -> Growth:

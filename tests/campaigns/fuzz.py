@@ -26,13 +26,14 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import grpc
 from schemathesis.generation import GenerationMode
 
 from tests.campaigns._fuzz_requests import METHODS, Method, Requests
 from tests.campaigns._http_cases import attack_bytes, attack_routes
+from tests.processes import resident_bytes, running_server
 
 CONFIG = """
 [server]
@@ -93,9 +94,7 @@ class Server:
 
     def memory(self) -> int:
         """Bytes that it has in memory."""
-        text = Path(f"/proc/{self.pid}/status").read_text()
-        (line,) = (line for line in text.splitlines() if line.startswith("VmRSS"))
-        return int(line.split()[1]) * 1024
+        return resident_bytes(self.pid)
 
     def complaints(self) -> list[str]:
         """Lines of its log that must not be there."""
@@ -272,41 +271,12 @@ class Neighbour:
 @contextlib.asynccontextmanager
 async def server_process() -> AsyncIterator[Server]:
     """A server of its own process."""
-    with tempfile.TemporaryDirectory(prefix="cronoq-fuzz-") as folder, _sink(folder) as sink:
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "cronoq_server", "--config", f"{folder}/cronoq.toml"),
-            stdout=asyncio.subprocess.PIPE,
-            stderr=sink,
-            env={**os.environ, "GRPC_VERBOSITY": "NONE"},
-        )
-        assert process.stdout is not None
-        address = (await process.stdout.readline()).decode().removeprefix("serving gRPC on ")
-        log = Path(sink.name)
-        try:
-            yield Server(address.strip(), await _http_address(log), process.pid, log)
-        finally:
-            process.terminate()
-            await process.communicate()
-
-
-def _sink(folder: str) -> BinaryIO:
-    """Writes the configuration, and opens the log."""
-    Path(folder, "cronoq.toml").write_text(CONFIG)
-    return Path(folder, "log").open("wb")
-
-
-async def _http_address(log: Path) -> str:
-    """Where it serves HTTP, as soon as its log, which a thread writes, has said so."""
-    async with asyncio.timeout(30):
-        while True:
-            for line in _lines(log):
-                if '"server_ready"' in line:
-                    return str(json.loads(line)["http_addr"])
-            await asyncio.sleep(0.05)
-
-
-def _lines(log: Path) -> list[str]:
-    return log.read_text().splitlines()
+    environment = os.environ | {"GRPC_VERBOSITY": "NONE"}
+    with (
+        tempfile.NamedTemporaryFile(prefix="cronoq-fuzz-") as log,
+        running_server(CONFIG, stderr=log, env=environment) as server,
+    ):
+        yield Server(server.address, f"127.0.0.1:{server.http_port}", server.pid, Path(log.name))
 
 
 Part = Callable[[Server, int, int, Report, bool], Awaitable[None]]

@@ -55,7 +55,8 @@ from tests.e2e.faults import (
     restart_database,
 )
 from tests.e2e.place import SHORT, PostgresPlace, Waits, postgres_place
-from tests.e2e.replicas import Balancer, Group, ReplicaProcess
+from tests.e2e.replicas import Group, ReplicaProcess
+from tests.relay import Relay
 from tests.stores.pg import running_cluster
 
 SERVERS = 3
@@ -156,7 +157,7 @@ class Load:
             await asyncio.gather(*self._calling)
 
 
-async def strike(name: str, scene: Scene, balancer: Balancer) -> str:
+async def strike(name: str, scene: Scene, balancer: Relay) -> str:
     """Strikes with a fault; returns what it was, for one server is never ended."""
     leader = await scene.group.leader()
     if name in ENDINGS and leader is scene.group.servers[KEPT]:
@@ -233,15 +234,15 @@ class Run:
             self.tasks = sorted(load.tasks, key=lambda task: task.at_s)
         return terms
 
-    async def _begin(self, place: PostgresPlace, folder: Path) -> tuple[Scene, Balancer, Load]:
+    async def _begin(self, place: PostgresPlace, folder: Path) -> tuple[Scene, Relay, Load]:
         servers = []
         for number in range(SERVERS):
             server = ReplicaProcess(folder, f"server-{number}", place.store + KEEPS, FURTHER)
             self._stack.push_async_callback(server.kill)
             await server.start()
             servers.append(server)
-        balancer = Balancer([server.port for server in servers])
-        await self._stack.enter_async_context(balancer.open())
+        balancer = Relay([server.port for server in servers])
+        await self._stack.enter_async_context(balancer)
         await place.audit.begin()
         for name, command in self._commands.items():
             self._workers[name] = worker = Participant(command, ROOT, environment())
@@ -257,7 +258,7 @@ class Run:
         waits = SHORT if self._options.short else Waits()
         return Scene(place, Group(servers), load, waits), balancer, load
 
-    async def _strike_again_and_again(self, scene: Scene, balancer: Balancer, load: Load) -> None:
+    async def _strike_again_and_again(self, scene: Scene, balancer: Relay, load: Load) -> None:
         until_s = self._options.minutes * 60
         next_s, rested_s = self._options.every, 0.0
         rest_s = 0 if self._options.short else REST_S

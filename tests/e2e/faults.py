@@ -198,11 +198,27 @@ async def fill_disk(scene: Scene) -> None:
                 allow_writing(pid)
 
 
+COMMITTED = (
+    b"C\x00\x00\x00\x0bCOMMIT\x00",
+    b"D\x00\x00\x00\x06\x00\x00C\x00\x00\x00\x0dSELECT 1\x00Z",
+)
+"""How PostgreSQL confirms a transaction, and a small batch: with one row without columns."""
+
+
 async def lose_commit(scene: Scene) -> None:
     """A transaction is committed and its answer lost."""
     relay = scene.database.relay
     assert relay is not None
-    await relay.lose_one()
+    lost = asyncio.Event()
+
+    def lose_confirmation(response: bytes) -> bytes:
+        if lost.is_set() or not any(mark in response for mark in COMMITTED):
+            return response
+        lost.set()
+        raise ConnectionResetError
+
+    relay.responses.rewrite = lose_confirmation
+    await lost.wait()
 
 
 FAULTS = (

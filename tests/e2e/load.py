@@ -17,8 +17,8 @@ from itertools import pairwise
 from pathlib import Path
 
 import cronoq
-from tests.e2e.replicas import ROOT
 from tests.e2e.worker import WORKING
+from tests.processes import ROOT
 
 ATTEMPTS_MAX = 6
 SLOTS = 25

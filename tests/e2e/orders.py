@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import cronoq
-from tests.e2e.replicas import ROOT, Balancer, Group, ReplicaProcess
+from tests.e2e.replicas import Group, ReplicaProcess
+from tests.processes import ROOT
+from tests.relay import Relay
 
 PATIENT = cronoq.RetryPolicy(max_attempts=1000)
 CALL_DEADLINE_S = 120
@@ -39,7 +41,7 @@ async def play(directory: Path, store: str, plan: Plan) -> Counter[str]:
         for server in servers:
             stack.push_async_callback(server.kill)
             await server.start()
-        balancer = await stack.enter_async_context(Balancer([s.port for s in servers]).open())
+        balancer = await stack.enter_async_context(Relay([s.port for s in servers]))
         client = await stack.enter_async_context(
             cronoq.Client(balancer.address, deadline=CALL_DEADLINE_S)
         )

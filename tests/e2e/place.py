@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shutil
 import signal
 from collections.abc import AsyncIterator, Iterator
@@ -20,7 +19,8 @@ import msgspec
 from cronoq_server.stores.postgres.session import quoted, session_name
 from tests.e2e.audit import Audit, PostgresAudit, SqliteAudit
 from tests.e2e.disk import NoSmallDisk, SmallDisk, small_disk
-from tests.e2e.lossy import LossyRelay
+from tests.processes import signal_tree
+from tests.relay import Relay
 from tests.stores.pg import Cluster
 
 
@@ -122,7 +122,7 @@ class PostgresPlace:
         schema: str,
         waits: Waits,
         disk: SmallDisk | None,
-        relay: LossyRelay | None,
+        relay: Relay | None,
     ) -> None:
         self.cluster = cluster
         self.disk = disk
@@ -174,30 +174,14 @@ class PostgresPlace:
             f"WHERE locktype = 'advisory' AND granted AND application_name = '{name}'"
         )
 
-    def processes(self) -> list[int]:
-        """The database server's processes, the one that starts the others first."""
-        assert self.cluster.process is not None
-        first = self.cluster.process.pid
-        return [first, *children(first)]
-
     def send(self, number: signal.Signals) -> None:
         """Sends a signal to every process of the database server."""
-        for pid in self.processes():
-            try:
-                os.kill(pid, number)
-            except ProcessLookupError:
-                continue  # it was faster
+        signal_tree(number, self.cluster.process.pid)
 
     async def kill(self) -> None:
         """Ends the database server and all its sessions without a chance to do anything."""
         self.send(signal.SIGKILL)
         await asyncio.to_thread(self.cluster.stop, signal.SIGKILL)
-
-
-def children(pid: int) -> list[int]:
-    """The processes that a process has started and that still are."""
-    tasks = Path(f"/proc/{pid}/task").glob("*/children")
-    return [int(child) for task in tasks for child in task.read_text().split()]
 
 
 @asynccontextmanager
@@ -207,16 +191,13 @@ async def postgres_place(
     """A schema, on a disk of so many MiB or with a lossy relay before it if asked for."""
     with ExitStack() as stack:
         disk = stack.enter_context(small_disk(small)) if small else None
-        relay = LossyRelay(cluster.port) if lossy else None
+        relay = Relay([cluster.port]) if lossy else None
         place = PostgresPlace(cluster, schema, waits, disk, relay)
         if disk is not None:
             await _move_tables(place, disk)
         try:
-            if relay is None:
+            async with relay or contextlib.nullcontext():
                 yield place
-            else:
-                async with relay.open():
-                    yield place
         finally:
             await place.execute(f"DROP SCHEMA IF EXISTS {quoted(schema)} CASCADE")
             if disk is not None:

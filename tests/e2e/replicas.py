@@ -10,9 +10,7 @@ import contextlib
 import json
 import os
 import signal
-import sys
-import time
-from asyncio.subprocess import DEVNULL, PIPE, Process
+from asyncio.subprocess import DEVNULL, Process
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -20,10 +18,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.accepting import Acceptor, accepting
 from tests.ports import free_port
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests.processes import spawn_server
+from tests.relay import Relay
 
 CONFIG = """
 [server]
@@ -90,11 +87,10 @@ class ReplicaProcess:
     async def start(self) -> None:
         """Starts it and returns when it leads or stands by."""
         self._said.clear()
-        self._process = await asyncio.create_subprocess_exec(
-            *(*self.wrapper, sys.executable, "-m", "cronoq_server", "--config", str(self._config)),
-            *self._open,
+        self._process = await spawn_server(
+            *("--config", self._config, *self._open),
+            wrapper=self.wrapper,
             stdout=DEVNULL,
-            stderr=PIPE,
             start_new_session=bool(self.wrapper),  # else it ends with whoever started it
         )
         self._reader = asyncio.create_task(self._read(self._process))
@@ -200,68 +196,6 @@ class ReplicaProcess:
             await self.end(signal.SIGKILL)
 
 
-class Balancer:
-    """Passes each connection on to the next replica that takes it, leader or not.
-
-    Attributes:
-        address: Where it listens.
-        accepted: When it took connections (monotonic, seconds).
-    """
-
-    def __init__(self, ports: Sequence[int]) -> None:
-        """Passes on to these ports; more may be added to a list while it listens."""
-        self.address = ""
-        self.accepted: list[float] = []
-        self._ports = ports
-        self._next = 0
-        self._acceptor: Acceptor | None = None
-
-    def busiest_second(self) -> int:
-        """The most connections taken within any second."""
-        first = most = 0
-        for last, at in enumerate(self.accepted):
-            while at - self.accepted[first] >= 1:
-                first += 1
-            most = max(most, last - first + 1)
-        return most
-
-    @asynccontextmanager
-    async def open(self) -> AsyncIterator[Balancer]:
-        """Listens while the context is open."""
-        async with accepting(self._serve) as self._acceptor:
-            self.address = f"127.0.0.1:{self._acceptor.port}"
-            yield self
-
-    def cut(self) -> None:
-        """Cuts every connection that there is."""
-        if self._acceptor is not None:
-            self._acceptor.cut()
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.accepted.append(time.monotonic())
-        for _ in self._ports:
-            self._next += 1
-            port = self._ports[self._next % len(self._ports)]
-            try:
-                there, back = await asyncio.open_connection("127.0.0.1", port)
-            except OSError:
-                continue
-            with contextlib.closing(back):
-                await asyncio.gather(_pipe(reader, back), _pipe(there, writer))
-            break
-
-
-async def _pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    try:
-        while content := await reader.read(65_536):
-            writer.write(content)
-            await writer.drain()
-    except ConnectionError:
-        pass  # one side is gone, and with it the other
-    finally:
-        writer.close()
-
-
 class Group:
     """Replicas over one store.
 
@@ -299,7 +233,7 @@ async def first_that(
 @asynccontextmanager
 async def replicas(
     directory: Path, store: str, count: int = 2
-) -> AsyncIterator[tuple[Balancer, Group]]:
+) -> AsyncIterator[tuple[Relay, Group]]:
     """Replicas over one store, the first of which leads, behind a balancer."""
     async with AsyncExitStack() as stack:
         servers = [ReplicaProcess(directory, f"server-{n}", store) for n in range(count)]
@@ -307,5 +241,5 @@ async def replicas(
             stack.push_async_callback(server.kill)
             await server.start()
         assert [server.times("server_ready") for server in servers] == [1] + [0] * (count - 1)
-        balancer = await stack.enter_async_context(Balancer([s.port for s in servers]).open())
+        balancer = await stack.enter_async_context(Relay([s.port for s in servers]))
         yield balancer, Group(servers)

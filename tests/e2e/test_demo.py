@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from demo.counts import Counts, add_up
@@ -57,18 +58,8 @@ def demo_at_work(folder: Path) -> Iterator[subprocess.Popen[str]]:
 
 def children(demo: subprocess.Popen[str]) -> dict[str, int]:
     """The processes that the demo has started, by their module."""
-    listed = subprocess.run(
-        ["ps", "-A", "-o", "ppid=,pid=,args="],
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    pids = {}
-    for line in listed.stdout.splitlines():
-        parent, pid, *arguments = line.split()
-        if int(parent) == demo.pid:
-            pids[arguments[arguments.index("-m") + 1]] = int(pid)
-    return pids
+    commands = {child.pid: child.cmdline() for child in psutil.Process(demo.pid).children()}
+    return {words[words.index("-m") + 1]: pid for pid, words in commands.items()}
 
 
 def test_every_file_of_a_folder_is_counted_through_a_tree_of_sums(tmp_path: Path) -> None:

@@ -7,14 +7,10 @@ configuration again; then everything that came out is searched for the words.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import hashlib
-import os
 import signal
-import sys
 import traceback
-from asyncio.subprocess import PIPE, Process
 from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
@@ -33,6 +29,7 @@ from cronoq_server._proto import (
 )
 from cronoq_server.api.access.auth import Authenticator
 from tests.api.certificates import Place
+from tests.processes import spawn_server
 
 TOKEN = "canary-token-in-the-file"
 VARIABLE = "canary-token-in-a-variable"
@@ -88,16 +85,6 @@ def ear(monkeypatch: pytest.MonkeyPatch) -> Ear:
     return Ear()
 
 
-async def start(path: Path, *arguments: str) -> Process:
-    """Starts a server over a configuration."""
-    return await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "cronoq_server", "--config", str(path), *arguments),
-        stdout=PIPE,
-        stderr=PIPE,
-        env=os.environ,
-    )
-
-
 async def told(call: Awaitable[Any]) -> Any:
     """What a call returns or fails with."""
     try:
@@ -136,7 +123,7 @@ async def test_running_server_tells_no_secret(ear: Ear, tmp_path: Path) -> None:
     path = tmp_path / "cronoq.toml"
     right = SERVER + place.tls(client_ca=False) + CREDENTIALS + POOL
     path.write_text(right)
-    process = await start(path)
+    process = await spawn_server("--config", path)
     assert process.stdout is not None
     first = (await process.stdout.readline()).decode()
     assert first.startswith("serving gRPC on "), (await process.communicate())[1]
@@ -173,7 +160,7 @@ async def test_database_that_is_out_of_reach_is_told_without_its_password(
     path = tmp_path / "cronoq.toml"
     url = f"postgres://someone:{PASSWORD}@127.0.0.1:9/queue"
     path.write_text(f'{SERVER}[store]\nkind = "postgres"\nurl = "{url}"\nlock_poll_s = 0.05\n')
-    process = await start(path)
+    process = await spawn_server("--config", path)
     assert process.stderr is not None
     for _ in range(3):
         ear.hear((await process.stderr.readline()).decode())

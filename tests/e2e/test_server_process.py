@@ -7,9 +7,8 @@ import json
 import os
 import signal
 import sys
-from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from asyncio.subprocess import Process
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,22 +22,11 @@ from cronoq_server._proto import (
     workers_pb2,
     workers_pb2_grpc,
 )
+from tests.processes import ANY_PORTS, SERVING, spawn_server, spawned_server
 
-READY = b"serving gRPC on "
-
-
-async def start(*arguments: str) -> Process:
-    """Starts a server process."""
-    return await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        "cronoq_server",
-        "--http-addr",
-        "127.0.0.1:0",
-        *arguments,
-        stdout=PIPE,
-        stderr=PIPE,
-    )
+READY = SERVING.encode()
+start = partial(spawn_server, "--http-addr", "127.0.0.1:0")
+serving = partial(spawned_server, *ANY_PORTS)
 
 
 async def outcome(process: Process) -> tuple[int, str, str]:
@@ -46,21 +34,6 @@ async def outcome(process: Process) -> tuple[int, str, str]:
     output, errors = await process.communicate()
     assert process.returncode is not None
     return process.returncode, output.decode(), errors.decode()
-
-
-@asynccontextmanager
-async def serving(*arguments: str) -> AsyncIterator[tuple[Process, str]]:
-    """A server process on a free port, and its address."""
-    process = await start("--grpc-addr", "127.0.0.1:0", *arguments)
-    assert process.stdout is not None
-    line = await process.stdout.readline()
-    assert line.startswith(READY), line + (await process.communicate())[1]
-    try:
-        yield process, line.removeprefix(READY).decode().strip()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.communicate()
 
 
 async def running_attempt(channel: grpc.aio.Channel) -> tuple[int, Any, int]:
@@ -95,12 +68,8 @@ async def test_signal_ends_the_server_in_order(number: signal.Signals) -> None:
 async def test_every_line_is_one_write_even_unbuffered() -> None:
     """Output and log may share a pipe: whoever reads it finds each line whole."""
     reading, writing = os.pipe2(os.O_DIRECT)  # a read returns what one write wrote
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "cronoq_server"),
-        *("--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"),
-        stdout=writing,
-        stderr=writing,
-        env={**os.environ, "PYTHONUNBUFFERED": "1"},
+    process = await spawn_server(
+        *ANY_PORTS, stdout=writing, stderr=writing, env={**os.environ, "PYTHONUNBUFFERED": "1"}
     )
     os.close(writing)
     said: list[bytes] = []
@@ -240,13 +209,7 @@ async def test_hangup_reads_the_configuration_again(tmp_path: Path) -> None:
 async def test_log_is_text_on_a_terminal() -> None:
     """Its first line here is the warning about a misspelled variable."""
     screen, terminal = os.openpty()
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "cronoq_server"),
-        *("--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"),
-        stdout=PIPE,
-        stderr=terminal,
-        env={"CRONOQ_LOG_LEVEL": "debug"},
-    )
+    process = await spawn_server(*ANY_PORTS, stderr=terminal, env={"CRONOQ_LOG_LEVEL": "debug"})
     os.close(terminal)
     shown = await asyncio.to_thread(os.read, screen, 65536)
     process.kill()

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from cronoq import Client, TaskStatus, Worker
 from cronoq.errors import DeadlineError, UnavailableError
-from tests.e2e.replicas import Balancer, Group, ReplicaProcess, first_that
+from tests.e2e.replicas import Group, ReplicaProcess, first_that
+from tests.relay import Relay
 
 SHARDS = {"cpu": (1, "default"), "gpu": (2, "llm")}
 REPLICAS = 2
@@ -28,7 +29,7 @@ class Cluster:
 
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
-        self.front = Balancer([])
+        self.front = Relay([])
         self.endpoints: dict[str, str] = {}
 
 
@@ -40,9 +41,9 @@ async def sharded(directory: Path) -> AsyncIterator[Cluster]:
         ports: dict[str, list[int]] = {name: [] for name in SHARDS}
         everywhere: list[int] = []
         for name in SHARDS:
-            balancer = await stack.enter_async_context(Balancer(ports[name]).open())
+            balancer = await stack.enter_async_context(Relay(ports[name]))
             cluster.endpoints[name] = f"http://{balancer.address}"
-        cluster.front = await stack.enter_async_context(Balancer(everywhere).open())
+        cluster.front = await stack.enter_async_context(Relay(everywhere))
         further = '[[pools]]\nname = "llm"\n' + "".join(
             f'[[shards]]\nname = "{name}"\nnumber = {number}\npools = ["{pool}"]\n'
             f'endpoint = "{cluster.endpoints[name]}"\n'

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 from cronoq_conformance.languages import read_languages
 
 from tests.e2e.sharded.cluster import POOLS, store_lines
 from tests.e2e.sharded.faults import FAULTS
-from tests.e2e.sharded.gateway import TABLES
 from tests.e2e.sharded.play import Plot, play
 
 QUICK = "lock_poll_s = 0.1\nlease_ttl_s = 1\nlease_renew_s = 0.3\n"
@@ -32,7 +30,6 @@ SHORT = Plot(
 not who has to wait for a busy machine."""
 
 
-@pytest.mark.skipif(not TABLES[0].exists(), reason="ways between shards are told apart by /proc")
 async def test_shards_in_trouble_lose_nothing_and_hurt_no_others(tmp_path: Path) -> None:
     """Nothing acknowledged is lost, calls at healthy shards don't fail, answers name what lacks."""
     (python,) = [one.run for one in read_languages() if one.name == "python"]

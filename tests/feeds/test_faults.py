@@ -16,7 +16,7 @@ from tests.cli.test_cli import Terminal
 from tests.feeds import doomed_worker
 from tests.feeds.test_reading import readers_wait
 from tests.feeds.writer import LIVE, Writer, block, read, read_all, running, texts
-from tests.stores.proxy import Proxy
+from tests.relay import Link, Relay
 
 
 async def test_a_killed_worker_leaves_its_line_and_its_step_is_shown_once(capsys):
@@ -63,7 +63,10 @@ async def test_a_follower_whose_connection_is_cut_again_and_again(edge, capsys):
             return b""
         return answer
 
-    async with Proxy(port, lose) as proxy, cronoq.Client(f"127.0.0.1:{proxy.port}") as client:
+    async with (
+        Relay([port], responses=Link(lose)) as proxy,
+        cronoq.Client(f"127.0.0.1:{proxy.port}") as client,
+    ):
         chunks = client.follow(task, bytes)
         for number in range(1, 6):
             text = b"token %d" % number

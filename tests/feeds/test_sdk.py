@@ -2,27 +2,12 @@
 
 import asyncio
 import json
-import sys
-from contextlib import asynccontextmanager
 
 import cronoq
 from tests.cli.test_cli import Terminal
 from tests.feeds.writer import LIVE, LOG, block, running
 from tests.ports import free_ports
-
-
-@asynccontextmanager
-async def killed_afterwards(config):
-    """A server process."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "cronoq_server", "--config", config, stdout=asyncio.subprocess.PIPE
-    )
-    try:
-        assert b"serving" in await process.stdout.readline()
-        yield
-    finally:
-        process.kill()
-        await process.communicate()
+from tests.processes import spawned_server
 
 
 async def test_nothing_is_lost_or_repeated_when_the_leader_is_killed(tmp_path):
@@ -41,7 +26,7 @@ async def test_nothing_is_lost_or_repeated_when_the_leader_is_killed(tmp_path):
             await attempt.emit(word)
 
     async with cronoq.Client(endpoint=endpoint) as client:
-        async with killed_afterwards(config):
+        async with spawned_server("--config", config, stderr=None):
             worker.start()
             task = await client.submit("speak")
             early = client.follow(task, str)
@@ -51,7 +36,7 @@ async def test_nothing_is_lost_or_repeated_when_the_leader_is_killed(tmp_path):
                 assert (chunk.value, chunk.first) == (word, word == "a")
         words.put_nowait("c")
         waiting = asyncio.ensure_future(anext(early))
-        async with killed_afterwards(config):
+        async with spawned_server("--config", config, stderr=None):
             chunk = await waiting
             assert (chunk.position, chunk.value, chunk.missed) == ("1-3", "c", 0)
             words.put_nowait("")

@@ -6,9 +6,9 @@ import os
 import pytest
 
 from cronoq.blocking import Client
-from tests.bench.processes import SERVING, started
 from tests.integrations.environments import ROOT
 from tests.outbox.rig import Shop
+from tests.processes import running_server
 from tests.stores.pg import running_cluster
 
 CONFIG = """
@@ -39,8 +39,7 @@ def cluster():
 def env(cluster, tmp_path_factory):
     """The environment variables that lead a program to the database and a server."""
     folder = tmp_path_factory.mktemp("server")
-    (folder / "c.toml").write_text(CONFIG.format(folder=folder, url=cluster.tcp_url))
-    with started(("cronoq_server", "--config", str(folder / "c.toml")), SERVING) as (_, address):
+    with running_server(CONFIG.format(folder=folder, url=cluster.tcp_url)) as (_, address, _):
         yield os.environ | {
             "CRONOQ_ENDPOINT": address,
             "DATABASE_URL": cluster.tcp_url,

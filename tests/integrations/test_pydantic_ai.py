@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from cronoq import Client, TaskStatus
-from tests.bench.processes import SERVING, started
 from tests.integrations.environments import ROOT, background, python_with, run
 from tests.outbox.rig import eventually
+from tests.processes import SERVING, started
 
 WAIT_S = 90
 # Parallel calls that end out of order, a ModelRetry, an approval and a structured output.

@@ -17,9 +17,8 @@ from cronoq_server.api.listener import StandbyHandler
 from cronoq_server.sharding import Shard
 from cronoq_server.sharding.peers import Peer, Peers, PeerSettings, open_channel
 from tests.api.certificates import Place
-from tests.e2e.replicas import Balancer
-from tests.e2e.sharded.gateway import Gateway
 from tests.ports import free_ports
+from tests.relay import Relay
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -60,7 +59,7 @@ async def test_a_leader_is_found_behind_a_balancer_that_knows_no_roles() -> None
         ports = [
             await stack.enter_async_context(answering(status)) for status in (SERVING, NOT_SERVING)
         ]
-        front = await stack.enter_async_context(Balancer(ports).open())
+        front = await stack.enter_async_context(Relay(ports))
         for _ in range(4):
             peer = await stack.enter_async_context(peer_at(front.address))
             await peer.probe()
@@ -82,8 +81,8 @@ async def test_a_peer_far_away_is_found() -> None:
     """A connection may take its time to be there; it is not begun anew again and again."""
     async with AsyncExitStack() as stack:
         port = await stack.enter_async_context(answering(SERVING))
-        way = await stack.enter_async_context(Gateway([port], is_peer=lambda _: True).open())
-        way.delay = 0.3
+        way = await stack.enter_async_context(Relay([port]))
+        way.requests.delay = 0.3
         peer = await stack.enter_async_context(peer_at(way.address))
         await peer.probe()
         assert peer.answers
@@ -202,7 +201,7 @@ async def test_a_probe_that_times_out_ends_the_calls_under_way():
     shows = Shows(waits=True)
     async with AsyncExitStack() as stack:
         port = await stack.enter_async_context(answering(SERVING, shows))
-        way = await stack.enter_async_context(Gateway([port], is_peer=lambda _: True).open())
+        way = await stack.enter_async_context(Relay([port]))
         peer = await stack.enter_async_context(peer_at(way.address, timeout_s=1))
         calls = asyncio.gather(
             peer.call(METHOD, NOTHING, task_pb2.Empty, (), None),
@@ -211,6 +210,6 @@ async def test_a_probe_that_times_out_ends_the_calls_under_way():
         )
         await shows.asked.acquire()
         await shows.asked.acquire()
-        way.delay = 1.5
+        way.requests.delay = 1.5
         await peer.probe()
         assert [error.code() for error in await calls] == [grpc.StatusCode.UNAVAILABLE] * 2

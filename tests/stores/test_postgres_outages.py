@@ -10,10 +10,10 @@ from cronoq_server.engine.model import SECOND
 from cronoq_server.stores.base import TimeBase, Unavailable
 from cronoq_server.stores.postgres import reads as pg_reads
 from cronoq_server.testing.store_suite import acquire, lead
+from tests.relay import Link, Relay
 from tests.stores.interruptions import after_prepare
 from tests.stores.pg import Cluster
 from tests.stores.pg_place import PostgresPlace
-from tests.stores.proxy import Proxy
 
 LONG = 600 * SECOND
 
@@ -24,7 +24,7 @@ def place(postgres: PostgresPlace) -> PostgresPlace:
     return postgres
 
 
-def through(proxy: Proxy, cluster: Cluster) -> str:
+def through(proxy: Relay, cluster: Cluster) -> str:
     """The URL of the cluster behind a relay."""
     return cluster.tcp_url.replace(str(cluster.port), str(proxy.port))
 
@@ -58,10 +58,10 @@ async def test_a_server_that_falls_silent_after_the_greeting_is_an_outage(
 
     def fall_silent(received: bytes) -> bytes:
         if b"SELECT 1" in received:
-            proxy.hold_answers()
+            proxy.responses.pause()
         return received
 
-    async with Proxy(cluster.port, fall_silent) as proxy:
+    async with Relay([cluster.port], responses=Link(fall_silent)) as proxy:
         store = place.open_with(lock_url=through(proxy, cluster), session_timeout=SECOND)
         with pytest.raises(Unavailable):
             await acquire(store)
@@ -71,11 +71,11 @@ async def test_giving_a_term_back_to_a_silent_server_can_be_given_up(
     place: PostgresPlace, cluster: Cluster
 ) -> None:
     """Whoever cancels it does not wait for the server a second time, and the lock goes."""
-    async with Proxy(cluster.port) as proxy:
+    async with Relay([cluster.port]) as proxy:
         url = through(proxy, cluster)
         store = place.open_with(url=url, session_timeout=LONG)
         leadership = await lead(store)
-        proxy.hold_answers()
+        proxy.responses.pause()
         releasing = asyncio.ensure_future(store.release_leadership(leadership))
         await asyncio.sleep(0)
         releasing.cancel()

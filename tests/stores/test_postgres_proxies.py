@@ -13,8 +13,8 @@ from cronoq_server.stores.postgres.session import connect, quoted, session_name
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.api.conftest import serving
+from tests.relay import Link, Relay
 from tests.stores.pgbouncer import pgbouncer
-from tests.stores.proxy import Proxy
 from tests.stores.test_postgres_sessions import lead_soon
 
 DROPPED = (
@@ -129,7 +129,7 @@ async def test_settings_reach_the_session(postgres, cluster):
 
 async def test_a_proxy_with_its_own_backend_key_is_used(postgres, cluster):
     """As in front of hosted databases."""
-    async with Proxy(cluster.port, own_backend_key) as proxy:
+    async with Relay([cluster.port], responses=Link(own_backend_key)) as proxy:
         store = postgres.open_with(url=at(proxy.port))
         await store.commit(await lead(store), batch(1, inserted(1)))
         assert ids(await store.load_tasks([1])) == [1]

@@ -36,9 +36,9 @@ from cronoq_server.testing.store_suite import (
     recovered,
     written,
 )
+from tests.relay import Relay
 from tests.stores.pg import Cluster, running_cluster
 from tests.stores.pg_place import PostgresPlace
-from tests.stores.proxy import Proxy
 
 
 @pytest.fixture
@@ -103,14 +103,14 @@ async def test_a_lock_whose_answer_is_lost_is_not_kept(
     """The connection over which it may have been taken is closed, and another replica leads."""
     await (await place.open()).acquire_leadership("warm up", 0, TimeBase())
     await place.close()
-    async with Proxy(cluster.port) as proxy:
+    async with Relay([cluster.port]) as proxy:
         url = cluster.tcp_url.replace(str(cluster.port), str(proxy.port))
         store = place.open_with(lock_url=url, session_timeout=SECOND // 5)
         other = await place.open()
         term = await lead(other)
         assert await acquire(store) is None  # the session is there, and has not got the lock
         await other.release_leadership(term)
-        proxy.hold_answers()
+        proxy.responses.pause()
         with pytest.raises(Unavailable):
             await acquire(store)
         await lead_soon(other)
@@ -119,12 +119,12 @@ async def test_a_lock_whose_answer_is_lost_is_not_kept(
 @pytest.mark.regression("R2")
 async def test_a_silent_lock_session_ends_the_term(place: PostgresPlace, cluster: Cluster) -> None:
     """A leader that can no longer ask whether it leads does not."""
-    async with Proxy(cluster.port) as proxy:
+    async with Relay([cluster.port]) as proxy:
         url = cluster.tcp_url.replace(str(cluster.port), str(proxy.port))
         store = place.open_with(lock_url=url, keepalive=0, session_timeout=SECOND)
         leadership = await lead(store)
         await leadership.check()
-        proxy.hold_answers()
+        proxy.responses.pause()
         with pytest.raises(Fenced):
             await leadership.check()
 
@@ -134,15 +134,15 @@ async def test_all_who_ask_over_a_dead_lock_session_hear_that_the_term_is_over(
     place: PostgresPlace, cluster: Cluster
 ) -> None:
     """Several ask at once: whoever waited while another found the session dead is told the same."""
-    async with Proxy(cluster.port) as proxy:
+    async with Relay([cluster.port]) as proxy:
         url = cluster.tcp_url.replace(str(cluster.port), str(proxy.port))
         store = place.open_with(lock_url=url, keepalive=0, session_timeout=SECOND)
         leadership = await lead(store)
-        proxy.hold_answers()
+        proxy.responses.pause()
         asking = [leadership.check() for _ in range(5)]
         told = await asyncio.gather(*asking, return_exceptions=True)
         assert [type(each) for each in told] == [Fenced] * 5
-        proxy.let_go()
+        proxy.responses.resume()
         again = await lead_soon(store)
         assert again.epoch == leadership.epoch + 1
         await again.check()
@@ -205,17 +205,17 @@ async def test_a_lost_answer_to_a_commit_is_found_out(
     place: PostgresPlace, cluster: Cluster
 ) -> None:
     """The batch is there once, and the log goes on with the next."""
-    async with Proxy(cluster.port) as proxy:
+    async with Relay([cluster.port]) as proxy:
         url = cluster.tcp_url.replace(str(cluster.port), str(proxy.port))
         store = place.open_with(url=url, lock_url=place.settings.url)
         leadership = await lead(store)
         await store.commit(leadership, batch(1, inserted(1)))
-        proxy.hold_answers()
+        proxy.responses.pause()
         commit = asyncio.ensure_future(store.commit(leadership, batch(2, inserted(2), changed(1))))
         await asyncio.sleep(0)
         commit.cancel()
         await asyncio.gather(commit, return_exceptions=True)
-        proxy.let_go()
+        proxy.responses.resume()
         await store.commit(leadership, batch(2, inserted(2), changed(1)))
         await store.commit(leadership, batch(3, changed(2)))
         found = await recovered(store, leadership)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 
 from cronoq_server.engine.model import MILLISECOND, SECOND
@@ -129,7 +129,7 @@ def as_process(pid: int) -> Process:
 
 def wait_until_defunct(pid: int) -> None:
     """Returns when the first thread of a process has ended; its parent has not asked."""
-    while (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]) != "Z":
+    while psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
         os.sched_yield()
 
 

@@ -12,21 +12,18 @@ import json
 import shutil
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.bench.environment import ROOT
-from tests.bench.peers import trees
 from tests.bench.peers.installing import CRATE_SERVER
 from tests.bench.peers.talking import PeerFailed, last_lines, start
 from tests.ports import free_port
+from tests.processes import running_server, stop_tree
 from tests.stores.pg import Cluster
 
 READY_TIMEOUT_S = 180.0
-SERVING = "serving gRPC on "
 OURS = """
 [server]
 grpc_addr = "127.0.0.1:0"
@@ -111,7 +108,7 @@ def redis(folder: Path) -> Iterator[Place]:
         _wait_for_port(process, port, log)
         yield Place(f"redis://127.0.0.1:{port}/0", (process.pid,))
     finally:
-        trees.end(process)
+        stop_tree(process)
 
 
 @contextlib.contextmanager
@@ -137,26 +134,8 @@ def _psql(cluster: Cluster, statement: str) -> None:
 @contextlib.contextmanager
 def our_server(folder: Path, store: str) -> Iterator[Place]:
     """Our server with a store: `memory`, a file that is synced, or the URL of a database."""
-    config, log = folder / "cronoq.toml", folder / "server.log"
-    config.write_text(OURS + POOLS)
-    if store == "sqlite":
-        store = f"sqlite:{folder / 'store.sqlite3'}"
-    command = [sys.executable, "-m", "cronoq_server", "--config", str(config), "--store", store]
-    process = start(command, ROOT, {}, log)
-    try:
-        yield Place(_announced(process, log), (process.pid,))
-    finally:
-        trees.end(process)
-
-
-def _announced(process: subprocess.Popen[str], log: Path) -> str:
-    deadline = time.monotonic() + READY_TIMEOUT_S
-    while process.poll() is None and time.monotonic() < deadline:
-        for line in log.read_text().splitlines():
-            if line.startswith(SERVING):
-                return line.removeprefix(SERVING)
-        time.sleep(0.01)
-    raise PeerFailed(f"the server did not start: {last_lines(log)}")
+    with running_server(OURS + POOLS, store=store, folder=folder) as server:
+        yield Place(server.address, (server.pid,))
 
 
 @contextlib.contextmanager
@@ -174,7 +153,7 @@ def crate_server(folder: Path, store: str) -> Iterator[Place]:
         _wait_for_port(process, grpc, log)
         yield Place(f"127.0.0.1:{grpc}", (process.pid,))
     finally:
-        trees.end(process)
+        stop_tree(process)
 
 
 SERVERS = {"ours": our_server, "crate": crate_server}

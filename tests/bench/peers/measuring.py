@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import signal
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from tests.bench.environment import ROOT, quantile
-from tests.bench.peers import brokers, trees
+from tests.bench.peers import brokers
 from tests.bench.peers.registry import Peer, Setting
 from tests.bench.peers.talking import Client, PeerFailed, last_lines, start
+from tests.processes import signal_tree, stop_tree, tree_cpu_seconds, tree_memory_mb
 from tests.stores.pg import Cluster
 
 PAUSE_S = 0.005
@@ -95,7 +97,7 @@ def running(peer: Peer, setting: Setting, cluster: Cluster | None) -> Iterator[R
         for command in setting.commands:
             words = [word.replace("{url}", place.url) for word in command]
             process = start(words, folder, env, folder / "worker.log")
-            stack.callback(trees.end, process)
+            stack.callback(stop_tree, process)
             roots.append(process.pid)
         stack.enter_context(_with_word_of(folder / "worker.log"))
         client.ask("idle", count=1, pause_s=0, seconds=0)
@@ -131,7 +133,9 @@ def through(peer: Running, count: int, how: str) -> float:
 
 def _submitted(peer: Running, count: int, how: str) -> tuple[float, float]:
     """Submits while workers stand still, then lets them go: jobs a second of both."""
-    with trees.paused(*peer.workers):
+    with contextlib.ExitStack() as paused:
+        paused.callback(signal_tree, signal.SIGCONT, *peer.workers)
+        signal_tree(signal.SIGSTOP, *peer.workers)
         submit_s = peer.client.ask("submit", count=count, how=how)["seconds"]
     return count / submit_s, count / peer.client.ask("settle")["seconds"]
 
@@ -163,11 +167,11 @@ def turn(peer: Running, sizes: Sizes, known: dict[str, Any], *, mixed: bool) -> 
     if "through_single_per_s" not in known:
         single_rate = through(peer, sizes.jobs(single_rate / 10), "single")
     count = sizes.jobs(bulk_rate)
-    before = trees.cpu_seconds(*peer.everything)
+    before = tree_cpu_seconds(*peer.everything)
     found["through_bulk_per_s"] = round(through(peer, count, "bulk"), 1)
-    used = trees.cpu_seconds(*peer.everything) - before
+    used = tree_cpu_seconds(*peer.everything) - before
     found["cpu_s_per_1000"] = round(used / count * 1000, 4)
-    found["memory_mb"] = round(trees.memory_mb(*peer.broker, *peer.workers), 1)
+    found["memory_mb"] = round(tree_memory_mb(*peer.broker, *peer.workers), 1)
     submit, drain = _submitted(peer, count, "bulk")
     found |= {"submit_bulk_per_s": round(submit, 1), "drain_per_s": round(drain, 1)}
     count = sizes.jobs(single_rate)

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from tests.bench.peers import trees
+from tests.processes import stop_tree
 
 ANSWER_TIMEOUT_S = 120.0
 LAST_LINES = 15
@@ -61,7 +61,7 @@ class Client:
         return self
 
     def __exit__(self, *_: object) -> None:
-        trees.end(self._process)
+        stop_tree(self._process)
         for pipe in (self._process.stdin, self._process.stdout):
             if pipe is not None:
                 pipe.close()

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import psutil
 from cronoq_conformance.certificates import Certificates, make_certificates
 
 import cronoq
-from tests.e2e.replicas import Balancer, Group, ReplicaProcess
-from tests.e2e.sharded.gateway import Gateway, holds
+from tests.e2e.replicas import Group, ReplicaProcess
+from tests.relay import Relay
 
 SHARDS: Mapping[str, tuple[int, tuple[str, ...]]] = {
     "cpu": (1, ("default", "mail")),
@@ -60,8 +61,8 @@ class Cluster:
     """
 
     groups: Mapping[str, Group]
-    gateways: Mapping[str, Gateway]
-    front: Balancer
+    gateways: Mapping[str, Relay]
+    front: Relay
     certificates: Certificates
 
     @property
@@ -104,11 +105,11 @@ async def sharded(
     async with AsyncExitStack() as stack:
         gateways = {
             name: await stack.enter_async_context(
-                Gateway(ports[name], partial(others_hold, groups, name)).open()
+                Relay(ports[name], affects=partial(is_from_other_shard, groups, name))
             )
             for name in SHARDS
         }
-        front = await stack.enter_async_context(Balancer(everywhere).open())
+        front = await stack.enter_async_context(Relay(everywhere))
         further = settings(gateways, certificates)
         further += f"[sharding]\npeer_timeout_s = {peer_timeout}\n"
 
@@ -128,17 +129,21 @@ async def sharded(
         yield Cluster(groups, gateways, front, certificates)
 
 
-def others_hold(groups: Mapping[str, Group], own: str, socket: str) -> bool:
-    """Whether a server of another shard than one has this socket."""
-    return any(
-        holds(server.pid, socket)
-        for name, group in groups.items()
-        for server in group.servers
-        if name != own and server.is_up
-    )
+def is_from_other_shard(groups: Mapping[str, Group], own: str, *ports: int) -> bool:
+    """Whether another shard's server made the connection between these two ports.
+
+    Clients, workers and servers share one address per shard, and only servers suffer its faults.
+    """
+    others = (s for name, group in groups.items() if name != own for s in group.servers if s.is_up)
+    for server in others:
+        with suppress(psutil.NoSuchProcess):
+            sockets = psutil.Process(server.pid).net_connections("tcp")
+            if any(one.raddr and (one.laddr.port, one.raddr.port) == ports for one in sockets):
+                return True
+    return False
 
 
-def settings(gateways: Mapping[str, Gateway], certificates: Certificates) -> str:
+def settings(gateways: Mapping[str, Relay], certificates: Certificates) -> str:
     """What all servers are told besides their store and ports."""
     text = "".join(POOL.format(name=pool) for pool in POOLS if pool != "default")
     for name, (number, pools) in SHARDS.items():

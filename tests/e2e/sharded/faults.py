@@ -70,12 +70,12 @@ async def slow_down(scene: Scene, shard: str) -> None:
     excuses = lambda entry, subject: subject == shard != entry  # noqa: E731
     with scene.record.trouble("slow", excuses) as trouble:
         trouble.is_leaky = True
-        gateway.delay = scene.delay_s
+        gateway.requests.delay = scene.delay_s
         await scene.views.agree(trouble)
         trouble.told = time.monotonic()
         await asyncio.sleep(scene.hold_s)
         trouble.undone = time.monotonic()
-        gateway.delay = 0.0
+        gateway.requests.delay = 0.0
         await scene.views.agree()
 
 
@@ -84,13 +84,13 @@ async def part(scene: Scene, _: str) -> None:
     gateways = scene.cluster.gateways.values()
     with scene.record.trouble("parted", lambda entry, subject: entry != subject) as trouble:
         for gateway in gateways:
-            gateway.part()
+            gateway.requests.pause()
         await scene.views.agree(trouble)
         trouble.told = time.monotonic()
         await asyncio.sleep(scene.hold_s)
         trouble.undone = time.monotonic()
         for gateway in gateways:
-            gateway.join()
+            gateway.requests.resume()
         await scene.views.agree()
 
 
