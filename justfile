@@ -5,15 +5,22 @@ set shell := ["bash", "-euo", "pipefail", "-c"]
 
 python_sources := "server/src sdk-python conformance demo examples proto tests tools"
 
+# Checkouts share compiled dependencies. Cargo decides by modification time whether a crate is
+# fresh, so the other two variables make it tell one checkout's crates from another's.
+export CARGO_BUILD_BUILD_DIR := env("CRONOQ_CACHE") / "rust-target"
+export RUSTC_WORKSPACE_WRAPPER := justfile_directory() / "tools/rustc-wrapper"
+export CLIPPY_CONF_DIR := justfile_directory() / "sdk-rust"
+
 [private]
 default:
     @just --list --unsorted
 
-# Make or refresh .venv (justw has done it by the time this runs)
+# Install the programs that the tests need (as root on Debian), or list the missing ones
+[no-exit-message]
 setup:
-    @echo "ready: $(python --version), $(just --version)"
+    @python -m tools.prerequisites
 
-# Start a server and a worker and do real work with them (--path DIR for another folder)
+# Run a server and a worker with sample tasks (--path DIR for another folder)
 [no-exit-message]
 demo *args:
     @python -m demo.main "$@"
@@ -23,37 +30,37 @@ gen:
     python proto/gen.py
     python sdk-python/tools/gen_blocking.py
 
-# Fail if the generated code is not what proto/ says
+# Check that the generated code is up to date
 [no-exit-message]
 gen-check:
     python proto/gen.py --check
 
-# Hold the proto files against the style rules
+# Lint the protos
 [no-exit-message]
 proto-lint:
     python proto/gen.py --lint
 
-# Hold the proto files against the last commit on main: what is published stays readable
+# Check the protos for breaking changes
 [no-exit-message]
 proto-breaking:
     python proto/gen.py --breaking
 
-# Format the Python code (--check only looks)
+# Format the Python code (--check changes nothing)
 [no-exit-message]
 fmt *args:
     ruff format "$@" {{python_sources}}
 
-# Lint the Python code (--fix mends what can be mended)
+# Lint the Python code (--fix applies fixes), and check the spelling of all files
 [no-exit-message]
 lint *args:
     ruff check "$@" {{python_sources}}
 
-# Check the types of what is shipped, strictly
+# Type-check the server and the Python SDK
 [no-exit-message]
 types:
     mypy server/src sdk-python/src
 
-# Check who imports whom
+# Check the import contracts
 [no-exit-message]
 layers:
     lint-imports --no-logo --cache-dir .import_linter_cache
@@ -61,6 +68,7 @@ layers:
 # Run everything in CI order, or only the named parts; ends with "N passed, N failed"
 [no-exit-message]
 test *parts:
+    @just setup || [ $# -gt 0 ]  # named parts may not need what is missing
     @MYPY_CACHE_DIR="$CRONOQ_CACHE/mypy" CARGO_INCREMENTAL=0 python -m tools.run_all "$@"
 
 # Run Python tests, all or those under a path
@@ -68,7 +76,7 @@ test *parts:
 test-py *args:
     python -m pytest "$@"
 
-# Run Python tests with the lowest versions that the packages allow (default: those that use them most)
+# Run Python tests with the lowest versions that the packages allow (default: a representative subset)
 [no-exit-message]
 test-lowest *args:
     @python -m tools.lowest "$@"
@@ -81,10 +89,9 @@ sdk-go:
     cd sdk-go/cronoqotel && go vet ./... && go test -timeout 300s ./...
     cd conformance/participants/go && go vet ./...
 
-# Check the judge of histories: it explains the right ones and refuses the wrong ones
+# Lint and test the history checker
 [no-exit-message]
 history:
-    @command -v go >/dev/null || { echo "the judge of histories is written in Go: install it (1.24 or newer)"; exit 1; }
     @cd tests/campaigns/history && unformatted=$(gofmt -l .) && { [ -z "$unformatted" ] || { echo "gofmt: $unformatted"; exit 1; }; }
     cd tests/campaigns/history && go vet ./... && go test -timeout 300s ./...
 
@@ -99,26 +106,26 @@ sdk-typescript:
 [no-exit-message]
 sdk-rust:
     cd sdk-rust && cargo fmt --check
-    CARGO_TARGET_DIR="$CRONOQ_CACHE/rust-target" python -m tools.cached sdk-rust cargo clippy --quiet --locked --all-targets --all-features -- -D warnings
-    cd sdk-rust && CARGO_TARGET_DIR="$CRONOQ_CACHE/rust-target" cargo test --quiet --locked --all-features
-    CARGO_TARGET_DIR="$CRONOQ_CACHE/rust-target" RUSTDOCFLAGS="-D warnings" python -m tools.cached sdk-rust cargo doc --quiet --locked --no-deps --all-features
+    python -m tools.cached sdk-rust cargo clippy --quiet --locked --all-targets --all-features -- -D warnings
+    cd sdk-rust && cargo test --quiet --locked --all-features
+    RUSTDOCFLAGS="-D warnings" python -m tools.cached sdk-rust cargo doc --quiet --locked --no-deps --all-features
 
 # Simulate whole replicas on virtual time (--seeds N, --seed S, --processes P, --mutants)
 [no-exit-message]
 sim *args:
     @python -m tests.sim "$@"
 
-# Run at length what CI has a short form of: `campaign NAME`; without a name, the list
+# Run a long test campaign; without a name, list them
 [no-exit-message]
 campaign *args:
     @PYTHONPATH=conformance/runner python -m tests.campaigns "$@"
 
-# Hold the SDKs of all languages against one list of scenarios (run, list, explain RULE)
+# Run the conformance scenarios against all SDKs (run, list, explain RULE)
 [no-exit-message]
 conformance *args:
     @PYTHONPATH=conformance/runner python -m cronoq_conformance "$@"
 
-# Measure (engine, e2e; --json for programs)
+# Run a benchmark; without a name, list them
 [no-exit-message]
 bench *args:
     @PYTHONPATH=conformance/runner python -m tests.bench "$@"
@@ -145,7 +152,7 @@ docs:
     NO_MKDOCS_2_WARNING=1 mkdocs build --strict --quiet
     python -m pytest tests/tidy/test_docs.py tests/tidy/test_doc_blocks.py tests/docs
 
-# Resolve the lock file anew from the pyproject files (--upgrade: to the newest versions)
+# Regenerate the lock files from the pyproject files (--upgrade: to the newest versions)
 lock *args: && (lock-frameworks "newest" "3.12" "--extra cli --extra pydantic-ai" args) (lock-frameworks "oldest" "3.11" "--extra cli" args)
     uv pip compile --quiet --system-certs --universal --python-version 3.11 --generate-hashes \
       --no-header --no-emit-index-url --no-emit-find-links --output-file requirements/dev.txt \

@@ -7,7 +7,6 @@ to all four once a second until somebody ends it.
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import socket
 import subprocess
@@ -47,9 +46,9 @@ class Language:
     tasks: tuple[tuple[str, Any], ...]
 
 
-def languages(cache: Path) -> list[Language]:
-    """Returns all of them; what is built is put into a folder that stays."""
-    go, rust = str(cache / "demo-go"), str(cache / "rust-target")
+def languages() -> list[Language]:
+    """Returns the example worker of each language."""
+    go, rust = str(ROOT / "build/demo-go"), str(ROOT / "sdk-rust/target")
     compiler = (
         "node",
         "node_modules/typescript-7/bin/tsc",
@@ -96,13 +95,6 @@ def languages(cache: Path) -> list[Language]:
             (("count_letters", "hello world"), ("bake", {"item": "bread", "count": 3})),
         ),
     ]
-
-
-def cache_folder() -> Path:
-    """The folder for what is built, which stays; it is made if there is none."""
-    folder = Path(os.environ.get("CRONOQ_CACHE") or Path.home() / ".cache" / "cronoq")
-    folder.mkdir(parents=True, exist_ok=True)
-    return folder
 
 
 def _has_packages(folder: Path) -> bool:
@@ -170,7 +162,7 @@ async def show(children: Children, folder: Path, rounds: int | None) -> int:
     Raises:
         DemoError: Something can't be built or does not start, or a task did not succeed.
     """
-    spoken = languages(cache_folder())
+    spoken = languages()
     for language in spoken:
         begun = time.monotonic()
         print(f"building the worker in {language.name} …", end=" ", flush=True)

@@ -1,4 +1,4 @@
-"""Records the router's decision forevery kind of call.
+"""Records the router's decision for every kind of call.
 
 The table of `docs/shards.md` comes from here, so that it can't say what the router does not.
 """

@@ -29,9 +29,10 @@ from tests.bench.console_calls import RESOURCES, fill, time_pages
 from tests.bench.environment import describe, print_result, save
 from tests.bench.system import CONFIG
 from tests.bench.worker import WORKING
-from tests.console.conftest import SWITCHES, find_browser
+from tests.console.conftest import SWITCHES
 from tests.processes import cpu_seconds, running_server, started
 from tests.stores.pg import running_cluster
+from tools.prerequisites import locate
 
 FLOWING: Final = "flowing to "
 PORTION: Final = 20
@@ -126,7 +127,7 @@ async def measure(load: Load, pages: list[str], options: argparse.Namespace) -> 
     """Takes turns with and without viewers, and returns medians."""
     found: dict[str, list[tuple[float, float]]] = {"0": [], "1": [], str(TABS): [], "top": []}
     async with async_playwright() as player:
-        path = find_browser()
+        path = locate("chromium")
         browser = await player.chromium.launch(executable_path=path, args=SWITCHES)
         calls = await time_pages(browser, load.http, pages)
         for _ in range(options.rounds):

@@ -2,7 +2,7 @@
 
 `python -m tests.campaigns._parser_guided TARGET [LIBFUZZER OPTIONS …]` is what the campaign starts
 as a process: libFuzzer takes the process over and ends it itself. atheris is no dependency of the
-project, since it has no wheel forevery version of Python; the campaign says when it lacks it.
+project, since it has no wheel for every version of Python; the campaign says when it lacks it.
 """
 
 from __future__ import annotations

@@ -130,8 +130,6 @@ def fuzz_other(name: str, seconds: int, seed: int) -> bool:
     folder, command = OTHERS[name]
     spoken = [part.replace("{seconds}", str(seconds)) for part in command]
     environment = {**os.environ, "CRONOQ_FUZZ_S": str(seconds), "CRONOQ_FUZZ_SEED": str(seed)}
-    if "CRONOQ_CACHE" in os.environ:
-        environment["CARGO_TARGET_DIR"] = str(Path(os.environ["CRONOQ_CACHE"]) / "rust-target")
     if name.endswith("-endpoints"):
         FOUND.mkdir(exist_ok=True)
         shared = FOUND / f"endpoints-{seed}.json"

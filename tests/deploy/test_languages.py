@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from demo.errors import DemoError
-from demo.languages import build, cache_folder, languages
+from demo.languages import build, languages
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -31,7 +31,7 @@ def test_workers_in_all_languages_finish_tasks_and_end_in_order() -> None:
 
 def test_missing_tools_are_named() -> None:
     """Nobody has to guess why a language is not there."""
-    spoken = next(one for one in languages(cache_folder()) if one.name == "rust")
+    spoken = next(one for one in languages() if one.name == "rust")
 
     with pytest.raises(DemoError, match="rust: there is no no-such-tool on this machine"):
         asyncio.run(build(replace(spoken, needs="no-such-tool")))
@@ -40,7 +40,7 @@ def test_missing_tools_are_named() -> None:
 def test_a_build_that_fails_is_quoted() -> None:
     """With the language, the command and what it said."""
     command = (sys.executable, "-c", "raise SystemExit('no such place')")
-    spoken = replace(languages(cache_folder())[0], builds=((os.curdir, command),))
+    spoken = replace(languages()[0], builds=((os.curdir, command),))
 
     with pytest.raises(DemoError, match=r"python: .* failed\n.*no such place"):
         asyncio.run(build(spoken))

@@ -7,7 +7,6 @@ between a submit and its acknowledgement the journal must have been synced.
 from __future__ import annotations
 
 import contextlib
-import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -18,14 +17,10 @@ import cronoq
 from tests.e2e.place import PostgresPlace, Waits
 from tests.e2e.replicas import ReplicaProcess
 from tests.stores.pg import running_cluster
+from tools.prerequisites import locate
 
-STRACE = ("strace", "-f", "-qq", "-y", "-e", "trace=fsync,fdatasync")
+STRACE = (locate("strace"), "-f", "-qq", "-y", "-e", "trace=fsync,fdatasync")
 SUBMITS = 5
-
-
-@pytest.fixture(autouse=True)
-def _strace() -> None:
-    assert shutil.which("strace"), "strace is missing: install it, as with `apt-get install strace`"
 
 
 class Trace:

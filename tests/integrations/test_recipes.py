@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from cronoq import TaskFilter
-from tests.integrations.environments import CACHE, ROOT, background, page_with, python_with, run
+from tests.integrations.environments import ROOT, background, page_with, python_with, run
 from tests.ports import free_port
 
 EXAMPLES = ROOT / "examples"
@@ -55,8 +55,7 @@ def test_node_postgres(places_order, node):
 
 def test_sqlx(places_order):
     """In Rust."""
-    target = CACHE / "rust-target"
-    places_order("cargo", "run", "-q", "--locked", "--target-dir", target, cwd=EXAMPLES / "sqlx")
+    places_order("cargo", "run", "-q", "--locked", cwd=EXAMPLES / "sqlx")
 
 
 async def test_sql_and_trigger(cluster, client):

@@ -19,33 +19,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.ports import free_port
+from tools.prerequisites import locate
 
 _START_TIMEOUT_S = 30
 _UNPRIVILEGED = ("postgres", "nobody")
 
 
-class NotInstalled(Exception):
-    """PostgreSQL's server programs are missing: install postgresql (15 or newer)."""
-
-
 def find_programs() -> Path:
-    """The directory of PostgreSQL's server programs: `PG_BINDIR`, or the newest version.
-
-    Raises:
-        NotInstalled: There is none.
-    """
-    if chosen := os.environ.get("PG_BINDIR"):
-        return Path(chosen)
-    versions = [path.parent for path in Path("/usr/lib/postgresql").glob("*/bin/initdb")]
-    if versions:
-        return max(versions, key=lambda path: int(path.parent.name))
-    found = shutil.which("initdb")
-    if found is None:
-        raise NotInstalled(
-            "PostgreSQL's server programs (initdb, postgres) are missing: install them, for example"
-            " with `apt-get install postgresql`"
-        )
-    return Path(found).resolve().parent
+    """The directory of PostgreSQL's server programs."""
+    return Path(locate("initdb")).resolve().parent
 
 
 class Cluster:

@@ -1,7 +1,6 @@
 """A real PgBouncer in front of a test cluster."""
 
 import contextlib
-import os
 import shutil
 import subprocess
 import tempfile
@@ -9,17 +8,7 @@ import time
 from pathlib import Path
 
 from tests.ports import free_port
-
-
-def _program():
-    path = f"{os.environ['PATH']}:/usr/sbin"
-    if not shutil.which("pgbouncer", path=path) and os.geteuid() == 0 and shutil.which("apt-get"):
-        install = ["-o", "DPkg::Lock::Timeout=300", "install", "-y", "pgbouncer"]
-        subprocess.run(["apt-get", "update"], check=False, capture_output=True)
-        subprocess.run(["apt-get", *install], check=True, capture_output=True)
-    program = shutil.which("pgbouncer", path=path)
-    assert program, "pgbouncer is missing: install it, as with `apt-get install pgbouncer`"
-    return program
+from tools.prerequisites import locate
 
 
 @contextlib.contextmanager
@@ -37,7 +26,7 @@ def pgbouncer(cluster, **settings):
             f"[databases]\npostgres = host=127.0.0.1 port={cluster.port}\n[pgbouncer]\n"
             + "".join(f"{key} = {value}\n" for key, value in settings.items())
         )
-        command = *cluster._as_user(), _program(), "ini"
+        command = *cluster._as_user(), locate("pgbouncer"), "ini"
         with (
             (folder / "log").open("wb") as log,
             subprocess.Popen(command, cwd=folder, stderr=log) as process,

@@ -6,7 +6,6 @@ the SDKs' own tests.
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import sys
@@ -139,8 +138,6 @@ def _crate(project: Path, script: str, env: dict[str, str], address: str) -> str
     # With the SDK's profile and locked versions, the dependencies are already compiled.
     (project / "Cargo.toml").write_text(MANIFEST, "utf-8")
     shutil.copy(ROOT / "sdk-rust/Cargo.lock", project)
-    if cache := os.environ.get("CRONOQ_CACHE"):
-        env = env | {"CARGO_TARGET_DIR": f"{cache}/rust-target", "CARGO_INCREMENTAL": "0"}
     _shell(script, project, env)
     # A crate's files have a fixed, old mtime: cargo would reuse the build of an earlier run.
     for source in project.glob("third_party/**/*.rs"):

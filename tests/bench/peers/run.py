@@ -27,7 +27,8 @@ from tests.bench.peers import brokers, report
 from tests.bench.peers.measuring import Sizes, attempt, running, turn
 from tests.bench.peers.registry import BY_NAME, PEERS, Peer, Setting
 from tests.bench.peers.talking import PeerFailed
-from tests.stores.pg import Cluster, NotInstalled, running_cluster
+from tests.stores.pg import Cluster, running_cluster
+from tools.prerequisites import NotInstalled
 
 FULL = Sizes(seconds=1.0, idle=100)
 QUICK = Sizes(seconds=0.5, idle=30)
