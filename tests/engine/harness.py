@@ -1,4 +1,4 @@
-"""Drives an engine by hand: manual clocks, chosen chance, and a model of the store behind it.
+"""Drives an engine with manual clocks, a chosen random source and a model of the store.
 
 `World.step` does what the runtime does, without waiting for anything: the step's mutations are
 committed to a `Ledger`, its effects are performed, and the engine is told that they are out. After
@@ -52,7 +52,7 @@ AT_ONCE_MAX = 10
 
 
 class Highest:
-    """Chance that always draws the highest number: every backoff is its bound."""
+    """A random source that always draws the highest number: every backoff is its bound."""
 
     def below(self, bound: int) -> int:
         """The highest number allowed."""
@@ -60,15 +60,15 @@ class Highest:
 
 
 class Lowest:
-    """Chance that always draws zero."""
+    """A random source that always draws zero."""
 
     def below(self, bound: int) -> int:
         """Zero, which is always allowed."""
         return min(0, bound)
 
 
-class Dice:
-    """Chance from a seed."""
+class SeededRandom:
+    """A seeded random source."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
@@ -119,7 +119,7 @@ class World:
     def __init__(
         self,
         *pools: PoolSettings,
-        chance: Chance | None = None,
+        rng: Chance | None = None,
         checks: bool = True,
         **settings: Any,
     ) -> None:
@@ -142,12 +142,12 @@ class World:
         self.releases = True
         self.reads: list[effects.ReadJournal] = []
         self.checks = checks
-        self._chance = chance or Highest()
+        self._rng = rng or Highest()
         self._calls = 0
         self._sessions = 0
         self._highest: dict[int, int] = {}
         self._sent: dict[int, list[int]] = {}
-        self.engine = Engine(self.settings, self._chance)
+        self.engine = Engine(self.settings, self._rng)
         self._take((), self.engine.restore([], self.now))
 
     @property
@@ -201,9 +201,9 @@ class World:
                 assert call not in self.replies, "a call is answered once"
                 self.replies[call] = answer
             case effects.Results():
-                told = self.results.setdefault(effect.call, [])
-                assert not told or not told[-1].last, "after its last word a call is over"
-                told.append(effect)
+                reported = self.results.setdefault(effect.call, [])
+                assert not reported or not reported[-1].last, "after its last word a call is over"
+                reported.append(effect)
             case effects.Dispatch(session, leases):
                 assert isinstance(self.joined[session], effects.Joined)
                 for lease in leases:
@@ -321,15 +321,15 @@ class World:
         self.step(event)
         return event.call
 
-    def told(self, call: int) -> list[tuple[int, Status]]:
+    def reported(self, call: int) -> list[tuple[int, Status]]:
         """The ends a waiting call was told, in order."""
         results = [result for each in self.results.get(call, []) for result in each.results]
         return [(result.task_id, Status(result.status)) for result in results]
 
     def is_over(self, call: int) -> bool:
         """Whether a waiting call has had its last word."""
-        told = self.results.get(call)
-        return bool(told) and told[-1].last  # type: ignore[index]
+        reported = self.results.get(call)
+        return bool(reported) and reported[-1].last  # type: ignore[index]
 
     def page(
         self,
@@ -531,9 +531,9 @@ class World:
             changed: Settings that differ from now on.
         """
         self.engine.close()
-        return self._lead_anew(gap, changed)
+        return self._lead_again(gap, changed)
 
-    def heir(self, gap: int = 0) -> World:
+    def successor(self, gap: int = 0) -> World:
         """The world as it would be if the leader died now; this one goes on."""
         other = copy.copy(self)
         other.ledger = self.ledger.copy()
@@ -542,10 +542,10 @@ class World:
             setattr(other, name, {})
         other.out, other.leases, other.joined = {}, {}, {}
         other._highest, other._sent = dict(self._highest), {}
-        other._lead_anew(gap, {})
+        other._lead_again(gap, {})
         return other
 
-    def _lead_anew(self, gap: int, changed: dict[str, Any]) -> Step:
+    def _lead_again(self, gap: int, changed: dict[str, Any]) -> Step:
         self.wall += gap
         self.mono = 7 * SECOND
         self.settings = msgspec.structs.replace(
@@ -558,7 +558,7 @@ class World:
         self.out.clear()
         self.leases.clear()
         self.joined.clear()
-        self.engine = Engine(self.settings, self._chance)
+        self.engine = Engine(self.settings, self._rng)
         horizon = self.wall - self.settings.key_retention
         step = self.engine.restore(self.ledger.recovered(horizon), self.now)
         self._take((), step)

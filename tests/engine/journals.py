@@ -55,7 +55,7 @@ class Journals(World):
         """One step, then the comparison with a new leader."""
         step = super().step(*happened)
         if self.checks:
-            assert _summary(self.heir()) == _summary(self)
+            assert _summary(self.successor()) == _summary(self)
         return step
 
     def start(self, slots=1, protocol=5, **fields):

@@ -57,13 +57,13 @@ class RefTask:
 
 @dataclass(eq=False)
 class RefSession:
-    """A session; `told` free slots, of which some may be kept for holds."""
+    """A session; `reported` free slots, of which some may be kept for holds."""
 
     id: int
     pool: str
     labels: frozenset[str]
     kinds: frozenset[str]
-    told: int = 0
+    reported: int = 0
 
     @property
     def versatility(self) -> tuple[int, int]:
@@ -284,7 +284,7 @@ class Reference:
             turns.tags[task.tenant] = (turns.time + max(cost, 1), number)
         for name, amount in task.needs.items():
             self.resources[name].take(amount)
-        self.sessions[chosen[1]].told -= 1
+        self.sessions[chosen[1]].reported -= 1
         self.withdraw(task)
         started.append((task, chosen[1]))
 
@@ -292,7 +292,7 @@ class Reference:
 
     def free_of(self, session: RefSession) -> int:
         """Slots anybody may use."""
-        return session.told - sum(1 for _, held in self.holds if held == session.id)
+        return session.reported - sum(1 for _, held in self.holds if held == session.id)
 
     def _free(self, pool: str) -> list[RefSession]:
         return [s for s in self.sessions.values() if s.pool == pool and self.free_of(s) > 0]

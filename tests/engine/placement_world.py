@@ -1,4 +1,4 @@
-"""A random world that tells the placement and its definition the same things and compares them.
+"""Sends the same random events to the placement and its reference, and compares them.
 
 One seed decides everything: pools, resources, profiles, tasks, clocks, losses. After every event
 both run; the tasks started, their order and the versatility of the workers must be the same, and
@@ -39,9 +39,9 @@ class World:
     """Both structures, and what the engine would know about them."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
-        chance = self.chance
-        self.tick = chance.choice((1, SECOND))  # whole seconds make scores equal now and then
+        self.rng = random.Random(seed)
+        rng = self.rng
+        self.tick = rng.choice((1, SECOND))  # whole seconds make scores equal now and then
         self.now = 1_700_000_000 * SECOND
         self.next_id = 1
         self.next_session = 1
@@ -51,30 +51,30 @@ class World:
         self.planned: dict[int, tuple[WaitingTask, RefTask]] = {}  # held, not pushed yet
         self.sizes: dict[int, int] = {}  # slots of each session
         self.reference = Reference()
-        self.has_fair = chance.random() < 0.4
-        self.has_labels = chance.random() < 0.6
-        self.has_kinds = chance.random() < 0.4
-        self.has_deadlines = chance.random() < 0.5
-        self.has_holds = chance.random() < 0.3
-        self.are_deadlines_close = chance.random() < 0.5
-        self.is_plain = chance.random() < 0.1  # nothing but classes and deadlines
+        self.has_fair = rng.random() < 0.4
+        self.has_labels = rng.random() < 0.6
+        self.has_kinds = rng.random() < 0.4
+        self.has_deadlines = rng.random() < 0.5
+        self.has_holds = rng.random() < 0.3
+        self.are_deadlines_close = rng.random() < 0.5
+        self.is_plain = rng.random() < 0.1  # nothing but classes and deadlines
         if self.is_plain:
             self.has_labels = self.has_kinds = self.has_holds = False
-        self.is_crowded = chance.random() < 0.01  # enough tasks for masks of masks
+        self.is_crowded = rng.random() < 0.01  # enough tasks for masks of masks
         self.fast = self._make_pools(self._make_resources())
-        self.traits = [self._traits() for _ in range(chance.choice((1, 2, 4)))]
+        self.traits = [self._traits() for _ in range(rng.choice((1, 2, 4)))]
 
     def _make_resources(self) -> Resources:
-        chance = self.chance
+        rng = self.rng
         rules = []
-        for at in range(0 if self.is_plain else chance.choice((0, 1, 1, 2, 4))):
+        for at in range(0 if self.is_plain else rng.choice((0, 1, 1, 2, 4))):
             name = f"r{at}"
-            per_value = chance.random() < 0.35
-            if chance.random() < 0.7:
-                rules.append(ResourceRules(name, chance.randint(1, 4), per_value=per_value))
+            per_value = rng.random() < 0.35
+            if rng.random() < 0.7:
+                rules.append(ResourceRules(name, rng.randint(1, 4), per_value=per_value))
             else:
-                rate = chance.choice((0, 1, NANO // 3, NANO, 7 * NANO + 3))
-                burst = chance.randint(1, 4)
+                rate = rng.choice((0, 1, NANO // 3, NANO, 7 * NANO + 3))
+                burst = rng.randint(1, 4)
                 rules.append(ResourceRules(name, None, rate, burst, per_value))
         self.rules = {rule.name: rule for rule in rules}
         for rule in rules:
@@ -92,9 +92,9 @@ class World:
 
     def _make_pools(self, resources: Resources) -> Placement:
         pools = []
-        for name in ("one", "two")[: self.chance.choice((1, 1, 2))]:
-            fair = self.has_fair and self.chance.random() < 0.8
-            weights = {"t1": 2, "t2": 5} if self.chance.random() < 0.5 else {}
+        for name in ("one", "two")[: self.rng.choice((1, 1, 2))]:
+            fair = self.has_fair and self.rng.random() < 0.8
+            weights = {"t1": 2, "t2": 5} if self.rng.random() < 0.5 else {}
             pools.append(PoolRules(name, fair, weights))
             self.reference.pools[name] = RefPool(name, fair, weights)
         self.pools = [pool.name for pool in pools]
@@ -104,15 +104,15 @@ class World:
         labels: tuple[str, ...] = ()
         kinds: tuple[str, ...] = ()
         if self.has_labels:
-            labels = tuple(label for label in LABELS if self.chance.random() < 0.4)
+            labels = tuple(label for label in LABELS if self.rng.random() < 0.4)
         if self.has_kinds:
-            kinds = tuple(kind for kind in KINDS if self.chance.random() < 0.4)
+            kinds = tuple(kind for kind in KINDS if self.rng.random() < 0.4)
         return labels, kinds
 
     # Events
 
-    def play(self, events: int) -> None:
-        """Plays random events, then ends everything and checks that nothing is held."""
+    def run_events(self, events: int) -> None:
+        """Runs random events, then ends everything and checks that nothing is held."""
         choices = (
             (self.submit, 10),
             (self.end, 9),
@@ -132,7 +132,7 @@ class World:
         events_of, weights = zip(*choices, strict=True)
         self.join()
         for _ in range(events // 2 if self.is_crowded else events):
-            self.chance.choices(events_of, weights)[0]()
+            self.rng.choices(events_of, weights)[0]()
             self.step()
         while self.running:
             self.end()
@@ -144,41 +144,41 @@ class World:
     def submit(self) -> None:
         """Some new tasks, now and then with an old place."""
         crowd = 12 if self.is_crowded else 1
-        for _ in range(self.chance.choice((1, 1, 2, 6)) * crowd):
+        for _ in range(self.rng.choice((1, 1, 2, 6)) * crowd):
             since = self.now
-            if self.chance.random() < 0.05:
-                since -= self.chance.randrange(500) * SECOND
+            if self.rng.random() < 0.05:
+                since -= self.rng.randrange(500) * SECOND
             fast, plain = self._make(since)
             self._push(fast, plain)
 
     def _make(self, since: int) -> tuple[WaitingTask, RefTask]:
-        chance = self.chance
+        rng = self.rng
         labels: tuple[str, ...] = ()
         kind = "a"
-        if self.has_labels and chance.random() < 0.6:
-            labels = tuple(label for label in LABELS if chance.random() < 0.3)
+        if self.has_labels and rng.random() < 0.6:
+            labels = tuple(label for label in LABELS if rng.random() < 0.3)
         if self.has_kinds:
-            kind = chance.choice(KINDS)
+            kind = rng.choice(KINDS)
         needs = {}
         for name, rule in self.rules.items():
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 capacity = max(1, rule.burst if rule.permits is None else rule.permits)
-                full = f"{name}:{chance.choice('xyz')}" if rule.per_value else name
-                needs[full] = chance.choice((1, 1, 1, 2, 3, capacity))
+                full = f"{name}:{rng.choice('xyz')}" if rule.per_value else name
+                needs[full] = rng.choice((1, 1, 1, 2, 3, capacity))
         plain = RefTask(
             self.next_id,
-            chance.choice((1, 2, 3, 3, 3, 4)),
+            rng.choice((1, 2, 3, 3, 3, 4)),
             since,
-            chance.choice(self.pools),
+            rng.choice(self.pools),
             frozenset(labels),
             kind,
             needs,
-            chance.choice(("t1", "t2", "t3", "")),
-            expected=chance.choice((0, SECOND, 7 * SECOND, 300 * SECOND, 4000 * SECOND)),
+            rng.choice(("t1", "t2", "t3", "")),
+            expected=rng.choice((0, SECOND, 7 * SECOND, 300 * SECOND, 4000 * SECOND)),
         )
-        if self.has_deadlines and chance.random() < 0.5:
+        if self.has_deadlines and rng.random() < 0.5:
             furthest = 60 if self.are_deadlines_close else 1200
-            plain.latest = self.now + chance.randint(-50, furthest) * SECOND
+            plain.latest = self.now + rng.randint(-50, furthest) * SECOND
         self.next_id += 1
         demand = self.fast.demand(plain.pool, labels, kind, tuple(needs.items()), plain.tenant)
         return WaitingTask(plain.id, plain.priority, since, demand), plain
@@ -191,22 +191,22 @@ class World:
     def _pick_running(self) -> Running | None:
         if not self.running:
             return None
-        running = self.running.pop(self.chance.randrange(len(self.running)))
+        running = self.running.pop(self.rng.randrange(len(self.running)))
         self.fast.finished(running.fast)
         for name, amount in running.plain.needs.items():
             resource = self.reference.resources[name]
             if resource.permits is not None:
                 resource.held -= amount
-        self._tell_slots(running.session)
+        self._report_slots(running.session)
         return running
 
     def end(self) -> None:
         """Some attempts end; some of their tasks are ready again at once."""
-        for _ in range(self.chance.choice((1, 2, 4))):
+        for _ in range(self.rng.choice((1, 2, 4))):
             running = self._pick_running()
             if running is None:
                 return
-            if self.chance.random() < 0.1:
+            if self.rng.random() < 0.1:
                 running.fast.since = running.plain.since = self.now
                 running.plain.excluding = ()
                 self._push(running.fast, running.plain)
@@ -219,7 +219,7 @@ class World:
         if running is None:
             return
         plain = running.plain
-        if self.chance.random() < 0.8 and not self.is_plain:
+        if self.rng.random() < 0.8 and not self.is_plain:
             others = [each for each in plain.excluding if each != running.session]
             plain.excluding = (*others, running.session)
         self.fast.push_back(running.fast, self.now, plain.latest, plain.expected, plain.excluding)
@@ -230,27 +230,27 @@ class World:
         """A task may go to sessions that refused it again: to all of them, or to the first."""
         avoiding = [pair for pair in self.waiting.values() if pair[1].excluding]
         if avoiding:
-            fast, plain = self.chance.choice(avoiding)
-            plain.excluding = self.chance.choice(((), plain.excluding[1:]))
+            fast, plain = self.rng.choice(avoiding)
+            plain.excluding = self.rng.choice(((), plain.excluding[1:]))
             self.fast.forgive(fast, plain.excluding)
 
     def withdraw(self) -> None:
         """A waiting task is cancelled."""
         if self.waiting:
-            fast, plain = self.waiting.pop(self.chance.choice(list(self.waiting)))
+            fast, plain = self.waiting.pop(self.rng.choice(list(self.waiting)))
             self.fast.withdraw(fast)
             self.fast.release(fast.demand)
             self.reference.withdraw(plain)
 
     def join(self) -> None:
         """A worker connects, mostly with traits that are known."""
-        if self.chance.random() < 0.3:
+        if self.rng.random() < 0.3:
             self.traits.append(self._traits())
-        labels, kinds = self.chance.choice(self.traits)
-        pool = self.chance.choice(self.pools)
+        labels, kinds = self.rng.choice(self.traits)
+        pool = self.rng.choice(self.pools)
         session = self.next_session
         self.next_session += 1
-        size = self.chance.choice((1, 1, 1, 2, 2, 4))
+        size = self.rng.choice((1, 1, 1, 2, 2, 4))
         self.sizes[session] = size
         self.reference.sessions[session] = RefSession(
             session, pool, frozenset(labels), frozenset(kinds), size
@@ -261,7 +261,7 @@ class World:
         """A worker goes; what it ran is ready again in its old place, or gone."""
         if len(self.sizes) < 2:
             return
-        session = self.chance.choice(list(self.sizes))
+        session = self.rng.choice(list(self.sizes))
         for running in [each for each in self.running if each.session == session]:
             self.running.remove(running)
             self.fast.finished(running.fast)
@@ -269,7 +269,7 @@ class World:
                 resource = self.reference.resources[name]
                 if resource.permits is not None:
                     resource.held -= amount
-            if self.chance.random() < 0.5:
+            if self.rng.random() < 0.5:
                 running.plain.excluding = ()
                 self._push(running.fast, running.plain)
             else:
@@ -281,28 +281,28 @@ class World:
 
     def resize_session(self) -> None:
         """A worker asks for more or fewer slots."""
-        session = self.chance.choice(list(self.sizes))
-        self.sizes[session] = self.chance.choice((0, 1, 2, 5))
-        self._tell_slots(session)
+        session = self.rng.choice(list(self.sizes))
+        self.sizes[session] = self.rng.choice((0, 1, 2, 5))
+        self._report_slots(session)
 
-    def _tell_slots(self, session: int) -> None:
+    def _report_slots(self, session: int) -> None:
         if session not in self.sizes:
             return
         busy = sum(1 for running in self.running if running.session == session)
         free = max(0, self.sizes[session] - busy)
         self.reference.lose(session, free)
-        self.reference.sessions[session].told = free
+        self.reference.sessions[session].reported = free
         self.fast.slots(session, free)
         self._follow_holds()
 
     def pass_time(self) -> None:
         """Time passes, from a nanosecond to minutes."""
-        chance = self.chance
-        passed = chance.choice((1, 1000, SECOND // 10, SECOND, 5 * SECOND, 60 * SECOND))
-        passed = chance.randint(1, passed * chance.choice((1, 1, 8)))
+        rng = self.rng
+        passed = rng.choice((1, 1000, SECOND // 10, SECOND, 5 * SECOND, 60 * SECOND))
+        passed = rng.randint(1, passed * rng.choice((1, 1, 8)))
         passed = -(-passed // self.tick) * self.tick
         self.now += passed
-        if self.waiting and chance.random() < 0.3:
+        if self.waiting and rng.random() < 0.3:
             passed = max(0, self._instant_of_note() - self.now)
             passed = passed if passed < 2000 * SECOND else 0
             self.now += passed
@@ -310,27 +310,27 @@ class World:
     def replan(self) -> None:
         """A waiting task gets another deadline, or none."""
         if self.waiting:
-            fast, plain = self.waiting[self.chance.choice(list(self.waiting))]
-            plain.latest = self.chance.choice((None, self.now + 9 * SECOND, self.now - SECOND))
+            fast, plain = self.waiting[self.rng.choice(list(self.waiting))]
+            plain.latest = self.rng.choice((None, self.now + 9 * SECOND, self.now - SECOND))
             self.fast.set_latest(fast, self.now, plain.latest, plain.expected)
 
     def _instant_of_note(self) -> int:
         """An instant at which the rank of some waiting task changes its course, or just beside."""
-        _, task = self.waiting[self.chance.choice(list(self.waiting))]
+        _, task = self.waiting[self.rng.choice(list(self.waiting))]
         instants = [task.since + 60 * SECOND, task.since + 400 * SECOND]
         if task.latest is not None:
             window = min(max(task.expected, 5 * SECOND), 1000 * SECOND)
             instants += [task.latest - window, task.latest, task.latest + 40 * SECOND]
-        return self.chance.choice(instants) + self.chance.choice((-1, 0, 0, 1, SECOND // 2))
+        return self.rng.choice(instants) + self.rng.choice((-1, 0, 0, 1, SECOND // 2))
 
     def resize(self) -> None:
         """A resource changes its size."""
         if not self.rules:
             return
-        name = self.chance.choice(list(self.rules))
+        name = self.rng.choice(list(self.rules))
         rule = self.rules[name]
-        size = self.chance.randint(0, 5)
-        rate = self.chance.choice((1, NANO, 5 * NANO))
+        size = self.rng.randint(0, 5)
+        rate = self.rng.choice((1, NANO, 5 * NANO))
         for resource in self.reference.resources.values():
             if resource.name == name or resource.name.startswith(f"{name}:"):
                 if resource.permits is not None:
@@ -350,19 +350,19 @@ class World:
 
     def pause(self) -> None:
         """A pool is paused or resumed."""
-        pool = self.reference.pools[self.chance.choice(self.pools)]
+        pool = self.reference.pools[self.rng.choice(self.pools)]
         pool.paused = not pool.paused
         self.fast.set_paused(pool.name, pool.paused)
 
     def plan(self) -> None:
         """A slot is held for a task, which mostly becomes ready later."""
-        if self.planned and self.chance.random() < 0.5:
-            fast, plain = self.planned.pop(self.chance.choice(list(self.planned)))
+        if self.planned and self.rng.random() < 0.5:
+            fast, plain = self.planned.pop(self.rng.choice(list(self.planned)))
             fast.since = plain.since = self.now
             self._push(fast, plain)
         else:
             fast, plain = self._make(self.now)
-            if self.chance.random() < 0.2:
+            if self.rng.random() < 0.2:
                 self._push(fast, plain)
             else:
                 self.planned[plain.id] = (fast, plain)
@@ -375,10 +375,10 @@ class World:
         held = [hold[0].id for hold in self.reference.holds]
         if not held:
             return
-        number = self.chance.choice(held)
+        number = self.rng.choice(held)
         fast, plain = self.planned.get(number) or self.waiting[number]
         self.reference.holds = [each for each in self.reference.holds if each[0] is not plain]
-        if number in self.planned and self.chance.random() < 0.5:
+        if number in self.planned and self.rng.random() < 0.5:
             del self.planned[number]
             self.fast.withdraw(fast)
             self.fast.release(fast.demand)

@@ -1,4 +1,4 @@
-"""Steps as text: what happened, what was written, what was said, and when to wake.
+"""Renders steps as text: events, mutations, effects and the next wake-up.
 
 Ids are shown as epoch.sequence, leases as L and their counter, instants as seconds since the
 world began: a trace reads the same whatever the clocks of its world say.

@@ -166,7 +166,7 @@ def test_key_twice_in_one_batch_is_refused() -> None:
     assert ("index", "2") in refusal.details
 
 
-def test_many_judges_each_task_alone() -> None:
+def test_many_validates_each_task_alone() -> None:
     """EN-18: refusals and duplicates stand beside what was admitted."""
     world = World(PoolSettings("default"), PoolSettings("small", max_pending=1))
     old = world.add(spec(key="old"))
@@ -411,7 +411,7 @@ def test_who_stood_behind_a_large_batch_gets_in_when_it_goes(how: str) -> None:
     assert isinstance(world.replies[single.call], effects.Admitted)
 
 
-def test_parked_call_is_judged_anew() -> None:
+def test_parked_call_is_validated_again() -> None:
     """EN-20: what changed while it waited counts: here its parent has failed by then."""
     world = World(PoolSettings("default"), PoolSettings("small", max_pending=1))
     parent = world.add(spec())

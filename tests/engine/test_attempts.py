@@ -37,7 +37,7 @@ from cronoq_server.engine.model import (
     RetryPolicy,
     Status,
 )
-from tests.engine.harness import Dice, Highest, Lowest, World, after, spec
+from tests.engine.harness import Highest, Lowest, SeededRandom, World, after, spec
 
 TTL = 30 * SECOND
 
@@ -440,7 +440,7 @@ def test_jitter_draws_from_zero_to_the_backoff() -> None:
     policy = RetryPolicy(3, SECOND, 2.0, 60 * SECOND, True)
     assert policies.backoff(policy, 3, Highest()) == 4 * SECOND
     assert policies.backoff(policy, 3, Lowest()) == 0
-    dice = Dice(1)
+    dice = SeededRandom(1)
     drawn = [policies.backoff(policy, 2, dice) for _ in range(400)]
     assert min(drawn) >= 0
     assert max(drawn) <= 2 * SECOND
@@ -456,7 +456,7 @@ def test_initial_backoff_above_the_bound_is_cut() -> None:
 
 def test_backoff_of_nothing_goes_on_at_once() -> None:
     """EN-44: a drawn wait of zero is due in the next step."""
-    world, session, task = running(World(chance=Lowest()))
+    world, session, task = running(World(rng=Lowest()))
     world.fail(session)
     assert world.wake_at.mono == world.mono
     world.step()

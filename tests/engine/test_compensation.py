@@ -81,11 +81,11 @@ def test_compensations_run_in_reverse_before_the_task_ends_as_it_would_have(stat
     world.read_journals()
     for kind in ("refund", "release"):
         assert world.view(world.task).compensating
-        assert (world.told(waiter), world.status(child)) == ([], Status.BLOCKED)
+        assert (world.reported(waiter), world.status(child)) == ([], Status.BLOCKED)
         assert world.submit(spec(key="order")).ids == [world.task]
         assert list(running(world)) == [kind]
         world.end(running(world)[kind])
-    assert world.told(waiter) == [(world.task, status)]
+    assert world.reported(waiter) == [(world.task, status)]
     assert world.view(world.task).message == message
 
 

@@ -152,29 +152,29 @@ def test_search_ends_with_the_last_year() -> None:
     assert pattern.first_from(unix(f"{LAST_YEAR}-01-02")) is None
 
 
-def random_expression(chance: random.Random) -> str:
+def random_expression(rng: random.Random) -> str:
     """An expression of any shape the dialect has; it may be one that never fires."""
 
     def part(low: int, high: int) -> str:
-        first, last = chance.randint(low, high), chance.randint(low, high)
-        return chance.choice(
+        first, last = rng.randint(low, high), rng.randint(low, high)
+        return rng.choice(
             ["*", f"{first}", f"{first}-{last}", f"*/{last + 1}", f"{first},{last}", f"{first}/3"]
         )
 
-    day = chance.choice([part(1, 31), part(28, 31), "*", "*", "L", "15,L"])
-    nth = f"{chance.randint(0, 7)}#{chance.randint(1, 5)}"
-    weekday = chance.choice([part(0, 6), "*", "*", nth, f"L{chance.randint(0, 7)}", f"{nth},3"])
+    day = rng.choice([part(1, 31), part(28, 31), "*", "*", "L", "15,L"])
+    nth = f"{rng.randint(0, 7)}#{rng.randint(1, 5)}"
+    weekday = rng.choice([part(0, 6), "*", "*", nth, f"L{rng.randint(0, 7)}", f"{nth},3"])
     fields = [part(0, 59), part(0, 23), day, part(1, 12), weekday]
-    return " ".join([part(0, 59), *fields] if chance.random() < 0.2 else fields)
+    return " ".join([part(0, 59), *fields] if rng.random() < 0.2 else fields)
 
 
 @pytest.mark.regression("R25")
 def test_ten_thousand_random_expressions_end() -> None:
     """Each is refused as one that never fires, or has a time within 40 years."""
-    chance = random.Random(26)
+    rng = random.Random(26)
     start = unix("2026-01-01")
     for _ in range(10_000):
-        expression = random_expression(chance)
+        expression = random_expression(rng)
         calendar = parse(expression)
         if isinstance(calendar, Calendar):
             first = calendar.next_after(start * SECOND)
@@ -190,10 +190,10 @@ def test_ten_thousand_random_expressions_end() -> None:
 
 def test_random_expressions_match_what_brute_force_matches() -> None:
     """Over two months, the times of day found are those of a field-by-field comparison."""
-    chance = random.Random(8)
+    rng = random.Random(8)
     begin = datetime(2028, 1, 20)
     for _ in range(200):
-        text = random_expression(chance)
+        text = random_expression(rng)
         pattern = read_pattern(text)
         if isinstance(pattern, Refusal):
             continue
@@ -210,7 +210,7 @@ def test_random_expressions_match_what_brute_force_matches() -> None:
             matches = expression.matches_date(on.date())
             assert (len(times) if matches else 0) == pattern.count(wall, wall + DAY), text
             if matches:
-                for expected in (times[0], times[-1], chance.choice(times)):
+                for expected in (times[0], times[-1], rng.choice(times)):
                     assert wall + expected == pattern.first_from(wall + expected), text
             wall += DAY
 

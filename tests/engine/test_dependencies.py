@@ -158,7 +158,7 @@ def test_all_edges_must_hold() -> None:
     assert world.lease(session).task_id == child
 
 
-def test_two_edges_to_one_parent_are_judged_each() -> None:
+def test_two_edges_to_one_parent_are_evaluated_each() -> None:
     """EN-31: an edge that holds does not save a child from one that cannot."""
     world = World()
     parent = world.add(spec())
@@ -501,7 +501,7 @@ def test_awaited_key_does_not_come() -> None:
     assert "'never'" in world.view(child).message
 
 
-def test_awaited_key_that_arrives_doomed_judges_each_child_once() -> None:
+def test_awaited_key_that_arrives_doomed_evaluates_each_child_once() -> None:
     """EN-34: children that hang on the key and on each other end once."""
     world = World(AWAITING)
     failed = world.add(spec())
@@ -557,7 +557,7 @@ def test_id_of_another_shard_is_not_a_past_id() -> None:
 
 @pytest.mark.parametrize("by_key", [True, False])
 @pytest.mark.parametrize("good", [True, False])
-def test_parent_that_only_the_store_knows_is_judged_by_it(by_key: bool, good: bool) -> None:
+def test_parent_that_only_the_store_knows_is_evaluated_by_it(by_key: bool, good: bool) -> None:
     """EN-35: what the driver found decides, and the child's worker is told the parent's id."""
     world = World(key_retention=SECOND)
     parent = world.add(spec(key="p"))
@@ -575,7 +575,7 @@ def test_parent_that_only_the_store_knows_is_judged_by_it(by_key: bool, good: bo
 
 @pytest.mark.parametrize("good", [True, False])
 @pytest.mark.parametrize("forgotten", [True, False])
-def test_member_that_existed_before_is_judged_as_it_ended(good: bool, forgotten: bool) -> None:
+def test_member_that_existed_before_is_evaluated_as_it_ended(good: bool, forgotten: bool) -> None:
     """EN-32: in a batch sent again, edges to members that are there already lead to those."""
     world = World(key_retention=SECOND)
     parent = world.add(spec(key="p"))

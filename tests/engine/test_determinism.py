@@ -28,7 +28,7 @@ def test_hash_seed_changes_nothing() -> None:
     expected = digests()
     for hash_seed in ("0", "1", "4242"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        told = subprocess.run(
+        reported = subprocess.run(
             [sys.executable, "-m", "tests.engine.digest"],
             cwd=ROOT,
             env=environment,
@@ -36,28 +36,28 @@ def test_hash_seed_changes_nothing() -> None:
             capture_output=True,
             text=True,
         )
-        assert told.stdout.split() == expected, hash_seed
+        assert reported.stdout.split() == expected, hash_seed
 
 
 def test_nothing_written_depends_on_the_monotonic_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """EN-01: the same life, with a process that started at another time, writes the same rows."""
 
     def written() -> list[object]:
-        life = Workload(3, crashes=False, checks=False)
-        for _ in life.run(80):
+        workload = Workload(3, crashes=False, checks=False)
+        for _ in workload.run(80):
             pass
-        return [mutation for taken in life.world.taken for mutation in taken.step.mutations]
+        return [mutation for taken in workload.world.taken for mutation in taken.step.mutations]
 
     before = written()
     monkeypatch.setattr(harness, "MONO_ZERO", 987_654_321_000_000_007)
     assert written() == before
 
 
-def test_random_lives_are_worth_comparing() -> None:
-    """A digest of lives in which nothing happens would prove nothing."""
-    life = Workload(0, checks=False)
-    for _ in life.run(120):
+def test_random_workloads_are_worth_comparing() -> None:
+    """A digest of workloads in which nothing happens would prove nothing."""
+    workload = Workload(0, checks=False)
+    for _ in workload.run(120):
         pass
-    steps = [taken.step for taken in life.world.taken]
+    steps = [taken.step for taken in workload.world.taken]
     assert sum(len(step.mutations) for step in steps) > 50
     assert sum(isinstance(e, Dispatch) for step in steps for e in step.effects) > 10

@@ -1,4 +1,4 @@
-"""Random lives: after every step the tables say what the tasks say, and in the end all ended."""
+"""Random workloads: the invariants hold after every step, and all tasks end."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ def test_random_life_keeps_every_invariant_and_ends(seed: int) -> None:
 
 @settings(max_examples=30)
 @given(st.randoms(use_true_random=False))
-def test_short_life_that_fails_is_made_shorter(chance: random.Random) -> None:
+def test_short_life_that_fails_is_made_shorter(rng: random.Random) -> None:
     """EN-06, EN-40, EN-60, EN-90: the same, from draws that can be shrunk to what matters."""
-    _live(Workload(chance), 25)
+    _live(Workload(rng), 25)
 
 
-def _live(life: Workload, steps: int) -> None:
-    for _ in life.run(steps):
+def _live(workload: Workload, steps: int) -> None:
+    for _ in workload.run(steps):
         pass
-    assert everything_ends(life.world), list(life.world.engine._state.tasks.live.values())
-    ledger = life.world.ledger
+    assert everything_ends(workload.world), list(workload.world.engine._state.tasks.live.values())
+    ledger = workload.world.ledger
     assert ledger.rows.keys() == ledger.ends.keys()
     assert all(change.status >= FIRST_TERMINAL for change in ledger.changes.values())

@@ -177,18 +177,18 @@ def test_a_running_task_says_what_is_wrong_with_its_worker() -> None:
     session = world.join()
     task = world.add(spec())
 
-    def trouble() -> tuple[list[str], int]:
+    def problem() -> tuple[list[str], int]:
         reasons = world.ask(events.Get(world.call(), task)).waiting_for
         (pool,) = world.ask(events.SnapshotQuery(world.call())).pools
         return [reason.partition(":")[0] for reason in reasons], pool.unresponsive
 
-    assert trouble() == ([], 0)
+    assert problem() == ([], 0)
     world.advance(13 * SECOND)
-    assert trouble() == (["its worker does not respond"], 1)
+    assert problem() == (["its worker does not respond"], 1)
     world.step(events.WorkerLost(session, False))
-    assert trouble() == (["its worker is disconnected"], 1)
+    assert problem() == (["its worker is disconnected"], 1)
     world.advance(31 * SECOND)
-    assert trouble()[1] == 0
+    assert problem()[1] == 0
 
 
 def test_tasks_that_no_worker_fits_are_found_behind_a_backlog() -> None:

@@ -277,10 +277,10 @@ def test_impossible_suspension_fails_the_task_and_submits_nothing(settings, last
 def test_step_past_a_limit_is_aborted_before_its_receipt(limit):
     """EN-168, EN-161."""
     world = Journals(**{limit: 5}).start()
-    told = [[type(e) for e in world.record(name, b"x").effects] for name in "abcdef"]
+    reported = [[type(e) for e in world.record(name, b"x").effects] for name in "abcdef"]
 
-    assert [effects.JournalNearlyFull in each for each in told] == [0, 0, 0, 1, 0, 0]
-    assert told[-1] == [effects.CancelAttempt, effects.Receipt]
+    assert [effects.JournalNearlyFull in each for each in reported] == [0, 0, 0, 1, 0, 0]
+    assert reported[-1] == [effects.CancelAttempt, effects.Receipt]
     assert limit in world.view(world.task).message
     assert len(world.entries()) == 5
 

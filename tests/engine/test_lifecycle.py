@@ -251,7 +251,7 @@ def _redriven_with_its_subtask() -> None:
     world.ask(Redrive(world.call(), task, found=found, histories=world.ledger.histories()))
 
 
-STORIES: dict[Row, Callable[[], None]] = {
+SCENARIOS: dict[Row, Callable[[], None]] = {
     (None, Cause.WAITS_FOR_PARENTS): _admitted_blocked,
     (None, Cause.WAITS_FOR_TIME): _admitted_scheduled,
     (None, Cause.BECAME_READY): _admitted_ready,
@@ -296,9 +296,9 @@ def _name(row: Row) -> str:
     return f"{before.name.lower() if before else 'admission'}-{cause.name.lower()}"
 
 
-def test_every_row_of_the_table_has_a_story() -> None:
+def test_every_row_of_the_table_has_a_scenario() -> None:
     """EN-09: a row that no events lead to has no place in the table."""
-    assert STORIES.keys() == TRANSITIONS.keys()
+    assert SCENARIOS.keys() == TRANSITIONS.keys()
 
 
 @pytest.mark.parametrize("row", TRANSITIONS, ids=_name)
@@ -312,7 +312,7 @@ def test_row_is_taken_by_engine_events(row: Row, monkeypatch: pytest.MonkeyPatch
         return following
 
     monkeypatch.setattr(unit_of_work, "next_status", watched)
-    STORIES[row]()
+    SCENARIOS[row]()
     assert seen[row] == TRANSITIONS[row]
 
 

@@ -554,10 +554,10 @@ class TestResources:
         """With 10 tokens a second, 400 tasks of four classes start by class, then as they came."""
         desk = Desk(resources=[ResourceRules("b", None, 10 * NANO, 10)])
         desk.worker(1, 400)
-        chance = random.Random(21)
+        rng = random.Random(21)
         class_of = {}
         for _ in range(400):
-            priority = chance.choice((CRITICAL, HIGH, NORMAL, LOW))
+            priority = rng.choice((CRITICAL, HIGH, NORMAL, LOW))
             class_of[desk.push(priority, needs={"b": 1})] = priority
         order: list[int] = []
         while len(order) < 400:

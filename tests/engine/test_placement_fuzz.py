@@ -1,6 +1,6 @@
 """The placement starts what its definition starts, in random worlds.
 
-`./justw campaign engine` plays more of them.
+`./justw campaign engine` runs more of them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def test_starts_are_those_of_the_definition(first: int) -> None:
     for seed in range(first, first + BATCH):
         world = World(seed)
         try:
-            world.play(120)
+            world.run_events(120)
         except AssertionError as error:
             error.add_note(f"seed {seed}")
             raise
@@ -39,10 +39,10 @@ def test_starts_do_not_depend_on_the_hash_seed() -> None:
 from tests.engine.placement_world import World
 for seed in range(12):
     world = World(seed)
-    world.play(60)
+    world.run_events(60)
     print(world.started)
 """
-    told = [
+    reported = [
         subprocess.run(
             [sys.executable, "-c", program],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
@@ -52,5 +52,5 @@ for seed in range(12):
         ).stdout
         for hash_seed in ("0", "1", "77")
     ]
-    assert len(told[0]) > 1000
-    assert told[0] == told[1] == told[2]
+    assert len(reported[0]) > 1000
+    assert reported[0] == reported[1] == reported[2]

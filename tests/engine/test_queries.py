@@ -1,4 +1,4 @@
-"""Questions: get, list, wait, watch, workers, outputs; and what a scope hides."""
+"""Queries: get, list, wait, watch, workers and outputs, and what a scope hides."""
 
 from __future__ import annotations
 
@@ -279,13 +279,13 @@ def test_wait_tells_each_end_once_and_then_is_over() -> None:
     assert call not in world.results
     session = world.join()
     world.complete(session, output=b"1")
-    (told,) = world.results[call]
-    assert told.results == [
+    (reported,) = world.results[call]
+    assert reported.results == [
         effects.Result(first, Status.SUCCEEDED, output=b"1", content_type="text/plain")
     ]
     assert not world.is_over(call)
     world.cancel(second)
-    assert world.told(call) == [(first, Status.SUCCEEDED), (second, Status.CANCELLED)]
+    assert world.reported(call) == [(first, Status.SUCCEEDED), (second, Status.CANCELLED)]
     assert world.is_over(call)
     assert world.results[call][-1].results[0].message
 
@@ -299,13 +299,13 @@ def test_wait_for_what_ended_is_answered_at_once() -> None:
     world.complete(session, one)
     world.fail(session, two, permanent=True, message="no")
     call = world.wait(done, failed, 99, keys=("d", "nobody"))
-    (told,) = world.results[call]
-    assert told.results == [
+    (reported,) = world.results[call]
+    assert reported.results == [
         effects.Result(done, Status.SUCCEEDED, fetch=True),
         effects.Result(failed, Status.FAILED, "no"),
     ]
-    assert told.unknown == (99, "nobody")
-    assert told.last
+    assert reported.unknown == (99, "nobody")
+    assert reported.last
 
 
 def test_wait_for_one_task_under_several_names_tells_it_once() -> None:
@@ -316,7 +316,7 @@ def test_wait_for_one_task_under_several_names_tells_it_once() -> None:
     world.cancel(task)
     ended = world.wait(task, task, keys=("k",))
     for call in (live, ended):
-        assert world.told(call) == [(task, Status.CANCELLED)]
+        assert world.reported(call) == [(task, Status.CANCELLED)]
         assert world.is_over(call)
 
 
@@ -325,7 +325,7 @@ def test_wait_for_nothing_is_over_at_once() -> None:
     world = World()
     call = world.wait()
     assert world.is_over(call)
-    assert world.told(call) == []
+    assert world.reported(call) == []
 
 
 def test_wait_times_out_with_what_is_left_open() -> None:
@@ -340,7 +340,7 @@ def test_wait_times_out_with_what_is_left_open() -> None:
     last = world.results[call][-1]
     assert (last.last, last.timed_out, last.results) == (True, True, [])
     world.cancel(second)
-    assert world.told(call) == [(first, Status.CANCELLED)]
+    assert world.reported(call) == [(first, Status.CANCELLED)]
 
 
 def test_end_in_the_step_of_the_timeout_is_told() -> None:
@@ -349,7 +349,7 @@ def test_end_in_the_step_of_the_timeout_is_told() -> None:
     task = world.add(spec(expires_in=10 * SECOND))
     call = world.wait(task, patience=10 * SECOND)
     world.leap(10 * SECOND)
-    assert world.told(call) == [(task, Status.MISSED)]
+    assert world.reported(call) == [(task, Status.MISSED)]
     assert world.is_over(call)
 
 
@@ -359,7 +359,7 @@ def test_wait_without_patience_tells_what_is_there() -> None:
     done, open_ = world.add(spec(), spec())
     world.cancel(done)
     call = world.wait(done, open_, patience=0)
-    assert world.told(call) == [(done, Status.CANCELLED)]
+    assert world.reported(call) == [(done, Status.CANCELLED)]
     assert world.results[call][-1].timed_out
 
 
@@ -368,10 +368,10 @@ def test_scope_hides_tasks_from_a_wait() -> None:
     world = two_pools()
     task = world.add(spec(pool="a", key="k"))
     call = world.wait(task, keys=("k",), scope=B)
-    (told,) = world.results[call]
-    assert told.unknown == (task, "k")
-    assert told.scope == B
-    assert told.last
+    (reported,) = world.results[call]
+    assert reported.unknown == (task, "k")
+    assert reported.scope == B
+    assert reported.last
 
 
 def test_forgotten_wait_is_told_nothing() -> None:
@@ -395,8 +395,8 @@ def test_two_calls_wait_for_one_task() -> None:
     patient = world.wait(task, patience=60 * SECOND)
     world.advance(SECOND)
     world.cancel(task)
-    assert world.told(patient) == [(task, Status.CANCELLED)]
-    assert world.told(hasty) == []
+    assert world.reported(patient) == [(task, Status.CANCELLED)]
+    assert world.reported(hasty) == []
 
 
 # --- watch ---------------------------------------------------------------------------------------

@@ -87,10 +87,10 @@ class RowMachine(RuleBasedStateMachine):
     @rule(seed=st.integers(0, 9), share=st.sampled_from([0.02, 0.5, 0.95]))
     def withdraw_some(self, seed: int, share: float) -> None:
         """Cancels tasks all over the row."""
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         kept = []
         for task in self.tasks:
-            if chance.random() < share:
+            if rng.random() < share:
                 self.row.remove(task)
                 assert task.p_at == OUT
             else:
@@ -151,11 +151,11 @@ def test_row_takes_in_a_clock_that_was_set_back() -> None:
 @pytest.mark.parametrize("seed", range(6))
 def test_union_tree_has_the_bits_of_all_masks(seed: int) -> None:
     """The root is the OR of what was set last at each index."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     tree = UnionTree()
     masks: dict[int, int] = {}
     for _ in range(300):
-        index, mask = chance.randrange(40), chance.getrandbits(70) & chance.getrandbits(70)
+        index, mask = rng.randrange(40), rng.getrandbits(70) & rng.getrandbits(70)
         tree.set(index, mask)
         masks[index] = mask
         union = 0
@@ -167,37 +167,37 @@ def test_union_tree_has_the_bits_of_all_masks(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(40))
 def test_tournament_knows_the_best_at_any_time(seed: int) -> None:
     """With players joining, leaving and nested, the winner has the highest score, then place."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     host = Tournament()
     nested = [Tournament() for _ in range(3)]
     homes: dict[int, tuple[WaitingTask, Tournament]] = {}
     now = 10**15
     for number in range(400):
-        choice = chance.random()
+        choice = rng.random()
         if choice < 0.5 or not homes:
             task = WaitingTask(
                 number,
-                chance.choice((3, 3, 3, 4)),
-                now - chance.choice((0, 0, 7, 500, 1000, 3 * SECOND, 399 * SECOND)),
+                rng.choice((3, 3, 3, 4)),
+                now - rng.choice((0, 0, 7, 500, 1000, 3 * SECOND, 399 * SECOND)),
                 DEMANDS[0],
             )
-            latest = now + chance.randint(-50, 100) * SECOND
-            task.p_window = deadline_window(latest, chance.choice((0, 60, 90)) * SECOND)
-            home = chance.choice([host, *nested])
+            latest = now + rng.randint(-50, 100) * SECOND
+            task.p_window = deadline_window(latest, rng.choice((0, 60, 90)) * SECOND)
+            home = rng.choice([host, *nested])
             home.add(task)
             if home is not host and len(home) == 1:
                 host.add(home)
             homes[number] = (task, home)
         elif choice < 0.75:
-            task, home = homes.pop(chance.choice(list(homes)))
+            task, home = homes.pop(rng.choice(list(homes)))
             if home is not host and len(home) == 1:
                 host.remove(home)
             home.remove(task)
-        if chance.random() < 0.5 and now < host._until[1] < FOREVER:
+        if rng.random() < 0.5 and now < host._until[1] < FOREVER:
             # The instant at which something may change, or the one before it.
-            now = host._until[1] - chance.randrange(2)
+            now = host._until[1] - rng.randrange(2)
         else:
-            now += chance.choice((0, 0, 1, 500, SECOND, 30 * SECOND))
+            now += rng.choice((0, 0, 1, 500, SECOND, 30 * SECOND))
         if homes:
             best = min(
                 (task for task, _ in homes.values()), key=lambda t: (-score(t, now), *place(t))
@@ -208,16 +208,16 @@ def test_tournament_knows_the_best_at_any_time(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_finals_know_the_best_behind_open_gates(seed: int) -> None:
     """Of many tournaments behind gates, the best task of those whose gates are open wins."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     finals = Finals()
     played: dict[int, tuple[Tournament, list[WaitingTask]]] = {}
     now = 10**15
     for number in range(600):
-        gate = chance.randrange(24)
-        if chance.random() < 0.6 or gate not in played:
-            since = now - chance.randrange(20) * SECOND
-            task = WaitingTask(number, chance.choice((3, 3, 4)), since, DEMANDS[0])
-            task.p_window = deadline_window(now + chance.randint(-50, 100) * SECOND, 0)
+        gate = rng.randrange(24)
+        if rng.random() < 0.6 or gate not in played:
+            since = now - rng.randrange(20) * SECOND
+            task = WaitingTask(number, rng.choice((3, 3, 4)), since, DEMANDS[0])
+            task.p_window = deadline_window(now + rng.randint(-50, 100) * SECOND, 0)
             tournament, tasks = played.setdefault(gate, (Tournament(), []))
             tournament.add(task)
             tasks.append(task)
@@ -228,11 +228,11 @@ def test_finals_know_the_best_behind_open_gates(seed: int) -> None:
             if len(tasks) == 1:
                 finals.leave(tournament)
                 del played[gate]
-            tournament.remove(tasks.pop(chance.randrange(len(tasks))))
-        now += chance.choice((0, 1, SECOND, 9 * SECOND))
+            tournament.remove(tasks.pop(rng.randrange(len(tasks))))
+        now += rng.choice((0, 1, SECOND, 9 * SECOND))
         assert finals.mask == sum(1 << each for each in played)
         for share in (1, 2, 8):
-            open_bits = sum(1 << each for each in range(24) if not chance.randrange(share))
+            open_bits = sum(1 << each for each in range(24) if not rng.randrange(share))
             able = [t for each, (_, ts) in played.items() if open_bits >> each & 1 for t in ts]
             best = min(able, key=lambda task: (-score(task, now), *place(task)), default=None)
             assert finals.best_open(now, open_bits) is best
@@ -241,7 +241,7 @@ def test_finals_know_the_best_behind_open_gates(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(8))
 def test_turns_go_to_the_least_tag(seed: int) -> None:
     """The next task is that of the tenant with the least (tag, appearance) behind an open gate."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     weights = {f"t{at}": at % 4 + 1 for at in range(80)}
     turns = FairQueue(True, weights, 1)
     waiting: list[WaitingTask] = []
@@ -251,10 +251,10 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
         demand(1, f"t{at}") for at in range(80)
     ]
     for number in range(1500):
-        choice = chance.random()
+        choice = rng.random()
         if choice < 0.5:
-            task = WaitingTask(number, 3, number, chance.choice(asks))
-            task.p_cost = chance.choice((0, SECOND, 9 * SECOND))
+            task = WaitingTask(number, 3, number, rng.choice(asks))
+            task.p_cost = rng.choice((0, SECOND, 9 * SECOND))
             tenant = task.demand.tenant
             if not any(each.demand.tenant == tenant for each in waiting):
                 tag = tags.get(tenant)
@@ -264,10 +264,10 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
             turns.push(task)
             waiting.append(task)
         elif choice < 0.6 and waiting:
-            task = waiting.pop(chance.randrange(len(waiting)))
+            task = waiting.pop(rng.randrange(len(waiting)))
             turns.remove(task)
         else:
-            open_bits = chance.randrange(1, 64)
+            open_bits = rng.randrange(1, 64)
             able = [task for task in waiting if task.demand.gate.bit & open_bits]
             found = turns.first(open_bits, 0)
             if not able:

@@ -172,8 +172,8 @@ def test_deadline_ends_nothing_but_is_told() -> None:
     at = world.add(spec(deadline_at=world.wall + SECOND))
     world.leap(60 * SECOND)
     session = world.join(slots=2)
-    told = {lease.task_id: lease.deadline_at for lease in world.out[session].values()}
-    assert told == dict.fromkeys((in_time, at), world.wall - 59 * SECOND)
+    reported = {lease.task_id: lease.deadline_at for lease in world.out[session].values()}
+    assert reported == dict.fromkeys((in_time, at), world.wall - 59 * SECOND)
 
 
 # --- who is ready since when ---------------------------------------------------------------------

@@ -59,19 +59,19 @@ def refused(answer: object, reason: ErrorReason) -> None:
 @pytest.mark.parametrize("seed", range(40))
 def test_nothing_is_lost_at_any_boundary(seed: int) -> None:
     """EN-90: ids, order, numbers, budgets, parents, keys and history at every possible crash."""
-    life = Workload(seed, crashes=False)
-    for world in life.run(60):
-        _compare(world, world.heir())
+    workload = Workload(seed, crashes=False)
+    for world in workload.run(60):
+        _compare(world, world.successor())
 
 
-def _compare(world: World, heir: World) -> None:
-    before, after_ = state_of(world), state_of(heir)
-    assert heir.mono != world.mono
+def _compare(world: World, successor: World) -> None:
+    before, after_ = state_of(world), state_of(successor)
+    assert successor.mono != world.mono
     used_up = {t.id for t in before.tasks.live.values() if _counts_as_used_up(world, t)}
     for task_id, task in before.tasks.live.items():
         found = after_.tasks.live.get(task_id)
         if found is not None:
-            _compare_live(world, heir, task, found)
+            _compare_live(world, successor, task, found)
         else:
             ended = after_.tasks.finished[task_id]
             doomed = task.status == Status.BLOCKED and used_up
@@ -95,13 +95,13 @@ def _counts_as_used_up(world: World, task: Task) -> bool:
     )
 
 
-def _compare_live(world: World, heir: World, before: Task, found: Task) -> None:
+def _compare_live(world: World, successor: World, before: Task, found: Task) -> None:
     change = world.ledger.changes.get(before.id)
     assert (found.spec, found.created_at) == (before.spec, before.created_at)
     assert (found.attempt, found.attempts_max) == (before.attempt, before.attempts_max)
     assert found.deadline_at == before.deadline_at
     parents_before = state_of(world).graph.parents.get(before.id, ())
-    parents_found = state_of(heir).graph.parents.get(before.id, ())
+    parents_found = state_of(successor).graph.parents.get(before.id, ())
     remembered = state_of(world).tasks.live.keys() | state_of(world).tasks.finished.keys()
     if not before.schedule:  # an occurrence that had to queue again has forgotten behind whom
         assert set(parents_found) >= {p for p in parents_before if p in remembered}
@@ -112,7 +112,7 @@ def _compare_live(world: World, heir: World, before: Task, found: Task) -> None:
             assert found.unmet <= before.unmet
             assert found.awaiting == before.awaiting
         if found.status == Status.READY and before.status == Status.READY:
-            waited = heir.mono - found.since
+            waited = successor.mono - found.since
             assert waited >= world.mono - before.since, "nobody's wait begins anew"
         return
     if change.holder or before.same_attempt:
@@ -129,22 +129,22 @@ def _compare_live(world: World, heir: World, before: Task, found: Task) -> None:
     assert found.message == change.message
     if found.status == Status.RETRYING:
         assert found.retry_at == before.retry_at == change.retry_at
-        assert found.since - heir.mono == before.since - world.mono
+        assert found.since - successor.mono == before.since - world.mono
     else:
         assert found.status == Status.READY
         assert change.retry_at is not None
-        assert found.since == heir.mono - (heir.wall - change.retry_at)
+        assert found.since == successor.mono - (successor.wall - change.retry_at)
 
 
 @pytest.mark.parametrize("seed", range(100, 106))
 def test_every_task_ends_whenever_the_leader_is_lost(seed: int) -> None:
     """EN-90: from any boundary on, workers that succeed bring everything to an end."""
-    life = Workload(seed, crashes=False, checks=False)
-    for number, world in enumerate(life.run(40)):
+    workload = Workload(seed, crashes=False, checks=False)
+    for number, world in enumerate(workload.run(40)):
         if number % 4 == 0:
-            heir = world.heir(gap=number * SECOND)
-            assert everything_ends(heir)
-            assert heir.ledger.rows.keys() == heir.ledger.ends.keys()
+            successor = world.successor(gap=number * SECOND)
+            assert everything_ends(successor)
+            assert successor.ledger.rows.keys() == successor.ledger.ends.keys()
 
 
 # --- attempts ------------------------------------------------------------------------------------
@@ -296,7 +296,7 @@ def test_order_of_the_line_survives() -> None:
             of.complete(worker)
         return ran
 
-    assert starts(world.heir()) == expected
+    assert starts(world.successor()) == expected
     assert starts(world) == expected
 
 
@@ -394,7 +394,7 @@ def test_parent_beyond_retention_is_satisfied_after_a_failover() -> None:
 
 
 def test_child_of_a_quarantined_parent_is_skipped() -> None:
-    """EN-93: a row that could not be read comes back as failed; edges are judged by that."""
+    """EN-93: a row that could not be read comes back as failed; edges are evaluated by that."""
     world = World()
     parent = world.add(spec())
     child = world.add(spec(dependencies=after(parent)))

@@ -151,7 +151,7 @@ def test_key_that_another_live_task_has_forbids_it() -> None:
 
 
 @pytest.mark.parametrize("condition", [EdgeCondition.ON_SUCCESS, EdgeCondition.ON_COMPLETE])
-def test_edges_are_judged_again(condition: EdgeCondition) -> None:
+def test_edges_are_evaluated_again(condition: EdgeCondition) -> None:
     """EN-112: an edge that can't hold any more refuses; a parent put back is waited for again."""
     world = World()
     parent = world.add(spec(key="p"))
@@ -389,7 +389,7 @@ def test_waiters_and_arrivals_of_a_task_put_back() -> None:
     ]
     session = world.join(slots=2)
     world.complete(session)
-    assert world.told(call) == [(task, Status.SUCCEEDED)]
+    assert world.reported(call) == [(task, Status.SUCCEEDED)]
     assert world.status(child) == Status.RUNNING
 
 
@@ -469,15 +469,15 @@ def test_deletion_and_redrive_in_one_step_agree() -> None:
     again = _looked_up(world, Delete(world.call(), task))
     back = redrive_of(world, task)
     bulk = _bulk(world, BulkAction.RETRY)
-    heir = world.heir()
+    successor = world.successor()
     world.step(gone, back, bulk, again)
     assert world.replies[gone.call] == DONE
     refused(world.replies[back.call], ErrorReason.TASK_UNKNOWN)
     refused(world.replies[again.call], ErrorReason.TASK_UNKNOWN)
     assert world.replies[bulk.call].changed == 0
-    heir.step(back, gone)
-    refused(heir.replies[gone.call], ErrorReason.NOT_TERMINAL)
-    assert task in heir.ledger.rows
+    successor.step(back, gone)
+    refused(successor.replies[gone.call], ErrorReason.NOT_TERMINAL)
+    assert task in successor.ledger.rows
 
 
 def test_deleted_tasks_are_remembered_for_a_while_only(monkeypatch: pytest.MonkeyPatch) -> None:

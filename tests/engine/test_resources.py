@@ -1,4 +1,4 @@
-"""Accounts give what is there, take back what was taken, and never leak."""
+"""Resource accounts grant what is free, take it back, and never leak."""
 
 from __future__ import annotations
 
@@ -73,10 +73,10 @@ class TestBuckets:
     def test_no_more_is_taken_than_rate_and_burst_allow(self) -> None:
         """Over any stretch of time: burst + rate × time."""
         resources, account = bucket(NANO // 3, 2)
-        chance = random.Random(7)
+        rng = random.Random(7)
         mono = taken = 0
         for _ in range(2000):
-            mono += chance.randrange(NANO)
+            mono += rng.randrange(NANO)
             account.refill(mono)
             if account.available >= NANO:
                 resources.take(((account, NANO),))
@@ -179,7 +179,7 @@ def test_accounts_never_leak(seed: int) -> None:
     2500 tasks of four classes want permits of a semaphore of 2 and tokens of a bucket of 5 a
     second; they end, are cancelled while waiting, come back, lose their worker.
     """
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     resources = Resources([ResourceRules("s", 2), ResourceRules("b", None, 5 * NANO, 5)])
     placement = Placement([PoolRules("p")], resources)
     semaphore = resources.find("s")
@@ -189,7 +189,7 @@ def test_accounts_never_leak(seed: int) -> None:
     running: dict[int, tuple[WaitingTask, int]] = {}
     slots: dict[int, int] = {}
 
-    def tell(session: int) -> None:
+    def report_slots(session: int) -> None:
         if session in slots:
             busy = sum(1 for _, each in running.values() if each == session)
             placement.slots(session, max(0, slots[session] - busy))
@@ -197,13 +197,13 @@ def test_accounts_never_leak(seed: int) -> None:
     def end(number: int) -> None:
         task, session = running.pop(number)
         placement.finished(task)
-        if chance.random() < 0.3:
-            task.since = chance.choice((task.since, now))
-            placement.push_back(task, now, excluding=chance.choice(((), (session,))))
+        if rng.random() < 0.3:
+            task.since = rng.choice((task.since, now))
+            placement.push_back(task, now, excluding=rng.choice(((), (session,))))
             waiting[task.id] = task
         else:
             placement.release(task.demand)
-        tell(session)
+        report_slots(session)
 
     def drop_session(session: int) -> None:
         del slots[session]
@@ -212,26 +212,26 @@ def test_accounts_never_leak(seed: int) -> None:
             end(number)
 
     while ids < 2500 or waiting or running:
-        now += chance.randrange(NANO // 2)
-        for _ in range(chance.randrange(30) if ids < 2500 else 0):
+        now += rng.randrange(NANO // 2)
+        for _ in range(rng.randrange(30) if ids < 2500 else 0):
             ids += 1
-            needs = (("s", chance.randint(1, 2)), ("b", chance.randint(1, 3)))
+            needs = (("s", rng.randint(1, 2)), ("b", rng.randint(1, 3)))
             demand = placement.demand("p", (), "k", needs)
-            waiting[ids] = WaitingTask(ids, chance.randint(1, 4), now, demand)
+            waiting[ids] = WaitingTask(ids, rng.randint(1, 4), now, demand)
             placement.push(waiting[ids], now)
-        if not slots or chance.random() < 0.1:
+        if not slots or rng.random() < 0.1:
             sessions += 1
-            slots[sessions] = chance.randint(1, 3)
+            slots[sessions] = rng.randint(1, 3)
             placement.session_joined(sessions, "p", (), (), slots[sessions])
-        if len(slots) > 1 and chance.random() < 0.1:
-            drop_session(chance.choice(list(slots)))
-        for number in [n for n in running if chance.random() < 0.7]:
+        if len(slots) > 1 and rng.random() < 0.1:
+            drop_session(rng.choice(list(slots)))
+        for number in [n for n in running if rng.random() < 0.7]:
             end(number)
-        for number in [n for n in waiting if chance.random() < 0.2]:
+        for number in [n for n in waiting if rng.random() < 0.2]:
             task = waiting.pop(number)
             placement.withdraw(task)
             placement.release(task.demand)
-        for number in [n for n in waiting if chance.random() < 0.2]:
+        for number in [n for n in waiting if rng.random() < 0.2]:
             placement.forgive(waiting[number])
         for task, session in placement.run(now):
             del waiting[task.id]

@@ -47,7 +47,7 @@ def _like_specs(dice):
     ]
 
 
-def _play(seed):
+def _run(seed):
     dice = random.Random(seed)
     pools = (
         PoolSettings("default", await_unknown_dependencies=SECOND),
@@ -80,7 +80,7 @@ def test_runs_change_no_step(monkeypatch):
             method(state, run, *rest)
 
         monkeypatch.setattr(State, name, counted)
-    with_runs = [_play(seed) for seed in range(20)]
+    with_runs = [_run(seed) for seed in range(20)]
     assert len(used) == 2
     assert min(used.values()) > 500
 
@@ -88,7 +88,7 @@ def test_runs_change_no_step(monkeypatch):
     monkeypatch.setattr(placement, "_RUN_MIN", 10**9)
 
     for seed, steps in enumerate(with_runs):
-        for step, single in zip(steps, _play(seed), strict=True):
+        for step, single in zip(steps, _run(seed), strict=True):
             assert step == single, seed
 
 

@@ -342,7 +342,7 @@ def test_schedule_put_again_waits_for_one_that_lives_ahead_of_the_last() -> None
 
 
 @pytest.mark.parametrize("ends", [True, False])
-def test_success_of_one_put_back_does_not_mend_a_broken_chain(ends: bool) -> None:
+def test_success_of_one_put_back_does_not_repair_a_broken_chain(ends: bool) -> None:
     """EN-122: what follows is skipped until the schedule is put again, and not by chance."""
     world = World()
     put(world, overlap=Overlap.QUEUE_ON_SUCCESS)

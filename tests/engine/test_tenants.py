@@ -1,7 +1,7 @@
-"""Tenants race for keys: whoever comes second has nothing of the first one's task.
+"""Tenants race for keys: the second one learns nothing about the first one's task.
 
 Callers look their names up before they submit, and much may happen between that and the submit, so
-the engine judges names once more in the step that admits.
+the engine checks names once more in the step that admits.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ submits = st.tuples(st.sampled_from(TENANTS), st.sampled_from(list(SubmitMode)),
 actions = st.lists(st.one_of(submits, st.just("work"), st.just("cancel")), max_size=14)
 
 
-def specs_of(tenant: str, told: list[tuple[str, list[str]]]) -> list[TaskSpec]:
+def specs_of(tenant: str, reported: list[tuple[str, list[str]]]) -> list[TaskSpec]:
     """Tasks with keys and parents by key."""
     return [
         spec(
@@ -42,7 +42,7 @@ def specs_of(tenant: str, told: list[tuple[str, list[str]]]) -> list[TaskSpec]:
             tenant=tenant,
             dependencies=after(*(parent for parent in parents if parent != key)),
         )
-        for key, parents in told
+        for key, parents in reported
     ]
 
 
@@ -97,8 +97,8 @@ def test_nobody_gets_a_task_of_another_tenant(actions: list[Any], full: bool) ->
             for key in KEYS[:1]:
                 world.cancel(key)
         else:
-            tenant, mode, told = action
-            specs = specs_of(tenant, told)
+            tenant, mode, reported = action
+            specs = specs_of(tenant, reported)
             if mode is SubmitMode.ONE:
                 specs = specs[:1]
             before = set(world.engine._state.tasks.live)

@@ -40,13 +40,13 @@ class HeapAgainstList(RuleBasedStateMachine):
         self.heap.arm(at, kind, self.owners)
 
     @precondition(lambda self: self.alive)
-    @rule(data=st.data(), told=st.booleans())
-    def die(self, data: st.DataObject, told: bool) -> None:
+    @rule(data=st.data(), reported=st.booleans())
+    def die(self, data: st.DataObject, reported: bool) -> None:
         """An owner loses its interest; usually the heap is told."""
         owner = data.draw(st.sampled_from(sorted(self.alive)))
         del self.alive[owner]
         self.dead += 1
-        if told:
+        if reported:
             self.heap.disarmed()
 
     @rule(hop=st.integers(0, 10))

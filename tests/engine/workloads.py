@@ -1,4 +1,4 @@
-"""Random lives of an engine, decided by one seed: submits, workers, losses, reports, crashes.
+"""Seeded random workloads for an engine: submits, workers, losses, reports and crashes.
 
 A workload only decides what happens; the `World` it drives checks every step. The same seed gives
 the same events in every process, whatever its hash seed.
@@ -69,7 +69,7 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.schedules.cron import Calendar, parse
-from tests.engine.harness import Dice, World
+from tests.engine.harness import SeededRandom, World
 
 MINUTE = 60 * SECOND
 POOLS = (
@@ -108,7 +108,7 @@ class Workload:
         self.world = World(
             *POOLS,
             resources=RESOURCES,
-            chance=Dice(self.random.randrange(1 << 32)),
+            rng=SeededRandom(self.random.randrange(1 << 32)),
             checks=checks,
             key_retention=30 * SECOND,
             finished_max=25,
@@ -125,7 +125,7 @@ class Workload:
         self.protocol_of: dict[int, int] = {}
 
     def run(self, steps: int) -> Iterator[World]:
-        """Lives on for so many steps; yields the world after each."""
+        """Runs a number of steps; yields the world after each."""
         for _ in range(steps):
             if self.crashes and self.random.random() < 0.02:
                 self._crash()

@@ -15,10 +15,10 @@ from pathlib import Path
 
 from tests.sim import mutants
 from tests.sim.journals import mutants as journal_mutants
-from tests.sim.journals import play as journal_play
-from tests.sim.play import Outcome, quietly
+from tests.sim.journals import scenario as journal_scenario
+from tests.sim.scenario import Outcome, simulate_quietly
 from tests.sim.shards import mutants as shard_mutants
-from tests.sim.shards import play as shard_play
+from tests.sim.shards import scenario as shard_scenario
 from tests.sim.shards.cluster import NUMBERS
 from tests.sim.trace import report
 
@@ -29,7 +29,7 @@ SHARD_REGRESSIONS = REGRESSIONS.parent / "shards" / REGRESSIONS.name
 """The same, of worlds of three shards."""
 
 PIECE = 20
-"""Seeds that one process plays at a time."""
+"""Seeds that one process simulates at a time."""
 
 CATCH_WITHIN = 500
 """Seeds within which every mutant must be caught."""
@@ -41,10 +41,10 @@ def regressions(path: Path = REGRESSIONS) -> list[int]:
     return [int(line.split()[0]) for line in lines if line[:1].isdigit()]
 
 
-def play_all(
-    seeds: Iterable[int], processes: int, player: Callable[[int], Outcome] = quietly
+def simulate_all(
+    seeds: Iterable[int], processes: int, player: Callable[[int], Outcome] = simulate_quietly
 ) -> Iterator[Outcome]:
-    """Plays seeds in order, on several processes if wanted; what came of each."""
+    """Simulates seeds in order, on several processes if wanted; what came of each."""
     seeds = list(seeds)
     if processes <= 1:
         yield from map(player, seeds)
@@ -54,13 +54,13 @@ def play_all(
 
 
 def main(arguments: list[str]) -> int:
-    """Plays what the command line says; 1 if anything was broken."""
+    """Simulates what the command line says; 1 if anything was broken."""
     given = _parser().parse_args(arguments)
-    player, which, flags = quietly, mutants.MUTANTS, ""
+    player, which, flags = simulate_quietly, mutants.MUTANTS, ""
     if given.journals:
-        player, which, flags = journal_play.play, journal_mutants.MUTANTS, " --journals"
+        player, which, flags = journal_scenario.simulate, journal_mutants.MUTANTS, " --journals"
     elif given.shards:
-        player = partial(shard_play.quietly, count=given.shards)
+        player = partial(shard_scenario.simulate_quietly, count=given.shards)
         which, flags = shard_mutants.MUTANTS, f" --shards {given.shards}"
     if given.mutants:
         return mutants.hunt(given.seed, CATCH_WITHIN, given.only, which, player)
@@ -68,7 +68,7 @@ def main(arguments: list[str]) -> int:
     seeds = regressions(path) if given.regressions else range(given.seed, given.seed + given.seeds)
     violations, hours, count = 0, 0.0, 0
     slowest, cpu_s = (0.0, 0), 0.0
-    for outcome in play_all(seeds, given.processes, player):
+    for outcome in simulate_all(seeds, given.processes, player):
         count += 1
         hours += outcome.hours
         cpu_s += outcome.cpu_s
@@ -104,7 +104,7 @@ def _parser() -> argparse.ArgumentParser:
         default=0,
         choices=range(2, len(NUMBERS) + 1),
         metavar="N",
-        help="play worlds of so many shards, 2 to 5 (worlds of one server and its standby)",
+        help="simulate worlds of so many shards, 2 to 5 (worlds of one server and its standby)",
     )
     parser.add_argument("--journals", action="store_true", help="worlds with steps and waits")
     parser.add_argument("--regressions", action="store_true", help="the seeds of regressions.txt")

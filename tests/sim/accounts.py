@@ -1,4 +1,4 @@
-"""The accounting invariants: what an engine's tables must say after its steps.
+"""The accounting invariants: what an engine's tables must hold after each step.
 
 Everything is counted anew from the tasks themselves. What costs no more than the running tasks is
 looked at after every step, what costs as much as all live tasks after some of them.
@@ -34,11 +34,11 @@ CUT = 10
 """With so few occurrences in one decision, a schedule may need more than one."""
 
 LOOK_EVERY = 2
-"""The order of starts is judged in every so many steps that start something."""
+"""The order of starts is checked in every so many steps that start something."""
 
 
 class Bucket:
-    """A token bucket as the promise has it: over any window at most burst + rate × time."""
+    """A token bucket as the invariant has it: over any window at most burst + rate × time."""
 
     def __init__(self, mono: int, rate: int, burst: int) -> None:
         self.mono = mono
@@ -91,23 +91,23 @@ class Accounts:
     def _state(self) -> State:
         return self._engine._state
 
-    def _broken(self, promise: str, text: str) -> None:
-        self._known.broken(promise, f"epoch {self._state.settings.epoch}: {text}")
+    def _broken(self, invariant: str, text: str) -> None:
+        self._known.broken(invariant, f"epoch {self._state.settings.epoch}: {text}")
 
     # --- moments ---------------------------------------------------------------------------------
 
     def restored(self, step: Step) -> None:
-        """A new leader has rebuilt its tables: they hold exactly what lives in the database."""
-        chronicle, state = self._known.chronicle, self._state
-        if chronicle.epoch > state.settings.epoch:
+        """A new leader has rebuilt its tables: they hold exactly the database's live tasks."""
+        history, state = self._known.history, self._state
+        if history.epoch > state.settings.epoch:
             return  # a later leader has written while this one read; it will be fenced
-        for task_id in chronicle.live:
+        for task_id in history.live:
             if task_id not in state.tasks.live and task_id not in state.tasks.finished:
                 self._broken("an acknowledged call survives", f"{task_id} was not recovered")
         for task_id in state.tasks.live:
-            if task_id not in chronicle.live:
+            if task_id not in history.live:
                 self._broken("an end stays an end", f"{task_id} lives again after a recovery")
-        for name, stored in chronicle.schedules.items():
+        for name, stored in history.schedules.items():
             if (
                 name not in state.schedules.by_name
                 or state.schedules.by_name[name].stored.spec != stored.spec
@@ -143,7 +143,7 @@ class Accounts:
     def _check_ids(self, step: Step) -> None:
         """Before they are written: an id that is there already would never be accepted."""
         for mutation in step.mutations:
-            if type(mutation) is TaskInserted and mutation.task_id in self._known.chronicle.rows:
+            if type(mutation) is TaskInserted and mutation.task_id in self._known.history.rows:
                 self._broken("ids rise and are never reused", f"{mutation.task_id} again")
 
     # --- resources -------------------------------------------------------------------------------
@@ -276,11 +276,11 @@ class Accounts:
                 if task is not None and task.since < now.mono:
                     tenants = old.setdefault((name, lease.spec.priority), {})
                     tenants[lease.spec.tenant] = tenants.get(lease.spec.tenant, 0) + 1
-            self._forget_the_sated(name, old, begin=False)
+            self._forget_idle_tenants(name, old, begin=False)
             for _, lease in mine:
                 self._charge(name, lease)
                 self._use_up(lease, old, now)
-            self._forget_the_sated(name, waiting)
+            self._forget_idle_tenants(name, waiting)
 
     def _note_corrections(self, now: Now) -> None:
         """An attempt's end replaces its estimate by the time used, which moves its tenant."""
@@ -356,7 +356,7 @@ class Accounts:
                 tenants[spec.tenant] = tenants.get(spec.tenant, 0) + 1
         return waiting, old
 
-    def _forget_the_sated(
+    def _forget_idle_tenants(
         self, pool: str, waiting: dict[tuple[str, int], dict[str, int]], begin: bool = True
     ) -> None:
         """Only tenants that wait without a break are compared."""

@@ -1,4 +1,4 @@
-"""Callers: they ask, lose connections, try again with a key, wait, watch; and say what they saw."""
+"""Simulated clients: they call, lose connections, retry with a key, wait and watch."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ class Callers:
                     tries -= 1
                     if tries <= 0:
                         raise Lost from error
-                await self.world.sleep(int(SECOND * (0.1 + self.world.chance.random())))
+                await self.world.sleep(int(SECOND * (0.1 + self.world.rng.random())))
                 continue
             self.answered += 1
             return answer
@@ -123,7 +123,7 @@ class Callers:
         about: TaskRef | None = None,
     ) -> Any:
         """The answer, or None if there is none to speak of."""
-        is_known = about in self.world.known.chronicle.rows
+        is_known = about in self.world.known.history.rows
         try:
             return await self.ask(build, tries)
         except Lost:
@@ -233,7 +233,7 @@ class Callers:
             try:
                 await self._on(process, self._wait_once(driver, left, patience))
             except (Lost, Refused):
-                await self.world.sleep(int(SECOND * (0.1 + self.world.chance.random())))
+                await self.world.sleep(int(SECOND * (0.1 + self.world.rng.random())))
                 continue
             if patience is not None:
                 return
@@ -247,21 +247,21 @@ class Callers:
         ids = tuple(t for t in left if isinstance(t, int))
         keys = tuple(t for t in left if isinstance(t, str))
         stream = driver.inbox.results(lambda call: events.Wait(call, ids, keys, until))
-        chronicle = self.world.known.chronicle
-        there = {target: None for target in left if target in chronicle.rows}
+        history = self.world.known.history
+        there = {target: None for target in left if target in history.rows}
         try:
-            async for told in stream:
-                for result in told.results:
+            async for reply in stream:
+                for result in reply.results:
                     self.world.oracle.answers.saw(result.task_id, result.status, 0)
                     if result.output is not None and not self._fits(result):
                         self.world.known.broken(
                             "an output is the one that was reported", f"{result}"
                         )
                     left.pop(result.task_id, None)
-                    row = chronicle.rows.get(result.task_id)
+                    row = history.rows.get(result.task_id)
                     if row is not None:
                         left.pop(row.spec.key, None)
-                for target, _ in told.refusals:
+                for target, _ in reply.refusals:
                     left.pop(target, None)
                     if target in there:
                         self.world.oracle.answers.denied(target)
@@ -313,7 +313,7 @@ class Watcher:
                         "a watch with a cursor never misses an end", error.refusal.message
                     )
                     self.is_lost = True
-            await world.sleep(int(SECOND * (0.1 + world.chance.random())))
+            await world.sleep(int(SECOND * (0.1 + world.rng.random())))
 
     async def _watch(self, driver: Driver) -> None:
         stream: WatchStream = await driver.watchers.open(
@@ -322,7 +322,7 @@ class Watcher:
         try:
             async for batch in stream:
                 if self.begun_at < 0:
-                    self.begun_at = self._callers.world.known.chronicle.position
+                    self.begun_at = self._callers.world.known.history.position
                 for event, cursor in batch.events:
                     self._saw(event)
                     self._cursor = cursor
@@ -336,14 +336,14 @@ class Watcher:
         if event.status >= FIRST_TERMINAL:
             self.seen[event.task_id, event.status] = None
 
-    def judge_end(self) -> None:
+    def check_end(self) -> None:
         """Everything that ended after the watch began must have been seen."""
         known = self._callers.world.known
         if self.begun_at < 0:
             return
-        for task_id, ends in known.chronicle.ends.items():
+        for task_id, ends in known.history.ends.items():
             position, status = ends[-1]
-            if task_id in known.chronicle.deleted or task_id in known.chronicle.live:
+            if task_id in known.history.deleted or task_id in known.history.live:
                 continue
             if position > self.begun_at and (task_id, status) not in self.seen:
                 known.broken(

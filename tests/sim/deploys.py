@@ -1,4 +1,4 @@
-"""Promises that span leaders and workers, judged by the handlers that really run.
+"""Invariants that span leaders and workers, checked against the handlers that really run.
 
 An engine's own tables can't show what it forgot at a failover, so these checks keep their own.
 """
@@ -61,8 +61,8 @@ class Deploys:
         return lease in self._handlers and self._handlers[lease][1] > self._known.timeline.now
 
     def _is_running(self, lease: Lease) -> bool:
-        chronicle, task_id = self._known.chronicle, lease.task_id
-        return task_id in chronicle.running and chronicle.attempt(task_id) == lease.attempt
+        history, task_id = self._known.history, lease.task_id
+        return task_id in history.running and history.attempt(task_id) == lease.attempt
 
     def restored(self, state: State, now: Now) -> None:
         """A new leader keeps what runs, and does not wait for the clock of the one before."""

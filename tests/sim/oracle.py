@@ -1,4 +1,4 @@
-"""The promises, each with a small checker that watches for the first time it is broken.
+"""The invariants, each with a small checker that reports its first violation.
 
 Checkers see four things: batches as the database accepts them, leases as workers get them,
 answers as callers get them, and (in `accounts`) the engine's tables after its steps. They never
@@ -34,16 +34,16 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.mutations import StatusChanged, TaskInserted
 from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap, occurrence_key, parse
 from cronoq_server.stores.base import Batch
-from tests.sim.chronicle import Chronicle
-from tests.sim.clockwork import Timeline
 from tests.sim.deploys import Deploys
+from tests.sim.history import History
+from tests.sim.virtual_time import Timeline
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A promise that was broken."""
+    """An invariant that was broken."""
 
-    promise: str
+    invariant: str
     text: str
 
 
@@ -55,7 +55,7 @@ class Known:
     """What everybody in a world agrees on, and what callers and workers did so far.
 
     Attributes:
-        chronicle: What was committed.
+        history: What was committed.
         settings: The engine's settings, but for epoch and high-water mark.
         timeline: The world's time.
         violations: What went wrong so far.
@@ -75,7 +75,7 @@ class Known:
     """
 
     def __init__(self, settings: EngineSettings, timeline: Timeline) -> None:
-        self.chronicle = Chronicle()
+        self.history = History()
         self.settings = settings
         self.timeline = timeline
         self.violations: list[Violation] = []
@@ -93,11 +93,11 @@ class Known:
         self.first: Callable[[], object] = lambda: None
         self.pools = {pool.name: pool for pool in settings.pools}
 
-    def broken(self, promise: str, text: str) -> None:
+    def broken(self, invariant: str, text: str) -> None:
         """Notes a violation."""
         if not self.violations:
             self.first()
-        self.violations.append(Violation(promise, text))
+        self.violations.append(Violation(invariant, text))
 
     def resource(self, name: str) -> ResourceSettings | None:
         """The rules of a resource, by its own name or as `name:value`."""
@@ -116,63 +116,63 @@ class Known:
 class OneLeader:
     """At most one leader's writes are accepted, in one sequence."""
 
-    promise = "at most one leader commits"
+    invariant = "at most one leader commits"
 
     def __init__(self, known: Known) -> None:
         self._known = known
 
     def before(self, epoch: int, latest: int, batch: Batch) -> None:
         """Looks at a batch that was just accepted, against what was there before."""
-        chronicle = self._known.chronicle
-        if epoch != latest or epoch < chronicle.epoch:
+        history = self._known.history
+        if epoch != latest or epoch < history.epoch:
             self._known.broken(
-                self.promise, f"epoch {epoch} committed batch {batch.position} under {latest}"
+                self.invariant, f"epoch {epoch} committed batch {batch.position} under {latest}"
             )
-        if batch.position != chronicle.position + 1:
-            self._known.broken(self.promise, f"batch {batch.position} follows {chronicle.position}")
+        if batch.position != history.position + 1:
+            self._known.broken(self.invariant, f"batch {batch.position} follows {history.position}")
 
 
 class Ids:
     """Ids are never used twice, and rise."""
 
-    promise = "ids rise and are never reused"
+    invariant = "ids rise and are never reused"
 
     def __init__(self, known: Known) -> None:
         self._known = known
 
     def before(self, _epoch: int, _latest: int, batch: Batch) -> None:
         """Looks at the ids of a batch."""
-        chronicle, last = self._known.chronicle, self._known.chronicle.high_water
+        history, last = self._known.history, self._known.history.high_water
         shard = self._known.settings.shard
         for row in batch.inserted:
-            if row.task_id <= last or row.task_id in chronicle.rows:
-                self._known.broken(self.promise, f"id {row.task_id} follows {last}")
+            if row.task_id <= last or row.task_id in history.rows:
+                self._known.broken(self.invariant, f"id {row.task_id} follows {last}")
             if shard is not None and row.task_id >> 56 != shard:
-                self._known.broken(self.promise, f"id {row.task_id} is not of shard {shard}")
+                self._known.broken(self.invariant, f"id {row.task_id} is not of shard {shard}")
             last = row.task_id
 
 
 class Transitions:
     """Each change of a task is one that may happen, once."""
 
-    promise = "state transitions happen exactly once"
+    invariant = "state transitions happen exactly once"
 
     def __init__(self, known: Known) -> None:
         self._known = known
 
     def before(self, _epoch: int, _latest: int, batch: Batch) -> None:
         """Looks at the changes of a batch."""
-        known, chronicle = self._known, self._known.chronicle
+        known, history = self._known, self._known.history
         fresh: dict[int, TaskInserted] = {row.task_id: row for row in batch.inserted}
         for task_id, change in batch.changed.items():
-            row = fresh.get(task_id) or chronicle.rows.get(task_id)
+            row = fresh.get(task_id) or history.rows.get(task_id)
             if row is None:
-                known.broken(self.promise, f"task {task_id} changes, but was never inserted")
+                known.broken(self.invariant, f"task {task_id} changes, but was never inserted")
                 continue
-            before = chronicle.changes.get(task_id)
+            before = history.changes.get(task_id)
             text = self._wrong(row.spec, before, change)
             if text:
-                known.broken(self.promise, f"task {task_id}: {text} ({before} -> {change})")
+                known.broken(self.invariant, f"task {task_id}: {text} ({before} -> {change})")
 
     def _wrong(self, spec: TaskSpec, before: StatusChanged | None, change: StatusChanged) -> str:
         known = self._known
@@ -234,7 +234,7 @@ class Transitions:
 class Keys:
     """A key names one task while that one lives or is remembered."""
 
-    promise = "a key is unique while its task is live or retained"
+    invariant = "a key is unique while its task is live or retained"
 
     def __init__(self, known: Known) -> None:
         self._known = known
@@ -242,30 +242,30 @@ class Keys:
 
     def before(self, _epoch: int, _latest: int, batch: Batch) -> None:
         """Looks at the keys of new tasks."""
-        known, chronicle = self._known, self._known.chronicle
+        known, history = self._known, self._known.history
         now = known.timeline.now
         for row in batch.inserted:
             key = row.spec.key
-            for other in chronicle.by_key.get(key, ()) if key else ():
-                if other in chronicle.live and self._lives_on(other, batch):
-                    known.broken(self.promise, f"{key!r}: {row.task_id} beside live {other}")
-                elif self._is_retained(other, now, row, chronicle):
-                    known.broken(self.promise, f"{key!r}: {row.task_id} beside retained {other}")
+            for other in history.by_key.get(key, ()) if key else ():
+                if other in history.live and self._is_live(other, batch):
+                    known.broken(self.invariant, f"{key!r}: {row.task_id} beside live {other}")
+                elif self._is_retained(other, now, row, history):
+                    known.broken(self.invariant, f"{key!r}: {row.task_id} beside retained {other}")
         for task_id, change in batch.changed.items():
             if change.status >= FIRST_TERMINAL:
                 self._ended_at[task_id] = now
 
-    def _lives_on(self, other: int, batch: Batch) -> bool:
+    def _is_live(self, other: int, batch: Batch) -> bool:
         """A live one may have ended, and have been forgotten, within the same batch."""
         change = batch.changed.get(other)
         return change is None or change.status < FIRST_TERMINAL
 
-    def _is_retained(self, other: int, now: int, row: TaskInserted, chronicle: Chronicle) -> bool:
+    def _is_retained(self, other: int, now: int, row: TaskInserted, history: History) -> bool:
         known = self._known
         ended = self._ended_at.get(other)
-        if ended is None or other in chronicle.deleted or known.set_forward:
+        if ended is None or other in history.deleted or known.set_forward:
             return False
-        if len(chronicle.rows) > known.settings.finished_max:
+        if len(history.rows) > known.settings.finished_max:
             return False
         return now - ended < known.settings.key_retention - MARGIN and row.task_id > other
 
@@ -277,28 +277,28 @@ MARGIN: Duration = 60_000_000_000
 class Edges:
     """A task starts only when its dependencies hold, and is skipped only when one never can."""
 
-    promise = "dependencies decide"
+    invariant = "dependencies decide"
 
     def __init__(self, known: Known) -> None:
         self._known = known
 
     def after(self, batch: Batch) -> None:
         """Looks at changes of tasks with dependencies, once all ends of the batch are known."""
-        known, chronicle = self._known, self._known.chronicle
+        known, history = self._known, self._known.history
         for task_id, change in batch.changed.items():
-            spec = chronicle.rows[task_id].spec
-            if not spec.dependencies or task_id in chronicle.redriven:
+            spec = history.rows[task_id].spec
+            if not spec.dependencies or task_id in history.redriven:
                 continue
             if change.status == Status.RUNNING and change.attempt == 1:
                 for edge in spec.dependencies:
                     if known.set_forward and not known.settings.store_remembers:
                         continue  # a parent may have been forgotten, which counts as satisfied
                     if not self._held(edge.target, edge.condition):
-                        known.broken(self.promise, f"task {task_id} started before {edge}")
+                        known.broken(self.invariant, f"task {task_id} started before {edge}")
                     elif self._contradicts(task_id, edge, True):
-                        known.broken(self.promise, f"task {task_id} started in spite of {edge}")
+                        known.broken(self.invariant, f"task {task_id} started in spite of {edge}")
             elif change.status == Status.SKIPPED and not self._is_doomed(task_id, spec):
-                known.broken(self.promise, f"task {task_id} was skipped for no reason: {change}")
+                known.broken(self.invariant, f"task {task_id} was skipped for no reason: {change}")
 
     def _contradicts(self, task_id: int, edge: Dependency, held: bool) -> bool:
         """Whether the end that counts for an edge by id says that it did not hold, or that it did.
@@ -306,27 +306,25 @@ class Edges:
         That is the parent's last end when the task came, or else its first one after that, whatever
         became of the parent when it was put back.
         """
-        chronicle, parent = self._known.chronicle, edge.target
-        if not isinstance(parent, int) or parent in chronicle.deleted:
+        history, parent = self._known.history, edge.target
+        if not isinstance(parent, int) or parent in history.deleted:
             return False
-        end = chronicle.decisive_end(parent, chronicle.inserted_at[task_id])
+        end = history.decisive_end(parent, history.inserted_at[task_id])
         return end is not None and end != 0 and edge_holds(edge.condition, end) is not held
 
     def _parents(self, target: TaskRef) -> Iterable[int]:
-        return (
-            self._known.chronicle.by_key.get(target, ()) if isinstance(target, str) else (target,)
-        )
+        return self._known.history.by_key.get(target, ()) if isinstance(target, str) else (target,)
 
     def _held(self, target: TaskRef, condition: int) -> bool:
-        chronicle = self._known.chronicle
+        history = self._known.history
         return any(
-            parent in chronicle.deleted or edge_holds(condition, status)
+            parent in history.deleted or edge_holds(condition, status)
             for parent in self._parents(target)
-            for _, status in chronicle.ends.get(parent, ())
+            for _, status in history.ends.get(parent, ())
         )
 
     def _is_doomed(self, task_id: int, spec: TaskSpec) -> bool:
-        ends, by_key = self._known.chronicle.ends, self._known.chronicle.by_key
+        ends, by_key = self._known.history.ends, self._known.history.by_key
         if any(name == SCHEDULE_TAG for name, _ in spec.tags):
             return True
         for edge in spec.dependencies:
@@ -345,70 +343,70 @@ class Edges:
 class Occurrences:
     """Schedules: nothing beside what the overlap rule allows, no instant twice."""
 
-    promise = "an overlap guard holds, also across failovers"
+    invariant = "an overlap guard holds, also across failovers"
 
     def __init__(self, known: Known) -> None:
         self._known = known
 
     def after(self, batch: Batch) -> None:
         """Looks at new occurrences, and at what runs side by side."""
-        chronicle = self._known.chronicle
+        history = self._known.history
         for row in batch.inserted:
             name = _schedule_of(row.spec)
             if name and row.spec.start_at is not None:
                 self._is_alone(name, row, batch)
         for task_id, change in batch.changed.items():
             if change.status == Status.RUNNING:
-                name = _schedule_of(chronicle.rows[task_id].spec)
+                name = _schedule_of(history.rows[task_id].spec)
                 if name:
                     self._is_in_line(name, task_id)
 
     def _overlap(self, name: str) -> int:
-        stored = self._known.chronicle.schedules.get(name)
+        stored = self._known.history.schedules.get(name)
         return 0 if stored is None else stored.spec.overlap
 
     def _is_alone(self, name: str, row: TaskInserted, batch: Batch) -> None:
-        chronicle = self._known.chronicle
+        history = self._known.history
         if self._overlap(name) != Overlap.SKIP:
             return
-        if row.spec.dependencies and chronicle.schedules[name].spec.catch_up == CatchUp.ALL:
+        if row.spec.dependencies and history.schedules[name].spec.catch_up == CatchUp.ALL:
             return  # SC-49: it queues behind the one before
-        for other in chronicle.occurrences[name]:
-            if other < row.task_id and other in chronicle.live:
+        for other in history.occurrences[name]:
+            if other < row.task_id and other in history.live:
                 change = batch.changed.get(other)
                 if change is not None and change.status == Status.READY:
                     continue  # put back by hand, maybe later in this very batch
-                self._known.broken(self.promise, f"{name}: {row.task_id} beside live {other}")
+                self._known.broken(self.invariant, f"{name}: {row.task_id} beside live {other}")
 
     def _is_in_line(self, name: str, task_id: int) -> None:
-        chronicle = self._known.chronicle
+        history = self._known.history
         if self._overlap(name) not in (Overlap.QUEUE, Overlap.QUEUE_ON_SUCCESS):
             return
-        for other in chronicle.occurrences[name]:
-            if other == task_id or other not in chronicle.running:
+        for other in history.occurrences[name]:
+            if other == task_id or other not in history.running:
                 continue
-            if task_id in chronicle.redriven or other in chronicle.redriven:
+            if task_id in history.redriven or other in history.redriven:
                 continue
-            self._known.broken(self.promise, f"{name}: {task_id} runs beside {other}")
+            self._known.broken(self.invariant, f"{name}: {task_id} runs beside {other}")
 
-    def judge_counts(self) -> None:
+    def check_counts(self) -> None:
         """Every instant of a schedule became an occurrence, or was counted as passed over."""
-        known, chronicle = self._known, self._known.chronicle
+        known, history = self._known, self._known.history
         if known.set_back:
             return
-        for name, stored in chronicle.schedules.items():
-            put, spec = chronicle.puts[name], stored.spec
+        for name, stored in history.schedules.items():
+            put, spec = history.puts[name], stored.spec
             calendar = parse(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold))
             if name in known.backfilled:
                 continue  # what was passed over may have been created after all
-            if name in chronicle.was_paused or not isinstance(calendar, Calendar):
+            if name in history.was_paused or not isinstance(calendar, Calendar):
                 continue
             instants = calendar.between(put.processed_at + 1, stored.processed_at, INSTANTS_MAX)
             if len(instants) == INSTANTS_MAX:
                 continue
             base = spec.template.key or name
-            ids = [chronicle.by_key.get(occurrence_key(base, at), ()) for at in instants]
-            created = sum(any(i > chronicle.put_above[name] for i in each) for each in ids)
+            ids = [history.by_key.get(occurrence_key(base, at), ()) for at in instants]
+            created = sum(any(i > history.put_above[name] for i in each) for each in ids)
             # What the schedule had created before it was put again, under a clock that was ahead,
             # is not created anew when it is due; it is passed over like others when it is not.
             before = sum(bool(each) for each in ids) - created
@@ -439,11 +437,11 @@ class Handlers:
 
     def given(self, worker: str, lease: effects.Lease) -> None:
         """A worker has received a lease."""
-        known, chronicle = self._known, self._known.chronicle
+        known, history = self._known, self._known.history
         who = f"{worker} got attempt {lease.attempt} of {lease.task_id}"
-        if lease.task_id not in chronicle.rows:
+        if lease.task_id not in history.rows:
             known.broken("nothing is dispatched before it is durable", f"{who}: no such task")
-        elif chronicle.attempt(lease.task_id) < lease.attempt:
+        elif history.attempt(lease.task_id) < lease.attempt:
             known.broken("nothing is dispatched before it is durable", f"{who}: not written")
 
     def ran(self, worker: str, lease: effects.Lease) -> None:
@@ -464,40 +462,42 @@ class Handlers:
 class Answers:
     """What was answered is durable: no crash can take it back."""
 
-    promise = "what was acknowledged or shown is durable"
+    invariant = "what was acknowledged or shown is durable"
 
     def __init__(self, known: Known) -> None:
         self._known = known
 
     def admitted(self, specs: list[TaskSpec], answer: effects.Admitted) -> None:
         """A submit was acknowledged."""
-        rows = self._known.chronicle.rows
+        rows = self._known.history.rows
         for index, task_id in enumerate(answer.ids):
             if not task_id:
                 continue
             row = rows.get(task_id)
             if row is None:
-                self._known.broken(self.promise, f"task {task_id} was acknowledged, not written")
+                self._known.broken(self.invariant, f"task {task_id} was acknowledged, not written")
             elif index in answer.duplicates:
                 if row.spec.key != specs[index].key:
-                    self._known.broken(self.promise, f"{task_id} is no duplicate of {specs[index]}")
+                    self._known.broken(
+                        self.invariant, f"{task_id} is no duplicate of {specs[index]}"
+                    )
             elif row.spec != specs[index]:
-                self._known.broken(self.promise, f"task {task_id} was written differently")
+                self._known.broken(self.invariant, f"task {task_id} was written differently")
 
     def cancelled(self, target: TaskRef) -> None:
         """A cancel was acknowledged: the task ended as cancelled."""
-        chronicle = self._known.chronicle
-        ids = chronicle.by_key.get(target, ()) if isinstance(target, str) else (target,)
+        history = self._known.history
+        ids = history.by_key.get(target, ()) if isinstance(target, str) else (target,)
         # Put back in the batch that cancelled it, its end leaves no trace.
-        if any(chronicle.has_ended(i, Status.CANCELLED) or i in chronicle.redriven for i in ids):
+        if any(history.has_ended(i, Status.CANCELLED) or i in history.redriven for i in ids):
             return
         if not any(i in self._known.asked_redrive for i in (*ids, target)) and not self._known.bulk:
-            self._known.broken(self.promise, f"{target} was said to be cancelled, it is not")
+            self._known.broken(self.invariant, f"{target} was said to be cancelled, it is not")
 
     def denied(self, target: TaskRef | None) -> None:
         """Somebody was told that there is no such task, though there was one when he asked."""
         known = self._known
-        row = known.chronicle.rows.get(target) if isinstance(target, int) else None
+        row = known.history.rows.get(target) if isinstance(target, int) else None
         if row is None or target in known.asked_delete or row.spec.key in known.asked_delete:
             return
         known.broken("a task that is there is known", f"there is no task {target}, it was said")
@@ -508,23 +508,23 @@ class Answers:
 
     def saw(self, task_id: int, status: int, attempt: int) -> None:
         """Somebody was told that a task stands so."""
-        chronicle = self._known.chronicle
-        if task_id not in chronicle.rows:
-            self._known.broken(self.promise, f"task {task_id} was shown, not written")
-        elif chronicle.attempt(task_id) < attempt:
+        history = self._known.history
+        if task_id not in history.rows:
+            self._known.broken(self.invariant, f"task {task_id} was shown, not written")
+        elif history.attempt(task_id) < attempt:
             self._known.broken(
-                self.promise, f"attempt {attempt} of {task_id} was shown, not written"
+                self.invariant, f"attempt {attempt} of {task_id} was shown, not written"
             )
         elif status >= FIRST_TERMINAL and not self._may_have_ended(task_id, status):
             self._known.broken(
-                self.promise, f"task {task_id} was shown as {Status(status).name}, it never was"
+                self.invariant, f"task {task_id} was shown as {Status(status).name}, it never was"
             )
 
     def _may_have_ended(self, task_id: int, status: int) -> bool:
-        chronicle, known = self._known.chronicle, self._known
-        if chronicle.has_ended(task_id, status):
+        history, known = self._known.history, self._known
+        if history.has_ended(task_id, status):
             return True
-        key = chronicle.rows[task_id].spec.key
+        key = history.rows[task_id].spec.key
         return known.bulk or task_id in known.asked_redrive or key in known.asked_redrive
 
 
@@ -552,18 +552,18 @@ class Oracle:
         """The database has accepted a batch of a writer, while `latest` is its last epoch."""
         for checker in self._before:
             checker.before(epoch, latest, batch)
-        self.known.chronicle.write(epoch, batch)
+        self.known.history.write(epoch, batch)
         for later in self._after:
             later.after(batch)
 
-    def judge_end(self, waiting: Iterable[str]) -> None:
+    def check_end(self, waiting: Iterable[str]) -> None:
         """The world has healed and come to rest: everything must have ended."""
-        known, chronicle = self.known, self.known.chronicle
-        for task_id in chronicle.live:
+        known, history = self.known, self.known.history
+        for task_id in history.live:
             known.broken(
                 "every task ends",
-                f"task {task_id} has not: {chronicle.changes.get(task_id)} of "
-                f"{chronicle.rows[task_id].spec}",
+                f"task {task_id} has not: {history.changes.get(task_id)} of "
+                f"{history.rows[task_id].spec}",
             )
         for who in waiting:
             known.broken("every wait gets its end", who)

@@ -1,4 +1,4 @@
-"""The one database of a world, and each process's unsure way to it.
+"""A world's database, and each process's unreliable connection to it.
 
 A `MemoryDisk` behind requests that take time, fail, or succeed without anybody hearing of it. A
 request that was sent is with the database: whether the process that sent it lives on decides
@@ -25,7 +25,7 @@ from cronoq_server.stores.base import (
     Unavailable,
 )
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
-from tests.sim.clockwork import Machine, Timeline
+from tests.sim.virtual_time import Machine, Timeline
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ CALM: Duration = 20 * MILLISECOND
 """Longest time that a request takes when all is well."""
 
 
-class Weather:
+class StoreFaults:
     """How the way to the database is at the moment.
 
     Attributes:
@@ -101,8 +101,8 @@ class DistantStore:
         self,
         disk: MemoryDisk,
         machine: Machine,
-        weather: Weather,
-        chance: random.Random,
+        store_faults: StoreFaults,
+        rng: random.Random,
         committed: Callable[[Term, Batch], None],
         remembers: bool,
     ) -> None:
@@ -111,8 +111,8 @@ class DistantStore:
         self._disk = disk
         self._machine = machine
         self._timeline: Timeline = machine.timeline
-        self._weather = weather
-        self._chance = chance
+        self._weather = store_faults
+        self._rng = rng
         self._committed = committed
 
     @property
@@ -145,7 +145,7 @@ class DistantStore:
 
     def _takes_back(self) -> bool:
         """A living process takes its request back; a dying one has sent it or has not."""
-        return not self.is_cut or self._chance.random() < 0.5
+        return not self.is_cut or self._rng.random() < 0.5
 
     def _arrive(self, request: _Request, term: Term, batch: Batch, fate: str) -> None:
         if request.is_void:
@@ -177,7 +177,7 @@ class DistantStore:
         thawed = self._machine.frozen_until
         if thawed > self._timeline.now:
             self._timeline.at(thawed, arrive)
-        elif self._weather.slowest > SECOND and self._chance.random() < 0.3:
+        elif self._weather.slowest > SECOND and self._rng.random() < 0.3:
             self._timeline.after(self._delay(), arrive)
         else:
             arrive()
@@ -212,7 +212,7 @@ class DistantStore:
         """See `Store.find_finished`."""
         await self._travel()
         page = await self._inner.find_finished(query)
-        if self._chance.random() < 0.2:
+        if self._rng.random() < 0.2:
             await self._travel()
         return page
 
@@ -233,16 +233,16 @@ class DistantStore:
     # --- the way ---------------------------------------------------------------------------------
 
     def _fate(self) -> str:
-        weather = self._weather
-        if weather.down:
+        store_faults = self._weather
+        if store_faults.down:
             return "lost"
-        if weather.failing and self._chance.randrange(100) < weather.failing:
-            return self._chance.choice(("lost", "unheard"))
+        if store_faults.failing and self._rng.randrange(100) < store_faults.failing:
+            return self._rng.choice(("lost", "unheard"))
         return ""
 
     def _delay(self) -> Duration:
         thaw = self._machine.frozen_until - self._timeline.now
-        return max(0, thaw) + int(self._weather.slowest * self._chance.random())
+        return max(0, thaw) + int(self._weather.slowest * self._rng.random())
 
     async def _travel(self, work: Callable[[], object] | None = None) -> None:
         """A round trip, with something to be done at its far end; fails as the weather says."""

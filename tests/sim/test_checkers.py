@@ -1,4 +1,4 @@
-"""The checkers of the simulator themselves: what they let pass, and what they must not."""
+"""What the simulator's checkers accept and reject."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from cronoq_server.engine.schedules.cron import occurrence_key
 from cronoq_server.stores.base import Batch
 from tests.engine.harness import WALL_ZERO, World, spec
 from tests.sim.accounts import Accounts
-from tests.sim.clockwork import Timeline
 from tests.sim.oracle import Known, Occurrences
+from tests.sim.virtual_time import Timeline
 
 MINUTE = 60 * SECOND
 NOON = WALL_ZERO // MINUTE * MINUTE
@@ -50,9 +50,9 @@ def test_instants_that_were_created_before_a_put_count_once(
     for position, mutations in enumerate(batches, 1):
         batch = Batch(position)
         batch.add(mutations)
-        known.chronicle.write(1, batch)
+        known.history.write(1, batch)
 
-    Occurrences(known).judge_counts()
+    Occurrences(known).check_counts()
 
     assert bool(known.violations) == is_broken
 
@@ -123,4 +123,4 @@ def test_tenant_that_waits_all_the_time_and_gets_nothing_is_noticed(
 
     world.join(15)
 
-    assert {each.promise for each in world.known.violations} == {"fair shares"}
+    assert {each.invariant for each in world.known.violations} == {"fair shares"}

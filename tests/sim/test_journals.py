@@ -6,12 +6,12 @@ import pytest
 
 from tests.sim import mutants
 from tests.sim.journals.mutants import BREAKS
-from tests.sim.journals.play import play
+from tests.sim.journals.scenario import simulate
 
 
-def test_no_promise_of_journals_is_broken():
+def test_no_invariant_of_journals_is_broken():
     """Work gets done across failovers, and the oracle has no complaint."""
-    outcomes = [play(seed) for seed in range(1, 21)]
+    outcomes = [simulate(seed) for seed in range(1, 21)]
 
     assert [(each.seed, each.violations) for each in outcomes if each.violations] == []
     assert sum(each.ends["SUCCEEDED"] for each in outcomes) > 300
@@ -19,10 +19,10 @@ def test_no_promise_of_journals_is_broken():
 
 
 @pytest.mark.parametrize("name", BREAKS)
-def test_mutant_breaks_its_promise(name):
-    """Every promise can fail."""
-    mutant, promise = BREAKS[name]
-    caught = mutants.catch(mutant, 1, 30, play)
+def test_mutant_breaks_its_invariant(name):
+    """Every invariant can fail."""
+    mutant, invariant = BREAKS[name]
+    caught = mutants.catch(mutant, 1, 30, simulate)
 
     assert caught is not None
-    assert caught.violations[0].promise == promise
+    assert caught.violations[0].invariant == invariant

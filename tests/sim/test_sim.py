@@ -1,4 +1,4 @@
-"""The simulator in short: dozens of worlds, those that once broke, and a bug to be seen."""
+"""A short run of the simulator: some seeds, past failures, and mutants."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ import pytest
 
 from tests.sim import mutants
 from tests.sim.__main__ import main, regressions
-from tests.sim.play import play
+from tests.sim.scenario import simulate
 
 SEEDS = 60
-"""Enough to catch every mutant; `./justw campaign sim` plays thousands."""
+"""Enough to catch every mutant; `./justw campaign sim` runs thousands."""
 
 PROCESSES = 2
 
 
 @pytest.mark.regression("R20")
-def test_no_promise_is_broken_in_any_world(capsys: pytest.CaptureFixture[str]) -> None:
-    """Each seed is a world with its own work and its own trouble."""
+def test_no_invariant_is_broken_in_any_world(capsys: pytest.CaptureFixture[str]) -> None:
+    """Each seed is a world with its own work and its own faults."""
     code = main(["--seeds", str(SEEDS), "--processes", str(PROCESSES)])
 
-    said = capsys.readouterr().out
-    assert code == 0, said
-    assert said.splitlines()[-1].startswith(f"{SEEDS} seeds, 0 violations, ")
+    output = capsys.readouterr().out
+    assert code == 0, output
+    assert output.splitlines()[-1].startswith(f"{SEEDS} seeds, 0 violations, ")
 
 
 def test_no_world_that_once_broke_breaks_again() -> None:
     """Every seed that ever found a fault stays sound."""
-    outcomes = [play(seed) for seed in regressions()]
+    outcomes = [simulate(seed) for seed in regressions()]
 
     assert outcomes
     assert [each.violations for each in outcomes if each.violations] == []
 
 
-def test_every_world_has_its_share_of_work_and_trouble() -> None:
+def test_every_world_has_its_share_of_work_and_faults() -> None:
     """At least 300 tasks and 5 faults, whatever a seed draws."""
-    outcomes = [play(seed) for seed in range(1, 11)]
+    outcomes = [simulate(seed) for seed in range(1, 11)]
 
     assert min(each.tasks for each in outcomes) >= 300
     assert min(sum(each.faults.values()) for each in outcomes) >= 5
@@ -46,7 +46,7 @@ def test_every_world_has_its_share_of_work_and_trouble() -> None:
 
 def test_same_seed_is_the_same_world_whatever_the_hash_seed() -> None:
     """Two processes with different string hashes commit the same, to the byte."""
-    program = "from tests.sim.play import quietly; print(quietly(7).digest)"
+    program = "from tests.sim.scenario import simulate_quietly as run; print(run(7).digest)"
     digests = {
         subprocess.run(
             [sys.executable, "-c", program],
@@ -68,4 +68,4 @@ def test_oracle_sees_a_bug() -> None:
     caught = mutants.catch(mutants.MUTANTS["lost-semaphore-release"], 1, 20)
 
     assert caught is not None
-    assert caught.violations[0].promise == "held = running"
+    assert caught.violations[0].invariant == "held = running"

@@ -1,4 +1,4 @@
-"""How a broken promise is shown: the seed, the promise, and the last steps, ready to paste.
+"""Reports a violation: the seed, the invariant, and the last steps as Python.
 
 The steps are Python: events and instants as they were given to the engine, with what it made of
 them as comments. They go into a golden trace, or a test, as they are.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from cronoq_server.engine.effects import Dispatch
-from tests.sim.play import Outcome
+from tests.sim.scenario import Outcome
 from tests.sim.world import Taken
 
 _ENUM = re.compile(r"<(\w+\.\w+): [^>]*>")
@@ -26,7 +26,7 @@ def report(outcome: Outcome, flags: str = "") -> str:
     """Everything one needs to look into a seed; `flags` choose its kind of world."""
     lines = [f"seed {outcome.seed}: {len(outcome.violations)} violations"]
     for violation in outcome.violations[:SHOWN]:
-        lines.append(f"  broken: {violation.promise}")
+        lines.append(f"  broken: {violation.invariant}")
         lines += [f"    {line}" for line in violation.text[-4 * TEXT_MAX :].splitlines()]
     lines.append(f"  again with: ./justw sim --seed {outcome.seed} --seeds 1{flags}")
     lines.append("  the last steps before it:")

@@ -1,4 +1,4 @@
-"""A worker as every SDK writes one, in miniature: slots, heartbeats, receipts, resume.
+"""A minimal simulated worker: slots, heartbeats, receipts and resume.
 
 Protocol 4 keeps each report until its receipt and comes back with its session's token; protocol 3
 knows neither. What a handler does is drawn when it begins; when it ends is arranged at once.
@@ -35,7 +35,7 @@ from cronoq_server.engine.events import (
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Pairs, Progress
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.sessions import Outbound, Session, ShutdownNotice
-from tests.sim.clockwork import Entry
+from tests.sim.virtual_time import Entry
 
 if TYPE_CHECKING:
     from tests.sim.world import Process, World
@@ -59,7 +59,7 @@ class Handler:
         self.aborted = False
 
 
-class Temper:
+class Behaviour:
     """How the handlers of a worker behave; of a hundred.
 
     Attributes:
@@ -92,7 +92,7 @@ class Worker:
         labels: Pairs,
         kinds: tuple[str, ...],
         protocol: int,
-        temper: Temper,
+        behaviour: Behaviour,
     ) -> None:
         self.world = world
         self.name = name
@@ -101,7 +101,7 @@ class Worker:
         self.labels = labels
         self.kinds = kinds
         self.protocol = protocol
-        self.temper = temper
+        self.behaviour = behaviour
         self.is_dead = False
         self.frozen_until = 0
         self._process: Process | None = None
@@ -140,10 +140,10 @@ class Worker:
             try:
                 session = process.driver.sessions.open(self._registration)
             except Refused:
-                await world.sleep(int(SECOND * world.chance.random()))
+                await world.sleep(int(SECOND * world.rng.random()))
                 continue
             await self._serve(process, session)
-            await world.sleep(int(world.chance.random() * 600 * MILLISECOND))
+            await world.sleep(int(world.rng.random() * 600 * MILLISECOND))
 
     async def _server(self) -> Process:
         """Who is connected to next."""
@@ -209,7 +209,7 @@ class Worker:
         unsent, self._unwritten = self._unwritten, ()
         if process.driver is not None:
             # How long it takes the server to see it.
-            delay = 0 if clean else int(self.world.chance.random() * 300 * MILLISECOND)
+            delay = 0 if clean else int(self.world.rng.random() * 300 * MILLISECOND)
             self.world.timeline.at(
                 max(process.machine.frozen_until, self.world.timeline.now + delay),
                 lambda: session.lost(clean, unsent),
@@ -252,7 +252,7 @@ class Worker:
         self.world.count("worker stopped with leases on their way")
         self.world.oracle.deploys.stopped.add(self.name)
         self.set_slots(0)
-        has_flag = self.world.chance.random() < 0.5  # older SDKs have only the message
+        has_flag = self.world.rng.random() < 0.5  # older SDKs have only the message
         for lease, handler in list(self._running.items()):
             self._end(handler, Failed(lease, "worker stopped", interrupted=has_flag))
         self.is_dead = True
@@ -281,11 +281,11 @@ class Worker:
         self._has_drained |= not slots
         self._send(lambda session: session.set_slots(slots))
 
-    def _send(self, say: Callable[[Session], object]) -> None:
+    def _send(self, send_bytes: Callable[[Session], object]) -> None:
         """Says something on the stream, if it stands and the server has answered on it."""
         if self._session is None or not self._is_joined:
             return
-        self._outgoing.append(say)
+        self._outgoing.append(send_bytes)
         if len(self._outgoing) == 1:
             self._flush(self._session)
 
@@ -298,8 +298,8 @@ class Worker:
         if until > self.world.timeline.now:
             self.world.timeline.at(until, lambda: self._flush(session))
             return
-        for say in self._outgoing:
-            say(session)
+        for send_bytes in self._outgoing:
+            send_bytes(session)
         self._outgoing.clear()
 
     # --- what the server says --------------------------------------------------------------------
@@ -310,20 +310,20 @@ class Worker:
                 until = self.frozen_until
                 if until > self.world.timeline.now:
                     await self.world.sleep(until - self.world.timeline.now)
-                if not self._hear(session, effect):
+                if not self._on_message(session, effect):
                     self.break_stream(False)
                     return
 
-    def _hear(self, session: Session, effect: Outbound) -> bool:
+    def _on_message(self, session: Session, effect: Outbound) -> bool:
         """Takes one message; false = it was the last."""
         if isinstance(effect, Dispatch):
             self._last_heard = self.world.timeline.now
             if self._stops and self._is_in_touch and not self._outgoing:
                 self._stop_in_order()
                 return False
-            if self.world.chance.randrange(1000) < self.world.lossy:
+            if self.world.rng.randrange(1000) < self.world.lossy:
                 # The stream breaks under these leases; maybe the server knows what did not go out.
-                if self.world.chance.random() < 0.5:
+                if self.world.rng.random() < 0.5:
                     self._unwritten = tuple(lease.lease for lease in effect.leases)
                 self.world.count("leases lost on their way")
                 return False
@@ -337,7 +337,7 @@ class Worker:
             for lease_id, _ in effect.aborts:
                 self._abort(lease_id)
         elif isinstance(effect, Joined):
-            if self._token and self.world.chance.randrange(1000) < 5 * self.world.lossy:
+            if self._token and self.world.rng.randrange(1000) < 5 * self.world.lossy:
                 self.world.count("answers to a resume lost on their way")
                 return False
             self._joined(session, effect)
@@ -415,27 +415,27 @@ class Worker:
         self._run(lease)
 
     def _run(self, lease: Lease) -> None:
-        world, temper = self.world, self.temper
+        world, behaviour = self.world, self.behaviour
         handler = Handler(lease)
         self._running[lease.lease] = handler
-        draw = world.chance.randrange(100)
-        if draw < temper.refuses:
+        draw = world.rng.randrange(100)
+        if draw < behaviour.refuses:
             self._end(handler, Nacked(lease.lease, "not now"))
             return
         world.oracle.handlers.ran(self.name, lease)
         if self.protocol >= 4 and self._is_in_touch:
             world.oracle.deploys.began(lease)
-        length = int(world.chance.random() * SECOND)
-        if world.chance.randrange(100) < temper.slow:
-            length = int(world.chance.random() * temper.longest)
+        length = int(world.rng.random() * SECOND)
+        if world.rng.randrange(100) < behaviour.slow:
+            length = int(world.rng.random() * behaviour.longest)
         timeout = lease.spec.timeout
-        if timeout is not None and world.chance.randrange(100) < HANGS:
-            length = 3 * timeout + int(world.chance.random() * 40 * SECOND)
-        report = self._outcome(lease, draw - temper.refuses)
+        if timeout is not None and world.rng.randrange(100) < HANGS:
+            length = 3 * timeout + int(world.rng.random() * 40 * SECOND)
+        report = self._outcome(lease, draw - behaviour.refuses)
         handler.end = world.timeline.after(length, lambda: self._end(handler, report))
         self._arm_beat(self._session)
-        if lease.parents and world.chance.randrange(100) < READS_PARENTS:
-            world.spawn(self._read_parent(lease, world.chance.choice(lease.parents)))
+        if lease.parents and world.rng.randrange(100) < READS_PARENTS:
+            world.spawn(self._read_parent(lease, world.rng.choice(lease.parents)))
 
     async def _read_parent(self, lease: Lease, parent: int) -> None:
         """A handler asks for the output of a parent."""
@@ -454,14 +454,14 @@ class Worker:
             self.world.known.broken("an output is the one that was reported", f"{answer}")
 
     def _outcome(self, lease: Lease, draw: int) -> Report:
-        temper = self.temper
-        if draw < temper.fails:
-            after = None if draw % 2 else int(self.world.chance.random() * 3 * SECOND)
+        behaviour = self.behaviour
+        if draw < behaviour.fails:
+            after = None if draw % 2 else int(self.world.rng.random() * 3 * SECOND)
             return Failed(lease.lease, "broken", retry_after=after)
-        draw -= temper.fails
-        if draw < temper.breaks:
+        draw -= behaviour.fails
+        if draw < behaviour.breaks:
             return Failed(lease.lease, "hopeless", permanent=True)
-        if draw < temper.breaks + temper.cancels:
+        if draw < behaviour.breaks + behaviour.cancels:
             return CancelledByWorker(lease.lease)
         return Completed(lease.lease, f"{lease.task_id}/{lease.attempt}".encode(), "text/plain")
 
@@ -501,7 +501,7 @@ class Worker:
         if self.protocol < 4:
             del self._running[lease]
             return
-        delay = int(self.world.chance.random() * 2 * SECOND)
+        delay = int(self.world.rng.random() * 2 * SECOND)
         report = CancelledByWorker(lease)
         handler.end = self.world.timeline.after(delay, lambda: self._end(handler, report))
 
@@ -509,18 +509,18 @@ class Worker:
 
     def _arm_beat(self, session: Session | None) -> None:
         if self._beat is None and session is not None and (self._running or self._unheard):
-            self._beat = self.world.timeline.after(self._ttl // 3, lambda: self._say_beat(session))
+            self._beat = self.world.timeline.after(self._ttl // 3, lambda: self._send_beat(session))
 
-    def _say_beat(self, session: Session) -> None:
+    def _send_beat(self, session: Session) -> None:
         self._beat = None
         if self._session is not session:
             return
         if self.frozen_until > self.world.timeline.now:
-            self._beat = self.world.timeline.at(self.frozen_until, lambda: self._say_beat(session))
+            self._beat = self.world.timeline.at(self.frozen_until, lambda: self._send_beat(session))
             return
         named = list(self._running)
         progress: tuple[tuple[int, Progress], ...] = ()
-        if named and self.world.chance.random() < 0.3:
+        if named and self.world.rng.random() < 0.3:
             progress = ((named[0], Progress(b"on", 0.5)),)
         self._beats += 1
         if self._is_in_touch:

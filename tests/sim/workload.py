@@ -28,7 +28,7 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.schedules.cron import CatchUp, Fold, Gap
-from tests.sim.worker import Temper
+from tests.sim.worker import Behaviour
 
 LABELS = (("zone", "a"), ("zone", "b"), ("gpu", ""))
 KINDS = ("default", "mail", "video", "report")
@@ -48,19 +48,19 @@ class Draw:
     """What one seed has drawn.
 
     Attributes:
-        chance: Where it comes from; the world goes on with it.
+        rng: Where it comes from; the world goes on with it.
         settings: The engine's settings.
         remembers: Whether look-ups before submits are worth it.
         has: Features that this seed has.
         length: How long callers and faults go on.
         tasks: How many tasks callers hand in.
-        temper: How handlers behave.
+        behaviour: How handlers behave.
     """
 
     def __init__(self, seed: int) -> None:
-        self.chance = chance = random.Random(seed)
+        self.rng = rng = random.Random(seed)
         self.has = {
-            name: chance.random() < odds
+            name: rng.random() < odds
             for name, odds in (
                 ("labels", 0.5),
                 ("kinds", 0.5),
@@ -83,16 +83,16 @@ class Draw:
                 ("watch", 0.5),
             )
         }
-        self.length: Duration = chance.randrange(60, 150) * SECOND
-        self.tasks = chance.randrange(440, 520)
-        self.remembers = chance.random() < 0.5
+        self.length: Duration = rng.randrange(60, 150) * SECOND
+        self.tasks = rng.randrange(440, 520)
+        self.remembers = rng.random() < 0.5
         self.settings = self._settings()
-        self.temper = Temper(
-            fails=chance.choice((0, 5, 15, 30)),
-            breaks=chance.choice((0, 2, 5)),
-            refuses=chance.choice((0, 3, 10)),
-            cancels=chance.choice((0, 2)),
-            slow=chance.choice((0, 2, 6)),
+        self.behaviour = Behaviour(
+            fails=rng.choice((0, 5, 15, 30)),
+            breaks=rng.choice((0, 2, 5)),
+            refuses=rng.choice((0, 3, 10)),
+            cancels=rng.choice((0, 2)),
+            slow=rng.choice((0, 2, 6)),
         )
         self._keys: list[str] = []
         self._numbers = 0
@@ -100,53 +100,53 @@ class Draw:
     # --- settings --------------------------------------------------------------------------------
 
     def _settings(self) -> EngineSettings:
-        chance = self.chance
+        rng = self.rng
         return EngineSettings(
             pools=self._pools(),
             resources=self._resources(),
-            shard=chance.choice((None, None, 1, 200)),
-            max_pending_total=chance.choice((10_000, 10_000, 60 if self.has["tight"] else 10_000)),
+            shard=rng.choice((None, None, 1, 200)),
+            max_pending_total=rng.choice((10_000, 10_000, 60 if self.has["tight"] else 10_000)),
             # What the engine forgets must be known to the store.
-            key_retention=(chance.choice((90, 600, 3600)) if self.remembers else 3600) * SECOND,
-            finished_max=chance.choice((1_000_000, 40)) if self.remembers else 1_000_000,
+            key_retention=(rng.choice((90, 600, 3600)) if self.remembers else 3600) * SECOND,
+            finished_max=rng.choice((1_000_000, 40)) if self.remembers else 1_000_000,
             store_remembers=self.remembers,
-            catch_up_max=chance.choice((3, 100)),
-            backfill_max=chance.choice((5, 100)),
+            catch_up_max=rng.choice((3, 100)),
+            backfill_max=rng.choice((5, 100)),
         )
 
     def _pools(self) -> tuple[PoolSettings, ...]:
-        chance = self.chance
-        ttl = chance.choice((3, 6, 15)) * SECOND
-        backoff = chance.choice((100 * MILLISECOND, SECOND))
-        retry = RetryPolicy(chance.choice((1, 3, 5)), backoff, 2.0, 5 * SECOND, True)
-        tight = chance.choice((8, 20)) if self.has["tight"] else 10_000
+        rng = self.rng
+        ttl = rng.choice((3, 6, 15)) * SECOND
+        backoff = rng.choice((100 * MILLISECOND, SECOND))
+        retry = RetryPolicy(rng.choice((1, 3, 5)), backoff, 2.0, 5 * SECOND, True)
+        tight = rng.choice((8, 20)) if self.has["tight"] else 10_000
         pools = [
             PoolSettings("main", max_pending=tight, lease_ttl=ttl, retry=retry),
             PoolSettings(
                 "side",
-                max=chance.choice((4, 8, 12)),
+                max=rng.choice((4, 8, 12)),
                 lease_ttl=ttl,
                 retry=retry,
-                default_duration=chance.choice((200 * MILLISECOND, SECOND)),
-                await_unknown_dependencies=chance.choice((0, 3, 20)) * SECOND,
-                max_hold=chance.choice((0, 2, 10)) * SECOND,
-                reservable_fraction=chance.choice((0.5, 1.0)),
-                max_slots_per_worker=chance.choice((None, 3)),
+                default_duration=rng.choice((200 * MILLISECOND, SECOND)),
+                await_unknown_dependencies=rng.choice((0, 3, 20)) * SECOND,
+                max_hold=rng.choice((0, 2, 10)) * SECOND,
+                reservable_fraction=rng.choice((0.5, 1.0)),
+                max_slots_per_worker=rng.choice((None, 3)),
             ),
         ]
         if self.has["fair"]:
-            weights = (("ann", 1.0), ("bob", chance.choice((1.0, 2.0, 4.0))), ("cy", 0.5))
+            weights = (("ann", 1.0), ("bob", rng.choice((1.0, 2.0, 4.0))), ("cy", 0.5))
             pools.append(
                 PoolSettings(
                     "fair", lease_ttl=ttl, retry=retry, fair_share=True, tenant_weights=weights
                 )
             )
         if self.has["shedding"]:
-            policy = chance.choice((Overflow.SHED_LOWEST, Overflow.SHED_OLDEST, Overflow.REJECT))
+            policy = rng.choice((Overflow.SHED_LOWEST, Overflow.SHED_OLDEST, Overflow.REJECT))
             pools.append(
                 PoolSettings(
                     "shed",
-                    max_pending=chance.choice((6, 15)),
+                    max_pending=rng.choice((6, 15)),
                     overflow=policy,
                     lease_ttl=ttl,
                     await_unknown_dependencies=5 * SECOND,
@@ -155,17 +155,17 @@ class Draw:
         return tuple(pools)
 
     def _resources(self) -> tuple[ResourceSettings, ...]:
-        chance = self.chance
+        rng = self.rng
         if not self.has["resources"]:
             return ()
         return (
-            ResourceSettings("db", permits=chance.choice((1, 2, 4))),
-            ResourceSettings("disk", permits=chance.choice((2, 3))),
+            ResourceSettings("db", permits=rng.choice((1, 2, 4))),
+            ResourceSettings("disk", permits=rng.choice((2, 3))),
             ResourceSettings(
                 "api",
                 kind="token_bucket",
-                rate=chance.choice((0.5, 2.0, 7.3)),
-                burst=chance.choice((2, 5)),
+                rate=rng.choice((0.5, 2.0, 7.3)),
+                burst=rng.choice((2, 5)),
             ),
             ResourceSettings("customer", permits=1, per_value=True),
             ResourceSettings("mailbox", kind="token_bucket", rate=1.0, burst=2, per_value=True),
@@ -175,74 +175,74 @@ class Draw:
 
     def spec(self, pool: str = "", key: str | None = None) -> TaskSpec:
         """One task with features of this seed."""
-        chance, has = self.chance, self.has
-        pool = pool or chance.choice(self.settings.pools).name
+        rng, has = self.rng, self.has
+        pool = pool or rng.choice(self.settings.pools).name
         given: dict[str, Any] = {}
         # Whoever waits in the fair pool may run anywhere in it, so that shares can be compared.
         fair = pool == "fair"
-        if has["kinds"] and chance.random() < 0.5 and not fair:
-            given["kind"] = chance.choice(KINDS)
-        if has["labels"] and chance.random() < 0.3 and not fair:
-            given["labels"] = (chance.choice(LABELS),)
-        if has["resources"] and chance.random() < 0.35 and not fair:
+        if has["kinds"] and rng.random() < 0.5 and not fair:
+            given["kind"] = rng.choice(KINDS)
+        if has["labels"] and rng.random() < 0.3 and not fair:
+            given["labels"] = (rng.choice(LABELS),)
+        if has["resources"] and rng.random() < 0.35 and not fair:
             given["resources"] = self._amounts()
-        if has["deadlines"] and chance.random() < 0.2:
-            given["deadline_in"] = chance.randrange(1, 40) * SECOND
-        if has["expiries"] and chance.random() < 0.15:
-            given["expires_in"] = chance.randrange(1, 60) * SECOND
+        if has["deadlines"] and rng.random() < 0.2:
+            given["deadline_in"] = rng.randrange(1, 40) * SECOND
+        if has["expiries"] and rng.random() < 0.15:
+            given["expires_in"] = rng.randrange(1, 60) * SECOND
         if has["fair"]:
-            given["tenant"] = chance.choice(("", *TENANTS, *TENANTS))
+            given["tenant"] = rng.choice(("", *TENANTS, *TENANTS))
         self._time(given)
-        if chance.random() < 0.25:
-            given["timeout"] = chance.choice((500 * MILLISECOND, 3 * SECOND, 10 * SECOND))
-        if chance.random() < 0.2:
+        if rng.random() < 0.25:
+            given["timeout"] = rng.choice((500 * MILLISECOND, 3 * SECOND, 10 * SECOND))
+        if rng.random() < 0.2:
             given["retry"] = RetryPolicy(
-                max_attempts=chance.choice((0, 1, 2, 6)),
-                initial_backoff=chance.choice((0, 50 * MILLISECOND)),
-                multiplier=chance.choice((0.0, 1.0, 3.0)),
+                max_attempts=rng.choice((0, 1, 2, 6)),
+                initial_backoff=rng.choice((0, 50 * MILLISECOND)),
+                multiplier=rng.choice((0.0, 1.0, 3.0)),
             )
-        if chance.random() < 0.3:
-            given["duration_hint"] = chance.choice((100 * MILLISECOND, SECOND, 8 * SECOND))
-        if key is None and chance.random() < 0.4:
+        if rng.random() < 0.3:
+            given["duration_hint"] = rng.choice((100 * MILLISECOND, SECOND, 8 * SECOND))
+        if key is None and rng.random() < 0.4:
             key = self.new_key()
         return TaskSpec(
             pool,
             given.pop("kind", "default"),
-            payload=b"x" * chance.randrange(8),
-            priority=chance.choice((1, 2, 3, 3, 3, 4, 4)),
+            payload=b"x" * rng.randrange(8),
+            priority=rng.choice((1, 2, 3, 3, 3, 4, 4)),
             key=key or "",
-            tags=(("batch", str(chance.randrange(3))),) if chance.random() < 0.2 else (),
+            tags=(("batch", str(rng.randrange(3))),) if rng.random() < 0.2 else (),
             **given,
         )
 
     def _time(self, given: dict[str, Any]) -> None:
-        chance = self.chance
-        draw = chance.random()
+        rng = self.rng
+        draw = rng.random()
         if self.has["starts"] and draw < 0.15:
-            given["start_in"] = chance.randrange(0, 40 * 1000) * MILLISECOND
-            given["tolerance"] = chance.choice((0, 100 * MILLISECOND, SECOND, 5 * SECOND))
-            given["on_miss"] = int(chance.choice(tuple(MissPolicy)))
+            given["start_in"] = rng.randrange(0, 40 * 1000) * MILLISECOND
+            given["tolerance"] = rng.choice((0, 100 * MILLISECOND, SECOND, 5 * SECOND))
+            given["on_miss"] = int(rng.choice(tuple(MissPolicy)))
         elif self.has["delays"] and draw < 0.35:
-            given["delay"] = chance.randrange(0, 30 * 1000) * MILLISECOND
+            given["delay"] = rng.randrange(0, 30 * 1000) * MILLISECOND
 
     def _amounts(self) -> tuple[tuple[str, int], ...]:
-        chance = self.chance
+        rng = self.rng
         amounts = {}
         for name in ("db", "disk", "api"):
-            if chance.random() < 0.4:
-                amounts[name] = chance.choice((1, 1, 1, 2))
+            if rng.random() < 0.4:
+                amounts[name] = rng.choice((1, 1, 1, 2))
         if amounts.get("db", 0) > self.settings.resources[0].permits:
             amounts["db"] = 1
-        if chance.random() < 0.3:
-            amounts[f"customer:{chance.randrange(3)}"] = 1
-        if chance.random() < 0.15:
-            amounts[f"mailbox:{chance.randrange(2)}"] = 1
+        if rng.random() < 0.3:
+            amounts[f"customer:{rng.randrange(3)}"] = 1
+        if rng.random() < 0.15:
+            amounts[f"mailbox:{rng.randrange(2)}"] = 1
         return tuple(sorted(amounts.items()))
 
     def new_key(self) -> str:
         """A key, new or, now and then, used before."""
-        if self._keys and self.chance.random() < 0.1:
-            return self.chance.choice(self._keys)
+        if self._keys and self.rng.random() < 0.1:
+            return self.rng.choice(self._keys)
         self._numbers += 1
         key = f"key-{self._numbers}"
         self._keys.append(key)
@@ -250,20 +250,20 @@ class Draw:
 
     def old_key(self) -> str:
         """A key that was drawn before, or one that nobody will ever use."""
-        if not self._keys or self.chance.random() < 0.03:
+        if not self._keys or self.rng.random() < 0.03:
             return "nobody"
-        return self.chance.choice(self._keys)
+        return self.rng.choice(self._keys)
 
     def batch(self) -> tuple[list[TaskSpec], SubmitMode]:
         """Tasks of one call, and how they belong together."""
-        chance = self.chance
-        mode = chance.choice((SubmitMode.ONE, SubmitMode.MANY, SubmitMode.BATCH))
+        rng = self.rng
+        mode = rng.choice((SubmitMode.ONE, SubmitMode.MANY, SubmitMode.BATCH))
         if mode == SubmitMode.ONE:
             return [self.with_parents(self.spec(), [])], mode
-        pool = chance.choice(self.settings.pools).name if chance.random() < 0.5 else ""
+        pool = rng.choice(self.settings.pools).name if rng.random() < 0.5 else ""
         specs: list[TaskSpec] = []
         names: dict[str, None] = {}
-        for _ in range(chance.randrange(2, 12)):
+        for _ in range(rng.randrange(2, 12)):
             spec = self.spec(pool)
             if spec.key in names:
                 spec = self.spec(pool, "")
@@ -272,27 +272,27 @@ class Draw:
             inside = list(names) if mode == SubmitMode.BATCH else []
             specs.append(self.with_parents(spec, [k for k in inside if k != spec.key]))
         if mode == SubmitMode.BATCH:
-            chance.shuffle(specs)
+            rng.shuffle(specs)
         return specs, mode
 
     def with_parents(self, spec: TaskSpec, inside: list[str]) -> TaskSpec:
         """The task with dependencies, if it has any; ids are filled in when it is handed in."""
-        chance = self.chance
-        if not self.has["dependencies"] or chance.random() > 0.35:
+        rng = self.rng
+        if not self.has["dependencies"] or rng.random() > 0.35:
             return spec
         edges = []
-        for _ in range(chance.choice((1, 1, 2, 3))):
-            draw = chance.random()
+        for _ in range(rng.choice((1, 1, 2, 3))):
+            draw = rng.random()
             target: TaskRef
             if inside and draw < 0.6:
-                target = chance.choice(inside)
+                target = rng.choice(inside)
             elif draw < 0.8:
                 # A place among the acknowledged ids, from the end.
-                target = -1 - int(chance.random() * 12)
+                target = -1 - int(rng.random() * 12)
             else:
-                target = self.old_key() if chance.random() < 0.7 else self.new_key()
+                target = self.old_key() if rng.random() < 0.7 else self.new_key()
             if target != spec.key:
-                condition = chance.choice(
+                condition = rng.choice(
                     (EdgeCondition.ON_SUCCESS, EdgeCondition.ON_COMPLETE, EdgeCondition.ON_FAILURE)
                 )
                 edges.append(Dependency(target, condition))
@@ -303,19 +303,19 @@ class Draw:
 
     def schedule(self, number: int) -> ScheduleSpec:
         """A schedule; its overlap depends on its name alone, whenever it is put."""
-        chance = self.chance
-        template = self.spec(chance.choice(("main", "side")), "")
+        rng = self.rng
+        template = self.spec(rng.choice(("main", "side")), "")
         given = {name: getattr(template, name) for name in template.__struct_fields__}
         for name in ("start_in", "delay", "expires_in"):
             given[name] = None
-        given["key"] = chance.choice(("", "", f"tick-{number}"))
+        given["key"] = rng.choice(("", "", f"tick-{number}"))
         return ScheduleSpec(
             f"schedule-{number}",
-            chance.choice(CRONS),
+            rng.choice(CRONS),
             TaskSpec(**given),
-            zone=chance.choice(ZONES),
+            zone=rng.choice(ZONES),
             overlap=tuple(Overlap)[number % 4],
-            gap=int(chance.choice(tuple(Gap))),
-            fold=int(chance.choice(tuple(Fold))),
-            catch_up=int(chance.choice(tuple(CatchUp))),
+            gap=int(rng.choice(tuple(Gap))),
+            fold=int(rng.choice(tuple(Fold))),
+            catch_up=int(rng.choice(tuple(CatchUp))),
         )

@@ -1,7 +1,7 @@
-"""A world: replicas on machines around one database, and everything that can go wrong with them.
+"""A world: replicas on machines around one database, and their faults.
 
 The real engine under the real driver; only time, the database, workers and callers are made up.
-One seed decides everything: what happens is what the seed's one source of chance says, drawn in
+One seed decides everything: what happens is what the seed's one source of randomness says, drawn in
 the order in which the world asks.
 """
 
@@ -27,12 +27,12 @@ from cronoq_server.runtime.driver import Driver, DriverSettings
 from cronoq_server.stores.base import Batch, Leadership
 from cronoq_server.stores.memory import MemoryDisk
 from tests.sim.accounts import Accounts
-from tests.sim.clockwork import Machine, ProcessClock, VirtualLoop
 from tests.sim.oracle import Broken, Known, Oracle
-from tests.sim.shared_disk import DistantStore, Term, Weather
+from tests.sim.shared_disk import DistantStore, StoreFaults, Term
+from tests.sim.virtual_time import Machine, ProcessClock, VirtualLoop
 
 TAIL = 14
-"""Steps that are shown when a promise was broken."""
+"""Steps that are shown when an invariant was broken."""
 
 KEEP_EVERY: Duration = 2 * SECOND
 """How often a leader confirms that it still leads."""
@@ -53,8 +53,8 @@ class Taken(msgspec.Struct, frozen=True):
     step: Step
 
 
-class Dice:
-    """The engine's chance, from the world's."""
+class SeededRandom:
+    """The engine's random source, drawn from the world's."""
 
     __slots__ = ("_random",)
 
@@ -70,7 +70,7 @@ class WatchedEngine(Engine):
     """The engine as it is; every step is shown to whoever keeps the accounts."""
 
     def __init__(self, world: World, settings: EngineSettings) -> None:
-        super().__init__(settings, Dice(world.chance))
+        super().__init__(settings, SeededRandom(world.rng))
         self._world = world
         self._accounts = Accounts(self, world.oracle.known)
 
@@ -122,13 +122,13 @@ class Process:
         self.links: dict[object, Callable[[], None]] = {}
         self.clock = ProcessClock(machine)
         self.store = DistantStore(
-            world.disk, machine, world.weather, world.chance, world.committed, world.remembers
+            world.disk, machine, world.store_faults, world.rng, world.committed, world.remembers
         )
-        chance = world.chance
+        rng = world.rng
         settings = ReplicaSettings(
             world.driver_settings,
-            TermSettings(poll=int(POLL * chance.random()), keepalive=KEEP_EVERY),
-            grace=int(6 * SECOND * chance.random()),
+            TermSettings(poll=int(POLL * rng.random()), keepalive=KEEP_EVERY),
+            grace=int(6 * SECOND * rng.random()),
         )
         self.replica = Replica(self.store, self.clock, self._make_engine, settings, self)
         self.task = world.spawn(self.replica.run())
@@ -193,9 +193,9 @@ class World:
     """Everything there is.
 
     Attributes:
-        chance: The one source of chance.
+        rng: The one source of randomness.
         leader: The process that serves, as far as callers can tell.
-        oracle: Watches over the promises.
+        oracle: Watches over the invariants.
         tail: The last steps of all engines.
         is_broken: Set at the first violation.
         evidence: The last steps before the first violation.
@@ -207,19 +207,19 @@ class World:
     def __init__(
         self,
         loop: VirtualLoop,
-        chance: random.Random,
+        rng: random.Random,
         settings: EngineSettings,
         driver_settings: DriverSettings,
         remembers: bool,
     ) -> None:
         self.loop = loop
         self.timeline = loop.timeline
-        self.chance = chance
+        self.rng = rng
         self.settings = settings
         self.driver_settings = driver_settings
         self.remembers = remembers
         self.disk = MemoryDisk()
-        self.weather = Weather()
+        self.store_faults = StoreFaults()
         self.oracle = Oracle(Known(settings, self.timeline))
         self.known = self.oracle.known
         self.tail: deque[Taken] = deque(maxlen=TAIL)
@@ -329,7 +329,7 @@ class World:
             if self.disk.epoch == epoch and self.disk.holder is not None:
                 self.lapse()
 
-        self.timeline.after(int(3 * SECOND * self.chance.random()), notice)
+        self.timeline.after(int(3 * SECOND * self.rng.random()), notice)
 
     async def leading(self) -> Process:
         """The process that serves, once there is one."""

@@ -1,4 +1,4 @@
-"""Plausible bugs in journals, each with the promise that it breaks."""
+"""Plausible bugs in journals, each with the invariant that it breaks."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def _every_failure_forgotten(patch):
     patch(repair, "_unhandled", failures)
 
 
-def _subtasks_started_anew(patch):
+def _subtasks_started_again(patch):
     patch(repair, "_reopened", lambda _: ())
 
 
@@ -133,7 +133,7 @@ BREAKS = {
     "subtasks-outlive-starter": (_subtasks_outlive_starter, SUBTASK),
     "permits-kept-asleep": (_permits_kept_asleep, ASLEEP),
     "every-failure-forgotten": (_every_failure_forgotten, ACTED),
-    "subtasks-started-anew": (_subtasks_started_anew, SUBTASK_STEP),
+    "subtasks-started-anew": (_subtasks_started_again, SUBTASK_STEP),
     "redrive-drops-unread": (_redrive_drops_unread, SIGNAL),
     "restart-drops-unread": (_restart_drops_unread, SIGNAL),
     "losers-fail": (_losers_fail, FIRST),

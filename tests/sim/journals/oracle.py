@@ -1,4 +1,4 @@
-"""The promises of journals, checked against commits and what handlers and callers saw."""
+"""The invariants of journals, checked against commits and what handlers and callers saw."""
 
 from __future__ import annotations
 
@@ -179,10 +179,10 @@ class JournalOracle:
         """A handler that has received these entries begins its next call."""
         self._acted.update((task_id, e.first, e.name, e.attempt) for e in entries)
 
-    def acknowledged(self, promise, task_id, name, content):
+    def acknowledged(self, invariant, task_id, name, content):
         """A worker or a caller was told that a row is durable."""
         if (task_id, name, content) not in self._written:
-            self._broken(promise, f"task {task_id} has no row {name!r} with {content!r}")
+            self._broken(invariant, f"task {task_id} has no row {name!r} with {content!r}")
 
     def step_runs(self, lease, name):
         """A handler runs a step; one that lost its lease can't know of later attempts."""

@@ -35,28 +35,28 @@ class Call(NamedTuple):
 
 def program(payload: bytes, origin: bytes) -> list[Call]:
     """The calls of a handler. `origin` tells its subtasks from those of other starters."""
-    chance, depth = random.Random(payload), payload.count(b"/")
+    rng, depth = random.Random(payload), payload.count(b"/")
 
     def wait(name, call):
-        limit = chance.choice((0, 1, 8)) * SECOND
+        limit = rng.choice((0, 1, 8)) * SECOND
         choices = [
             WaitSpec(name, limit_in=limit),
-            WaitSpec(name, "go", limit_in=chance.choice((limit, None))),
+            WaitSpec(name, "go", limit_in=rng.choice((limit, None))),
         ]
         if depth < DEPTH_MAX:
             own = b"%s/%s.%s.%s" % (payload, origin, call.encode(), name.encode())
             choices.append(WaitSpec(name, subtask=TaskSpec("", "work", own, priority=0)))
-        return chance.choice(choices)
+        return rng.choice(choices)
 
     calls = []
-    for at in range(chance.randint(1, 6)):
+    for at in range(rng.randint(1, 6)):
         verbs = ("step", "retried", "all", "first", "compensate")
-        (verb,) = chance.choices(verbs, (5, 1, 3, 2, 2 * (depth < DEPTH_MAX)))
+        (verb,) = rng.choices(verbs, (5, 1, 3, 2, 2 * (depth < DEPTH_MAX)))
         name = f"{verb}-{at}"
-        count = chance.randint(1, 3) if verb in ("all", "first") else 0
+        count = rng.randint(1, 3) if verb in ("all", "first") else 0
         waits = tuple(wait(f"{name}-{n}" if verb == "all" else str(n), name) for n in range(count))
-        calls.append(Call(verb, name, chance.random() < 0.6, waits))
-    if not payload.endswith(b"+") and chance.random() < 0.2:
+        calls.append(Call(verb, name, rng.random() < 0.6, waits))
+    if not payload.endswith(b"+") and rng.random() < 0.2:
         calls.append(Call("restart", ""))
     return calls
 

@@ -1,7 +1,7 @@
 """Plausible bugs, and the proof that the oracle sees each of them.
 
 A mutant is a function that patches one bug into the engine or the driver; `patched` takes it out
-again. `hunt` plays seeds under each until one breaks a promise.
+again. `hunt` runs seeds under each until one breaks an invariant.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any, TypeAlias
 
 from tests.sim.mutants import driver, engine
-from tests.sim.play import Outcome, play
+from tests.sim.scenario import Outcome, simulate
 
 Patch: TypeAlias = Callable[[object, str, Any], None]
 Mutant: TypeAlias = Callable[[Patch], None]
@@ -60,9 +60,9 @@ def patched(mutant: Mutant) -> Iterator[None]:
 
 
 def catch(
-    mutant: Mutant, first: int, within: int, player: Callable[[int], Outcome] = play
+    mutant: Mutant, first: int, within: int, player: Callable[[int], Outcome] = simulate
 ) -> Outcome | None:
-    """The outcome of the first seed that breaks a promise under a mutant; None = it got away."""
+    """The outcome of the first seed that breaks an invariant under a mutant; None = it got away."""
     logging.disable(logging.CRITICAL)
     with patched(mutant):
         for seed in range(first, first + within):
@@ -77,7 +77,7 @@ def hunt(
     within: int,
     only: str = "",
     mutants: dict[str, Mutant] = MUTANTS,
-    player: Callable[[int], Outcome] = play,
+    player: Callable[[int], Outcome] = simulate,
 ) -> int:
     """Shows for each mutant when and how it was caught; 0 if all were."""
     names = [only] if only else list(mutants)
@@ -88,8 +88,8 @@ def hunt(
             free += 1
             print(f"{name}: NOT CAUGHT within {within} seeds", flush=True)
         else:
-            promise = caught.violations[0].promise
+            invariant = caught.violations[0].invariant
             text = caught.violations[0].text.splitlines()[-1][:120]
-            print(f"{name}: caught by seed {caught.seed}: {promise} ({text})", flush=True)
+            print(f"{name}: caught by seed {caught.seed}: {invariant} ({text})", flush=True)
     print(f"{len(names) - free} of {len(names)} mutants caught")
     return 1 if free else 0

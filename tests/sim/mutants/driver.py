@@ -1,4 +1,4 @@
-"""Bugs in the driver, and in what stands between it and the database."""
+"""Bugs in the driver and the layer between it and the database."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shards side by side: each a world of its own, its processes with the services of real servers.
+"""A simulated cluster: one world per shard, with the services of real servers.
 
 What is made up is time, the databases, the wire, workers and callers. Everything between a call's
 bytes and the engine is the server's own: credentials, routing, passing on, spreading, merging,
@@ -27,9 +27,9 @@ from cronoq_server.runtime.refusals import NOT_LEADER, Refused
 from cronoq_server.sharding import Shard
 from cronoq_server.sharding.peers import PeerSettings
 from cronoq_server.stores.base import Batch
-from tests.sim.clockwork import Machine
 from tests.sim.shards.wire import Call, Line, Pairs, TimedLoop, Wires
 from tests.sim.shared_disk import CALM, Term
+from tests.sim.virtual_time import Machine
 from tests.sim.world import Process, World
 
 NUMBERS: Final = (1, 2, 200, 7, 255)
@@ -48,7 +48,7 @@ STALE: Final[Duration] = 3 * SECOND
 """How long a balancer may send to the wrong replica after a change."""
 
 GRACE: Final[Duration] = 8 * SECOND
-"""How long after its trouble a shard may still be taken for missing: a balancer that knows no
+"""How long after its fault a shard may still be taken for missing: a balancer that knows no
 better, a probe that hangs, the pause to the next one."""
 
 LOOK_EVERY: Final[Duration] = 100 * MILLISECOND
@@ -140,7 +140,7 @@ class Front:
         if call.method == HEALTH:
             status = health_pb2.HealthCheckResponse.ServingStatus
             answer = status.SERVING if leads else status.NOT_SERVING
-            call.say(health_pb2.HealthCheckResponse(status=answer).SerializeToString())
+            call.send_bytes(health_pb2.HealthCheckResponse(status=answer).SerializeToString())
             return
         context: Any = call
         if not leads:
@@ -148,7 +148,7 @@ class Front:
         handler: Any = self._handler(call.method)
         if handler.unary_unary is not None:
             answer = await handler.unary_unary(call.content, context)
-            call.say(answer.SerializeToString())
+            call.send_bytes(answer.SerializeToString())
         else:
             assert handler.unary_stream is not None
             await handler.unary_stream(call.content, context)
@@ -196,7 +196,7 @@ class ShardProcess(Process):
 
 
 class ShardWorld(World):
-    """One shard: its machines, its database, its servers, and what they promise.
+    """One shard: its machines, its database, its servers, and their invariants.
 
     Attributes:
         cluster: All shards.
@@ -204,7 +204,7 @@ class ShardWorld(World):
         name: What people call it.
         number: The top 8 bits of its tasks' ids.
         pools: Its pools.
-        unwell_at: When it was last seen in trouble.
+        unwell_at: When it was last seen unhealthy.
         gone_since: Since when none of its processes serves; None = one does.
         served_since: When its last leader began to serve.
     """
@@ -219,7 +219,7 @@ class ShardWorld(World):
         self.gone_since: Instant | None = 0
         self.served_since: Instant = 0
         self._changed_at: Instant = 0
-        super().__init__(cluster.loop, cluster.chance, settings, cluster.driver_settings, True)
+        super().__init__(cluster.loop, cluster.rng, settings, cluster.driver_settings, True)
         self.known.first = lambda: cluster.broke(self)
 
     def start(self, index: int) -> None:
@@ -255,9 +255,9 @@ class ShardWorld(World):
             self.gone_since = self.timeline.now
 
     def look(self) -> None:
-        """Notes whether it is in trouble now."""
-        leader, weather = self.leader, self.weather
-        calm = weather.slowest <= CALM and not weather.failing and not weather.down
+        """Notes whether it is unhealthy now."""
+        leader, store_faults = self.leader, self.store_faults
+        calm = store_faults.slowest <= CALM and not store_faults.failing and not store_faults.down
         is_here = (
             leader is not None
             and not leader.replica.stopping  # it refuses calls from the moment it is asked to stop
@@ -275,7 +275,7 @@ class ShardWorld(World):
         if knows or self.timeline.now - self._changed_at > STALE:
             return self.leader  # type: ignore[return-value]
         alive = [process for process in self.processes if process is not None]
-        return self.chance.choice(alive) if alive else None  # type: ignore[return-value]
+        return self.rng.choice(alive) if alive else None  # type: ignore[return-value]
 
 
 class Cluster:
@@ -283,25 +283,23 @@ class Cluster:
 
     Attributes:
         loop: Where all runs.
-        chance: The one source of chance.
+        rng: The one source of randomness.
         wires: Between servers, and from callers.
         worlds: The shards.
-        culprit: The shard in which the first promise was broken.
+        culprit: The shard in which the first invariant was broken.
         faults: What went wrong on purpose between shards, by kind.
     """
 
-    def __init__(
-        self, loop: TimedLoop, chance: random.Random, count: int, finished_max: int
-    ) -> None:
+    def __init__(self, loop: TimedLoop, rng: random.Random, count: int, finished_max: int) -> None:
         self.loop = loop
         self.timeline = loop.timeline
-        self.chance = chance
-        self.wires = Wires(loop.timeline, chance)
+        self.rng = rng
+        self.wires = Wires(loop.timeline, rng)
         self.driver_settings = DriverSettings(
             commit_timeout=6 * SECOND,
             retention=24 * 3600 * SECOND,
-            step_tasks_max=chance.choice((7, 2000)),
-            batch_mutations_max=chance.choice((30, 20_000)),
+            step_tasks_max=rng.choice((7, 2000)),
+            batch_mutations_max=rng.choice((30, 20_000)),
         )
         self.culprit: ShardWorld | None = None
         self.faults: dict[str, int] = {}
@@ -322,7 +320,7 @@ class Cluster:
 
     @property
     def is_broken(self) -> bool:
-        """Whether a promise was broken."""
+        """Whether an invariant was broken."""
         return self.culprit is not None
 
     def broke(self, world: ShardWorld) -> None:

@@ -1,4 +1,4 @@
-"""Bugs in what stands between shards, and the proof that each of them is seen.
+"""Bugs in routing between shards, each of which the checks must catch.
 
 The first ones are wrong in what is passed on, the next in what is put together from several
 shards, the last in who is sent where.
@@ -68,7 +68,7 @@ def shard_lost_in_a_list(patch: Patch) -> None:
     patch(routing, "_from_cursor", skip)
 
 
-def page_begun_anew(patch: Patch) -> None:
+def page_restarted(patch: Patch) -> None:
     """A cursor within a shard begins that shard from its start."""
     patch(routing, "_holds", lambda _shard, _cursor: False)
 
@@ -125,7 +125,7 @@ MUTANTS: dict[str, Mutant] = {
     "forwards-further": forwards_further,
     "lends-its-own-token": lends_its_own_token,
     "shard-lost-in-a-list": shard_lost_in_a_list,
-    "page-begun-anew": page_begun_anew,
+    "page-begun-anew": page_restarted,
     "cursor-of-the-wrong-shard": cursor_of_the_wrong_shard,
     "watch-goes-on-without": watch_goes_on_without,
     "first-cursor-ahead": first_cursor_ahead,

@@ -1,4 +1,4 @@
-"""Somebody who watches all shards through any server, and comes back with its cursor."""
+"""A client that watches all shards through any server, and resumes with its cursor."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.call_context import MISSING_KEY
 from cronoq_server.engine.model import FIRST_TERMINAL, SECOND, ErrorReason, Instant
 from cronoq_server.runtime import cursors
-from tests.sim.shards.promises import Told
+from tests.sim.shards.invariants import Reply
 
 if TYPE_CHECKING:
     from tests.sim.shards.callers import Callers
@@ -47,32 +47,32 @@ class Watcher:
         while True:
             entry = callers.anywhere()
             self.streams += 1
-            told = Told(entry, "all", callers.cluster.timeline.now)
-            await self._stream(entry, told)
-            if told.reason in (ErrorReason.CURSOR_UNKNOWN, ErrorReason.WATCH_TOO_SLOW):
-                callers.promises.broken("a watch goes on from its cursor", f"{told.reason}")
+            reply = Reply(entry, "all", callers.cluster.timeline.now)
+            await self._stream(entry, reply)
+            if reply.reason in (ErrorReason.CURSOR_UNKNOWN, ErrorReason.WATCH_TOO_SLOW):
+                callers.invariants.broken("a watch goes on from its cursor", f"{reply.reason}")
                 return
             await callers.pause()
 
-    async def _stream(self, entry: ShardWorld, told: Told) -> None:
+    async def _stream(self, entry: ShardWorld, reply: Reply) -> None:
         """One stream from its beginning to its end; now and then the reader itself ends it."""
         callers, self._last = self._callers, {}
-        self._began, self._by_store = told.began, self._foreign()
+        self._began, self._by_store = reply.began, self._foreign()
         call = callers.streaming(entry, self._request)
-        patience = callers.chance.randrange(1, 60) if callers.chance.random() < 0.4 else 10_000
+        patience = callers.rng.randrange(1, 60) if callers.rng.random() < 0.4 else 10_000
         try:
             while (content := await call.next()) is not None:
                 message = tasks_pb2.StatusEvents.FromString(content)
-                if told.message is None:
-                    told.message, told.missing = message, _named(call.initial or ())
-                    callers.promises.naming(told, "watch")
-                    self._begin(told)
+                if reply.message is None:
+                    reply.message, reply.missing = message, _named(call.initial or ())
+                    callers.invariants.naming(reply, "watch")
+                    self._begin(reply)
                 patience -= 1
                 self._take(message, stops_within=patience == 0)
                 if not patience:
                     return
         except AioRpcError as error:
-            callers.failed(told, error)
+            callers.failed(reply, error)
         finally:
             call.leave()
 
@@ -87,10 +87,10 @@ class Watcher:
                 foreign.add(world.number)
         return foreign
 
-    def _begin(self, told: Told) -> None:
+    def _begin(self, reply: Reply) -> None:
         for world in self._callers.cluster.worlds:
-            if world.name not in told.missing:
-                position = world.known.chronicle.position
+            if world.name not in reply.missing:
+                position = world.known.history.position
                 self.begun_at.setdefault(world.number, position)
 
     def _take(self, message: tasks_pb2.StatusEvents, stops_within: bool) -> None:
@@ -111,7 +111,7 @@ class Watcher:
         callers, name = self._callers, _name(event)
         world = callers.cluster.of_id(event.id)
         if world is None:
-            callers.promises.broken("an id carries its shard's number", f"{event}")
+            callers.invariants.broken("an id carries its shard's number", f"{event}")
             return
         world.oracle.answers.saw(*name)
         if event.status < FIRST_TERMINAL:
@@ -120,28 +120,30 @@ class Watcher:
         text = f"{name[0]:x} {name[1:]} in stream {self.streams}, before {before}"
         if before is not None:
             # Only a leader who has to go by the store may tell again what was told.
-            told_anew = world.served_since > self._began - SECOND or world.number in self._by_store
-            told_anew = told_anew or name in self._again
-            if not told_anew:
-                callers.promises.broken("a watch has each event once", text, world)
+            resync_reported = (
+                world.served_since > self._began - SECOND or world.number in self._by_store
+            )
+            resync_reported = resync_reported or name in self._again
+            if not resync_reported:
+                callers.invariants.broken("a watch has each event once", text, world)
         else:
-            ends = world.known.chronicle.ends.get(event.id)
+            ends = world.known.history.ends.get(event.id)
             if ends:
                 if ends[-1][0] < self._last.get(world.number, 0):
-                    callers.promises.broken("a watch has each shard's order", text, world)
+                    callers.invariants.broken("a watch has each shard's order", text, world)
                 self._last[world.number] = ends[-1][0]
         self.seen[name] = (callers.cluster.timeline.now, self.streams)
 
-    def judge_end(self) -> None:
+    def check_end(self) -> None:
         """Every end of every shard that came after the watch began was seen."""
         ends = {(task_id, status) for task_id, status, _ in self.seen}
         for world in self._callers.cluster.worlds:
             since = self.begun_at.get(world.number)
-            for task_id, found in world.known.chronicle.ends.items():
+            for task_id, found in world.known.history.ends.items():
                 position, status = found[-1]
                 if since is not None and position > since and (task_id, status) not in ends:
                     text = f"{task_id:x} ended {status} at {position}, begun at {since}"
-                    self._callers.promises.broken("a merged watch misses no end", text, world)
+                    self._callers.invariants.broken("a merged watch misses no end", text, world)
 
 
 def _name(event: task_pb2.StatusEvent) -> Seen:

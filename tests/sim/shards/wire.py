@@ -1,11 +1,11 @@
-"""The wire of a world of shards: calls that travel, are cut, and end, on virtual time.
+"""The simulated network between shards: calls are delayed and cut, on virtual time.
 
 A `Line` stands where a server or a caller has a gRPC channel, so that the server's own code for
 peers makes its calls over it; a `Call` stands where a handler has its context. What travels is
 bytes. Rules a change must keep:
 
 1. A message that was under way when the line was cut never arrives, nor does any behind it in the
-   same call, be the line mended or not; both ends hear of it later.
+   same call, even if the line has healed; both ends hear of it later.
 2. Messages of one call arrive in their order. Calls overtake each other.
 3. A line between servers keeps its process for as long as that one lives, as a connection does;
    callers are led to whoever serves, call by call.
@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from grpc.aio import AioRpcError, Metadata
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Instant
-from tests.sim.clockwork import Entry, Timeline, VirtualLoop
+from tests.sim.virtual_time import Entry, Timeline, VirtualLoop
 
 if TYPE_CHECKING:
     from tests.sim.shards.cluster import ShardProcess, ShardWorld
@@ -76,14 +76,14 @@ class Wires:
 
     Attributes:
         timeline: The world's time.
-        chance: Where delays come from.
+        rng: Where delays come from.
         cut_at: When pairs of shards, by their numbers, were cut from each other.
         whole_since: When pairs that were cut could last not hear each other.
     """
 
-    def __init__(self, timeline: Timeline, chance: random.Random) -> None:
+    def __init__(self, timeline: Timeline, rng: random.Random) -> None:
         self.timeline = timeline
-        self.chance = chance
+        self.rng = rng
         self.cut_at: dict[tuple[int, int], Instant] = {}
         self.whole_since: dict[tuple[int, int], Instant] = {}
         self.calls: dict[Call, None] = {}
@@ -107,7 +107,7 @@ class Wires:
             if call.origin is not None and _pair(call.origin, call.target) == pair:
                 call.lose()
 
-    def mend(self, one: int, other: int) -> None:
+    def heal(self, one: int, other: int) -> None:
         """Two shards' servers hear each other again."""
         pair = _pair(one, other)
         if self.cut_at.pop(pair, None) is not None:
@@ -123,7 +123,7 @@ class Wires:
 
     def delay(self) -> Duration:
         """How long one message takes."""
-        return int(SLOWEST * self.chance.random())
+        return int(SLOWEST * self.rng.random())
 
 
 def _pair(one: int, other: int) -> tuple[int, int]:
@@ -172,12 +172,12 @@ class Line:
         request_serializer: Callable[[Any], bytes],
         response_deserializer: Callable[[bytes], Any],
         _registered_method: bool = False,
-    ) -> Callable[..., Asking]:
+    ) -> Callable[..., UnaryCall]:
         """See `grpc.aio.Channel.unary_unary`."""
 
-        def ask(request: Message, timeout: float | None = None, metadata: Pairs = ()) -> Asking:
+        def ask(request: Message, timeout: float | None = None, metadata: Pairs = ()) -> UnaryCall:
             call = self.begin(method, request_serializer(request), timeout, metadata)
-            return Asking(call, response_deserializer)
+            return UnaryCall(call, response_deserializer)
 
         return ask
 
@@ -187,14 +187,16 @@ class Line:
         request_serializer: Callable[[Any], bytes],
         response_deserializer: Callable[[bytes], Any],
         _registered_method: bool = False,
-    ) -> Callable[..., Hearing]:
+    ) -> Callable[..., StreamCall]:
         """See `grpc.aio.Channel.unary_stream`."""
 
-        def hear(request: Message, timeout: float | None = None, metadata: Pairs = ()) -> Hearing:
+        def open_stream(
+            request: Message, timeout: float | None = None, metadata: Pairs = ()
+        ) -> StreamCall:
             call = self.begin(method, request_serializer(request), timeout, metadata)
-            return Hearing(call, response_deserializer)
+            return StreamCall(call, response_deserializer)
 
-        return hear
+        return open_stream
 
     async def close(self, grace: float | None = None) -> None:
         """Makes no calls any more; without grace, those under way end."""
@@ -203,7 +205,7 @@ class Line:
                 call.leave()
 
 
-class Asking:
+class UnaryCall:
     """A call with one answer, as its caller has it; await it."""
 
     def __init__(self, call: Call, read: Callable[[bytes], Any]) -> None:
@@ -228,14 +230,14 @@ class Asking:
         return self.call.trailing
 
 
-class Hearing:
+class StreamCall:
     """A call with many answers, as its caller has it."""
 
     def __init__(self, call: Call, read: Callable[[bytes], Any]) -> None:
         self.call = call
         self._read = read
 
-    def __aiter__(self) -> Hearing:
+    def __aiter__(self) -> StreamCall:
         return self
 
     async def __anext__(self) -> Any:
@@ -335,9 +337,9 @@ class Call:
         if self._is_broken:
             return
         self._is_broken = True
-        timeline, chance = self._wires.timeline, self._wires.chance
-        timeline.after(int(NOTICED * chance.random()), lambda: self._fail("the connection broke"))
-        timeline.after(int(NOTICED * chance.random()), self._drop)
+        timeline, rng = self._wires.timeline, self._wires.rng
+        timeline.after(int(NOTICED * rng.random()), lambda: self._fail("the connection broke"))
+        timeline.after(int(NOTICED * rng.random()), self._drop)
 
     def _drop(self) -> None:
         if self._task is not None:
@@ -425,11 +427,11 @@ class Call:
         else:
             deliver()
 
-    def say(self, content: bytes) -> None:
+    def send_bytes(self, content: bytes) -> None:
         """Sends an answer."""
-        self._post(lambda: self._hear(content))
+        self._post(lambda: self._on_message(content))
 
-    def _hear(self, content: bytes) -> None:
+    def _on_message(self, content: bytes) -> None:
         self._came.append(content)
         self._wake()
 
@@ -437,7 +439,7 @@ class Call:
 
     async def write(self, message: Message) -> None:
         """See `grpc.aio.ServicerContext.write`."""
-        self.say(message.SerializeToString())
+        self.send_bytes(message.SerializeToString())
 
     async def send_initial_metadata(self, metadata: Pairs) -> None:
         """See `grpc.aio.ServicerContext.send_initial_metadata`."""

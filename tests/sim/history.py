@@ -1,4 +1,4 @@
-"""What was committed, as an onlooker at the database saw it: the facts that promises are held to.
+"""The history of commits, against which the invariants are checked.
 
 It shares no code with any store. Positions, histories and live sets are kept here from the batches
 alone, so that what a store forgets or a leader undoes is still known.
@@ -21,7 +21,7 @@ from cronoq_server.engine.mutations import (
 from cronoq_server.stores.base import Batch
 
 
-class Chronicle:
+class History:
     """Everything committed so far.
 
     Attributes:

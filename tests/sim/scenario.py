@@ -1,6 +1,6 @@
-"""One seed from its first draw to its last judgement: trouble, then healing, then silence.
+"""Runs one seed: a fault phase, a healing phase, and the final checks.
 
-Callers, operators and trouble go on for the length that the seed drew. Then the world heals: every
+Callers, operators and faults go on for the length that the seed drew. Then the world heals: every
 limit is lifted, workers come that serve everything, nothing fails any more. After that every task
 must end, every caller must have its answer, and nothing may be left in any account.
 """
@@ -34,9 +34,9 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.schedules.cron import Calendar, Fold, Gap, parse
 from cronoq_server.runtime.driver import DriverSettings
 from tests.sim.callers import Callers, Watcher
-from tests.sim.clockwork import Stalled, VirtualLoop
 from tests.sim.oracle import Violation
-from tests.sim.worker import Temper, Worker
+from tests.sim.virtual_time import Stalled, VirtualLoop
+from tests.sim.worker import Behaviour, Worker
 from tests.sim.workload import KINDS, LABELS, Draw
 from tests.sim.world import Taken, World
 
@@ -62,7 +62,7 @@ class Outcome:
 
     Attributes:
         seed: Which one.
-        violations: Promises that were broken.
+        violations: Invariants that were broken.
         tail: The last steps before the first of them.
         hours: How long its world lived, in hours of its own.
         tasks: How many tasks were inserted.
@@ -85,21 +85,21 @@ class Outcome:
     cpu_s: float = 0.0
 
 
-class Play:
+class Scenario:
     """One seed's world and everybody in it."""
 
     def __init__(self, loop: VirtualLoop, seed: int) -> None:
         self.draw = draw = Draw(seed)
-        self.chance: random.Random = draw.chance
+        self.rng: random.Random = draw.rng
         self.world = World(
             loop,
-            self.chance,
+            self.rng,
             draw.settings,
             DriverSettings(
                 commit_timeout=6 * SECOND,
                 retention=max(draw.settings.key_retention, 3600 * SECOND),
-                step_tasks_max=self.chance.choice((7, 2000)),
-                batch_mutations_max=self.chance.choice((30, 20_000)),
+                step_tasks_max=self.rng.choice((7, 2000)),
+                batch_mutations_max=self.rng.choice((30, 20_000)),
             ),
             draw.remembers,
         )
@@ -113,7 +113,7 @@ class Play:
     # --- the whole -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Trouble, healing, judgement; or as far as it gets before a promise is broken."""
+        """Runs faults, healing and the final checks, or stops at the first violation."""
         whole = self.world.spawn(self._whole())
         broken = self.world.spawn(self.world.is_broken.wait())
         await asyncio.wait([whole, broken], return_when=asyncio.FIRST_COMPLETED)
@@ -124,9 +124,9 @@ class Play:
         world, draw = self.world, self.draw
         world.start(0)
         world.timeline.after(SECOND, lambda: world.start(1))
-        self._staff()
+        self._add_workers()
         if draw.has["watch"]:
-            self.watcher = Watcher(self.callers, self.chance.random() < 0.5)
+            self.watcher = Watcher(self.callers, self.rng.random() < 0.5)
         self._plan_submits()
         self._plan_reads()
         self._plan_operators()
@@ -136,7 +136,7 @@ class Play:
         await self._heal()
         await self._top_up_tasks()
         await self._rest()
-        self._judge()
+        self._check_end()
 
     async def _until(self, instant: Duration) -> None:
         """Lets the world go on, unless it is broken."""
@@ -146,13 +146,13 @@ class Play:
     def _later(
         self, work: Callable[[], Coroutine[Any, Any, object]], holds_up: bool = False
     ) -> None:
-        """Does something at some instant while trouble lasts.
+        """Does something at some instant during the fault phase.
 
         Args:
             work: What is done.
             holds_up: Whether the healing waits for it, since it would undo it.
         """
-        at = int(self.draw.length * self.chance.random())
+        at = int(self.draw.length * self.rng.random())
         self.world.timeline.at(at, lambda: self._begin(work, holds_up))
 
     def _begin(self, work: Callable[[], Coroutine[Any, Any, object]], holds_up: bool) -> None:
@@ -165,38 +165,38 @@ class Play:
 
     # --- workers ---------------------------------------------------------------------------------
 
-    def _staff(self) -> None:
+    def _add_workers(self) -> None:
         for pool in self.draw.settings.pools:
-            for _ in range(self.chance.randrange(1, 4)):
-                at = int(self.chance.random() * 20 * SECOND)
-                self.world.timeline.at(at, partial(self._hire, pool.name))
+            for _ in range(self.rng.randrange(1, 4)):
+                at = int(self.rng.random() * 20 * SECOND)
+                self.world.timeline.at(at, partial(self._add_worker, pool.name))
 
-    def _hire(self, pool: str) -> None:
-        chance, draw = self.chance, self.draw
+    def _add_worker(self, pool: str) -> None:
+        rng, draw = self.rng, self.draw
         if self._over:
             return
         self._names += 1
-        labels = tuple(sorted(pair for pair in LABELS if chance.random() < 0.6))
+        labels = tuple(sorted(pair for pair in LABELS if rng.random() < 0.6))
         kinds: tuple[str, ...] = ()
-        if draw.has["kinds"] and chance.random() < 0.5 and pool != "fair":
-            kinds = tuple(kind for kind in KINDS if chance.random() < 0.7)
-        old = draw.has["old workers"] and chance.random() < 0.4
+        if draw.has["kinds"] and rng.random() < 0.5 and pool != "fair":
+            kinds = tuple(kind for kind in KINDS if rng.random() < 0.7)
+        old = draw.has["old workers"] and rng.random() < 0.4
         self.workers.append(
             Worker(
                 self.world,
                 f"{pool}-{self._names}",
                 pool,
-                chance.choice((1, 2, 4, 8)),
+                rng.choice((1, 2, 4, 8)),
                 tuple(sorted(dict(labels).items())),
                 kinds,
                 3 if old else 4,
-                draw.temper,
+                draw.behaviour,
             )
         )
 
     def _some_worker(self) -> Worker | None:
         alive = [worker for worker in self.workers if not worker.is_dead]
-        return self.chance.choice(alive) if alive else None
+        return self.rng.choice(alive) if alive else None
 
     # --- callers ---------------------------------------------------------------------------------
 
@@ -205,9 +205,9 @@ class Play:
         while planned < self.draw.tasks:
             specs, mode = self.draw.batch()
             planned += len(specs)
-            patience = int(self.chance.random() * 20 * SECOND)
-            wait = self.chance.random() < 0.2
-            leaves = int(self.chance.random() * 4 * SECOND) if self.chance.random() < 0.1 else None
+            patience = int(self.rng.random() * 20 * SECOND)
+            wait = self.rng.random() < 0.2
+            leaves = int(self.rng.random() * 4 * SECOND) if self.rng.random() < 0.1 else None
             self._later(partial(self._submit, specs, mode, patience, wait, leaves))
 
     async def _submit(
@@ -242,24 +242,24 @@ class Play:
 
     def _target(self) -> TaskRef:
         known = self.callers.acknowledged
-        if not known or self.chance.random() < 0.25:
+        if not known or self.rng.random() < 0.25:
             return self.draw.old_key()
-        return known[-1 - int(self.chance.random() ** 2 * len(known))]
+        return known[-1 - int(self.rng.random() ** 2 * len(known))]
 
     def _plan_reads(self) -> None:
-        chance, callers = self.chance, self.callers
-        for _ in range(chance.randrange(8, 20)):
-            detail = chance.random() < 0.4
+        rng, callers = self.rng, self.callers
+        for _ in range(rng.randrange(8, 20)):
+            detail = rng.random() < 0.4
             self._later(partial(self._get, detail))
-        for _ in range(chance.randrange(2, 6)):
+        for _ in range(rng.randrange(2, 6)):
             wanted = TaskFilter(
-                pools=chance.choice(((), ("main",))),
-                statuses=chance.choice(((), (1, 2, 3, 4, 5), (6, 7, 8))),
+                pools=rng.choice(((), ("main",))),
+                statuses=rng.choice(((), (1, 2, 3, 4, 5), (6, 7, 8))),
             )
-            order = chance.random() < 0.5
+            order = rng.random() < 0.5
             self._later(partial(callers.list_all, wanted, order))
-        for _ in range(chance.randrange(3, 8)):
-            patience = chance.choice((None, int(chance.random() * 20 * SECOND)))
+        for _ in range(rng.randrange(3, 8)):
+            patience = rng.choice((None, int(rng.random() * 20 * SECOND)))
             self._later(partial(self._wait, patience))
         self._later(callers.snapshot)
 
@@ -273,17 +273,17 @@ class Play:
     # --- operators -------------------------------------------------------------------------------
 
     def _plan_operators(self) -> None:
-        chance, has, callers = self.chance, self.draw.has, self.callers
-        for _ in range(chance.randrange(2, 14)):
+        rng, has, callers = self.rng, self.draw.has, self.callers
+        for _ in range(rng.randrange(2, 14)):
             self._later(lambda: callers.cancel(self._target()))
         if has["redrives"]:
-            for _ in range(chance.randrange(4, 16)):
+            for _ in range(rng.randrange(4, 16)):
                 self._later(self._redrive)
         if has["deletes"]:
             for _ in range(4):
                 self._later(lambda: callers.delete(self._target()))
         if has["bulk"]:
-            for _ in range(chance.randrange(1, 4)):
+            for _ in range(rng.randrange(1, 4)):
                 self._later(self._bulk)
         if has["schedules"]:
             self._plan_schedules()
@@ -293,26 +293,26 @@ class Play:
     async def _redrive(self) -> None:
         """Sometimes two people put back the same task."""
         target = self._target()
-        if self.chance.random() < 0.4:
+        if self.rng.random() < 0.4:
             self.world.spawn(self.callers.redrive(target))
-            await self.world.sleep(int(2 * SECOND * self.chance.random()))
+            await self.world.sleep(int(2 * SECOND * self.rng.random()))
         await self.callers.redrive(target)
 
     async def _bulk(self) -> None:
-        chance = self.chance
+        rng = self.rng
         wanted = TaskFilter(
-            pools=(chance.choice(self.draw.settings.pools).name,),
-            kinds=chance.choice(((), ("default",))),
+            pools=(rng.choice(self.draw.settings.pools).name,),
+            kinds=rng.choice(((), ("default",))),
         )
-        await self.callers.bulk(wanted, chance.choice((BulkAction.CANCEL, BulkAction.RETRY)))
+        await self.callers.bulk(wanted, rng.choice((BulkAction.CANCEL, BulkAction.RETRY)))
 
     def _plan_schedules(self) -> None:
-        chance = self.chance
-        for number in range(chance.randrange(1, 5)):
-            for _ in range(chance.choice((1, 1, 2))):
+        rng = self.rng
+        for number in range(rng.randrange(1, 5)):
+            for _ in range(rng.choice((1, 1, 2))):
                 spec = self.draw.schedule(number)
                 self._later(partial(self._put, spec), holds_up=True)
-            for _ in range(chance.randrange(0, 4)):
+            for _ in range(rng.randrange(0, 4)):
                 self._later(partial(self._touch_schedule, spec.name), holds_up=True)
 
     async def _put(self, spec: Any) -> None:
@@ -321,11 +321,11 @@ class Play:
         await self.callers.operate(lambda call: events.PutSchedule(call, spec, calendar))
 
     async def _touch_schedule(self, name: str) -> None:
-        chance, callers = self.chance, self.callers
-        what = chance.randrange(6)
+        rng, callers = self.rng, self.callers
+        what = rng.randrange(6)
         if what == 0:
             await callers.operate(lambda call: events.PauseSchedule(call, name, True))
-            await self.world.sleep(int(20 * SECOND * chance.random()))
+            await self.world.sleep(int(20 * SECOND * rng.random()))
             await callers.operate(lambda call: events.PauseSchedule(call, name, False))
         elif what == 1:
             await callers.operate(lambda call: events.RemoveSchedule(call, name))
@@ -334,8 +334,8 @@ class Play:
         elif what == 4:
             process = await self.callers._reach()
             wall = process.clock.now().wall
-            start, end = wall - 600 * SECOND, wall - int(chance.random() * 300 * SECOND)
-            dry = chance.random() < 0.3
+            start, end = wall - 600 * SECOND, wall - int(rng.random() * 300 * SECOND)
+            dry = rng.random() < 0.3
             self.world.known.backfilled[name] = None
             await callers.operate(
                 lambda call: events.BackfillSchedule(call, name, start, end, dry), 1
@@ -344,38 +344,38 @@ class Play:
             await callers.operate(lambda call: events.ListSchedules(call))
 
     def _plan_capacity(self) -> None:
-        chance = self.chance
-        for _ in range(chance.randrange(1, 4)):
+        rng = self.rng
+        for _ in range(rng.randrange(1, 4)):
             self._later(self._pause_pool, holds_up=True)
         if self.draw.has["resources"]:
-            for _ in range(chance.randrange(2, 6)):
+            for _ in range(rng.randrange(2, 6)):
                 self._later(self._resize, holds_up=True)
 
     async def _pause_pool(self) -> None:
-        pool = self.chance.choice(self.draw.settings.pools).name
+        pool = self.rng.choice(self.draw.settings.pools).name
         await self.callers.operate(lambda call: events.SetPoolPaused(call, pool, True))
-        await self.world.sleep(int(15 * SECOND * self.chance.random()))
+        await self.world.sleep(int(15 * SECOND * self.rng.random()))
         await self.callers.operate(lambda call: events.SetPoolPaused(call, pool, False))
 
     async def _resize(self) -> None:
-        chance = self.chance
-        name = chance.choice(("db", "disk", "customer", "api"))
+        rng = self.rng
+        name = rng.choice(("db", "disk", "customer", "api"))
         if name == "api":
-            rate, burst = chance.randrange(1, 8) * SECOND, chance.choice((1, 2, 6))
+            rate, burst = rng.randrange(1, 8) * SECOND, rng.choice((1, 2, 6))
             await self.callers.operate(
                 lambda call: events.ResizeResource(call, name, rate=rate, burst=burst)
             )
         else:
-            permits = chance.choice((0, 1, 2, 5))
+            permits = rng.choice((0, 1, 2, 5))
             await self.callers.operate(
                 lambda call: events.ResizeResource(call, name, permits=permits)
             )
         await self.callers.operate(lambda call: events.ListResources(call))
 
-    # --- trouble ---------------------------------------------------------------------------------
+    # --- faults ----------------------------------------------------------------------------------
 
     def _plan_faults(self) -> None:
-        chance = self.chance
+        rng = self.rng
         kinds: list[Callable[[], Coroutine[Any, Any, object]]] = [
             self._crash_leader,
             self._crash_leader,
@@ -383,7 +383,7 @@ class Play:
             self._believe_gone,
             self._freeze_leader,
             self._stop_leader,
-            self._storm,
+            self._flaky_store,
             self._outage,
             self._kill_worker,
             self._blip,
@@ -396,23 +396,23 @@ class Play:
         ]
         if self.draw.has["jumps"]:
             kinds += [self._jump, self._jump, self._leader_was_ahead]
-        for _ in range(chance.randrange(FAULTS_MIN + 2, 16)):
-            self._later(chance.choice(kinds), holds_up=True)
-        self.world.lossy = chance.choice((0, 0, 20, 60))
+        for _ in range(rng.randrange(FAULTS_MIN + 2, 16)):
+            self._later(rng.choice(kinds), holds_up=True)
+        self.world.lossy = rng.choice((0, 0, 20, 60))
 
     def _leader_index(self) -> int:
         leader = self.world.leader
         if leader is None:
-            return self.chance.randrange(2)
+            return self.rng.randrange(2)
         return self.world.machines.index(leader.machine)
 
     async def _crash_leader(self) -> None:
         self.world.count("leader crashed")
-        self.world.crash(self._leader_index(), int(5 * SECOND * self.chance.random()))
+        self.world.crash(self._leader_index(), int(5 * SECOND * self.rng.random()))
 
     async def _crash_any(self) -> None:
         self.world.count("process crashed")
-        self.world.crash(self.chance.randrange(2), int(20 * SECOND * self.chance.random()))
+        self.world.crash(self.rng.randrange(2), int(20 * SECOND * self.rng.random()))
 
     async def _believe_gone(self) -> None:
         self.world.count("leader believed gone")
@@ -421,9 +421,9 @@ class Play:
     async def _freeze_leader(self) -> None:
         self.world.count("leader frozen")
         index = self._leader_index()
-        self.world.freeze(index, int(12 * SECOND * self.chance.random()))
-        if self.chance.random() < 0.7:
-            await self.world.sleep(int(3 * SECOND * self.chance.random()))
+        self.world.freeze(index, int(12 * SECOND * self.rng.random()))
+        if self.rng.random() < 0.7:
+            await self.world.sleep(int(3 * SECOND * self.rng.random()))
             self.world.lapse()
 
     async def _stop_leader(self) -> None:
@@ -433,50 +433,50 @@ class Play:
             await self._crash_leader()
             return
         self.world.count("leader stopped")
-        await self.world.stop(leader, int(5 * SECOND * self.chance.random()))
+        await self.world.stop(leader, int(5 * SECOND * self.rng.random()))
 
-    async def _storm(self) -> None:
-        weather = self.world.weather
+    async def _flaky_store(self) -> None:
+        store_faults = self.world.store_faults
         self.world.count("store storm")
-        weather.failing = self.chance.choice((10, 30, 60))
-        weather.slowest = self.chance.choice((5 * MILLISECOND, 400 * MILLISECOND, 3 * SECOND))
-        await self.world.sleep(int(15 * SECOND * self.chance.random()))
-        weather.clear()
+        store_faults.failing = self.rng.choice((10, 30, 60))
+        store_faults.slowest = self.rng.choice((5 * MILLISECOND, 400 * MILLISECOND, 3 * SECOND))
+        await self.world.sleep(int(15 * SECOND * self.rng.random()))
+        store_faults.clear()
 
     async def _outage(self) -> None:
-        weather = self.world.weather
+        store_faults = self.world.store_faults
         self.world.count("store outage")
-        weather.down = True
-        await self.world.sleep(int(14 * SECOND * self.chance.random()))
-        weather.clear()
+        store_faults.down = True
+        await self.world.sleep(int(14 * SECOND * self.rng.random()))
+        store_faults.clear()
 
     async def _kill_worker(self) -> None:
         worker = self._some_worker()
         if worker is not None:
             self.world.count("worker died")
             worker.die()
-            await self.world.sleep(int(8 * SECOND * self.chance.random()))
-            self._hire(worker.pool)
+            await self.world.sleep(int(8 * SECOND * self.rng.random()))
+            self._add_worker(worker.pool)
 
     async def _worker_leaves(self) -> None:
         worker = self._some_worker()
         if worker is not None:
             self.world.count("worker left")
             worker.leave()
-            self._hire(worker.pool)
+            self._add_worker(worker.pool)
 
     async def _deploy_worker(self) -> None:
         worker = self._some_worker()
         if worker is not None:
             worker.stop_soon()
-            self._hire(worker.pool)
+            self._add_worker(worker.pool)
 
     async def _leader_was_ahead(self) -> None:
         """A leader works for a while with its clock hours ahead; the next has the right time."""
         self.world.count("leader's clock ahead")
         index = self._leader_index()
         self.world.set_wall(index, LONG_JUMPS[0])
-        await self.world.sleep(int(5 * SECOND * self.chance.random()))
+        await self.world.sleep(int(5 * SECOND * self.rng.random()))
         self.world.crash(index, SECOND)
         self.world.set_wall(index, -LONG_JUMPS[0])
 
@@ -490,20 +490,20 @@ class Play:
         worker = self._some_worker()
         if worker is not None:
             self.world.count("worker frozen")
-            worker.freeze(int(25 * SECOND * self.chance.random()))
+            worker.freeze(int(25 * SECOND * self.rng.random()))
 
     async def _other_slots(self) -> None:
         worker = self._some_worker()
         if worker is not None:
             self.world.count("slots changed")
-            worker.set_slots(self.chance.choice((0, 1, 3)))
-            await self.world.sleep(int(10 * SECOND * self.chance.random()))
-            worker.set_slots(self.chance.choice((1, 2, 6)))
+            worker.set_slots(self.rng.choice((0, 1, 3)))
+            await self.world.sleep(int(10 * SECOND * self.rng.random()))
+            worker.set_slots(self.rng.choice((1, 2, 6)))
 
     async def _jump(self) -> None:
         self.world.count("clock jump")
-        jump = self.chance.choice(LONG_JUMPS if self.chance.random() < 0.3 else SHORT_JUMPS)
-        which = self.chance.randrange(3)
+        jump = self.rng.choice(LONG_JUMPS if self.rng.random() < 0.3 else SHORT_JUMPS)
+        which = self.rng.randrange(3)
         if which == BOTH:
             self.world.set_walls(jump)
         else:
@@ -524,8 +524,8 @@ class Play:
         if world.known.violations:
             return
         self._over = True
-        world.oracle.occurrences.judge_counts()
-        world.weather.clear()
+        world.oracle.occurrences.check_counts()
+        world.store_faults.clear()
         world.lossy = 0
         for index in range(2):
             if world.processes[index] is None:
@@ -540,23 +540,23 @@ class Play:
             await world.sleep(SECOND)
         # Slots of those who left are free again before others ask for them.
         await world.sleep(SECOND)
-        for name in list(world.known.chronicle.schedules):
+        for name in list(world.known.history.schedules):
             await callers.operate(partial(_remove, name), 99)
         for pool in self.draw.settings.pools:
             await callers.operate(partial(_resume, pool.name), 99)
-            self._hire_helper(pool.name, pool.max or 12)
+            self._add_spare_worker(pool.name, pool.max or 12)
         for rules in self.draw.settings.resources:
             await callers.operate(partial(_roomy, rules), 99)
 
     async def _top_up_tasks(self) -> None:
         """A seed that refused too many gets as many plain tasks more as it lacks."""
-        rows = self.world.known.chronicle.rows
+        rows = self.world.known.history.rows
         while len(rows) < TASKS_MIN and not self.world.known.violations:
             specs = [TaskSpec("main", "default") for _ in range(min(6, TASKS_MIN - len(rows)))]
             await self.callers.submit(specs, events.SubmitMode.BATCH, 60 * SECOND, False)
 
-    def _hire_helper(self, pool: str, slots: int) -> None:
-        calm = Temper(0, 0, 0, 0, 0)
+    def _add_spare_worker(self, pool: str, slots: int) -> None:
+        calm = Behaviour(0, 0, 0, 0, 0)
         self._names += 1
         labels = tuple(sorted(LABELS))
         for _ in range(4):
@@ -567,23 +567,23 @@ class Play:
     async def _rest(self) -> None:
         """Waits until everything has ended, but not for ever."""
         world = self.world
-        chronicle, limit = world.known.chronicle, world.timeline.now + HEALING_MAX
-        while (chronicle.live or self.callers.waiting) and not world.known.violations:
+        history, limit = world.known.history, world.timeline.now + HEALING_MAX
+        while (history.live or self.callers.waiting) and not world.known.violations:
             if world.timeline.now > limit:
                 break
             await world.sleep(2 * SECOND)
         # Watchers linger and retries of reports come to their end.
         await world.sleep(40 * SECOND)
 
-    def _judge(self) -> None:
+    def _check_end(self) -> None:
         world = self.world
         if world.known.violations:
             return
-        world.oracle.judge_end(self.callers.waiting)
+        world.oracle.check_end(self.callers.waiting)
         leader = world.leader
         if not world.known.violations and leader is not None and leader.engine is not None:
             if self.watcher is not None:
-                self.watcher.judge_end()
+                self.watcher.check_end()
             leader.engine.at_rest()
 
 
@@ -601,8 +601,8 @@ def _roomy(rules: Any, call: int) -> events.ResizeResource:
     return events.ResizeResource(call, rules.name, rate=50 * SECOND, burst=20)
 
 
-def play(seed: int) -> Outcome:
-    """Plays one seed."""
+def simulate(seed: int) -> Outcome:
+    """Simulates one seed."""
     begun = time.process_time()
     # Looking for garbage in the middle of a world costs more than its garbage.
     gc.disable()
@@ -612,7 +612,7 @@ def play(seed: int) -> Outcome:
     asyncio.set_event_loop(loop)
     outcome = Outcome(seed)
     try:
-        game = Play(loop, seed)
+        game = Scenario(loop, seed)
         world = game.world
         try:
             loop.run_until_complete(game.run())
@@ -621,12 +621,12 @@ def play(seed: int) -> Outcome:
         outcome.violations = list(world.known.violations)
         outcome.tail = world.evidence
         outcome.hours = world.timeline.now / SECOND / 3600
-        chronicle = world.known.chronicle
-        outcome.tasks = len(chronicle.rows)
+        history = world.known.history
+        outcome.tasks = len(history.rows)
         outcome.terms = world.terms
         outcome.faults = world.faults
-        outcome.digest = chronicle.digest()
-        for ends in chronicle.ends.values():
+        outcome.digest = history.digest()
+        for ends in history.ends.values():
             name = Status(ends[-1][1]).name
             outcome.ends[name] = outcome.ends.get(name, 0) + 1
         for context in loop.errors:
@@ -640,7 +640,7 @@ def play(seed: int) -> Outcome:
     return outcome
 
 
-def quietly(seed: int) -> Outcome:
-    """Plays one seed without a word in the log."""
+def simulate_quietly(seed: int) -> Outcome:
+    """Simulates one seed without a word in the log."""
     logging.disable(logging.CRITICAL)
-    return play(seed)
+    return simulate(seed)

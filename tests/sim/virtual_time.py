@@ -1,4 +1,4 @@
-"""Virtual time: an event loop that never waits, and the clocks of the machines that live in it.
+"""Virtual time: an event loop that never waits, and the clocks of simulated machines.
 
 Rules a change must keep:
 

@@ -1,6 +1,6 @@
-"""The main stories of the engine, to be kept as golden traces in `traces/`.
+"""The engine's main scenarios, kept as golden traces in `traces/`.
 
-``python -m tests.engine.stories`` writes the traces anew: after a change of behaviour that was
+``python -m tests.engine.scenarios`` rewrites the traces: after a change of behaviour that was
 meant, so that the difference can be read before it is committed.
 """
 
@@ -176,9 +176,9 @@ def failover() -> World:
     return world
 
 
-STORIES: dict[str, Callable[[], World]] = {
-    story.__name__: story
-    for story in (
+SCENARIOS: dict[str, Callable[[], World]] = {
+    scenario.__name__: scenario
+    for scenario in (
         submit_run_succeed,
         fail_retry_dead_letter,
         batch_with_dependencies,
@@ -193,15 +193,15 @@ STORIES: dict[str, Callable[[], World]] = {
 }
 
 
-def trace(story: Callable[[], World]) -> str:
-    """A story's trace, under its own first words."""
-    return f"{story.__doc__}\n\n{render(story().taken)}"
+def trace(scenario: Callable[[], World]) -> str:
+    """A scenario's trace, headed by its docstring."""
+    return f"{scenario.__doc__}\n\n{render(scenario().taken)}"
 
 
 def main() -> None:
     """Writes all traces."""
-    for name, story in STORIES.items():
-        (TRACES / f"{name}.txt").write_text(trace(story), encoding="utf-8")
+    for name, scenario in SCENARIOS.items():
+        (TRACES / f"{name}.txt").write_text(trace(scenario), encoding="utf-8")
 
 
 if __name__ == "__main__":

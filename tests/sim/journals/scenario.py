@@ -27,12 +27,12 @@ from cronoq_server.engine.model import (
 from cronoq_server.runtime import DriverSettings, Refused
 from cronoq_server.testing.builders import submit
 from tests.engine.invariants import check
-from tests.sim.clockwork import VirtualLoop
 from tests.sim.journals.oracle import SIGNAL, JournalOracle
 from tests.sim.journals.worker import Worker
 from tests.sim.oracle import Violation
-from tests.sim.play import Outcome
-from tests.sim.world import Dice, Taken, World
+from tests.sim.scenario import Outcome
+from tests.sim.virtual_time import VirtualLoop
+from tests.sim.world import SeededRandom, Taken, World
 
 FAULTY_FOR = 60 * SECOND
 HEALED_WITHIN = 1800 * SECOND
@@ -43,7 +43,7 @@ class CheckedEngine(Engine):
     """The engine, with its tables checked after every step that writes."""
 
     def __init__(self, world, settings):
-        super().__init__(settings, Dice(world.chance))
+        super().__init__(settings, SeededRandom(world.rng))
         self._world = world
 
     def step(self, happened, now):
@@ -66,21 +66,21 @@ class JournalWorld(World):
     """Two replicas, three workers, and callers that submit, signal, cancel and redrive."""
 
     def __init__(self, loop, seed):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         pool = PoolSettings(
             "default",
-            max_pending=chance.choice((10, 1000)),
-            overflow=chance.choice((Overflow.REJECT, Overflow.SHED_LOWEST, Overflow.SHED_OLDEST)),
+            max_pending=rng.choice((10, 1000)),
+            overflow=rng.choice((Overflow.REJECT, Overflow.SHED_LOWEST, Overflow.SHED_OLDEST)),
             lease_ttl=5 * SECOND,
-            fair_share=chance.random() < 0.3,
+            fair_share=rng.random() < 0.3,
         )
         settings = EngineSettings(
             (pool,),
             (ResourceSettings("db", permits=2),),
             max_unread_signals=3,
-            max_waits=chance.choice((2, 1000, 1000)),
+            max_waits=rng.choice((2, 1000, 1000)),
         )
-        super().__init__(loop, chance, settings, DriverSettings(commit_timeout=6 * SECOND), True)
+        super().__init__(loop, rng, settings, DriverSettings(commit_timeout=6 * SECOND), True)
         self.journals = JournalOracle(self.known.broken)
         self._workers = []
         self._submitted = []
@@ -96,11 +96,11 @@ class JournalWorld(World):
 
     def unlucky(self, probability):
         """Whether something goes wrong now."""
-        return self.timeline.now < FAULTY_FOR and self.chance.random() < probability
+        return self.timeline.now < FAULTY_FOR and self.rng.random() < probability
 
     async def pause(self, longest):
         """Sleeps for a random time."""
-        await self.sleep(self.chance.randrange(longest))
+        await self.sleep(self.rng.randrange(longest))
 
     async def ask(self, build):
         """Asks until a leader answers; None if it refuses."""
@@ -114,7 +114,7 @@ class JournalWorld(World):
             await self.pause(SECOND)
 
     async def run(self):
-        """Plays until every task has ended or a promise is broken."""
+        """Simulates until every task has ended or an invariant is broken."""
         self.start(0)
         self.start(1)
         self._workers = [Worker(self) for _ in range(3)]
@@ -141,12 +141,12 @@ class JournalWorld(World):
         await action()
 
     async def _submit(self):
-        choice = self.chance.choice
+        choice = self.rng.choice
         parents = self._submitted[-1:] if self.unlucky(0.2) else []
         spec = TaskSpec(
             "default",
             "work",
-            b"%d" % self.chance.getrandbits(32),
+            b"%d" % self.rng.getrandbits(32),
             priority=choice((2, 3, 4)),
             tenant=choice("ab"),
             resources=choice(((), (("db", 1),))),
@@ -160,7 +160,7 @@ class JournalWorld(World):
 
     async def _signal_any(self):
         if self.journals.live:
-            await self._signal(self.chance.choice(list(self.journals.live)))
+            await self._signal(self.rng.choice(list(self.journals.live)))
 
     async def _signal(self, task_id):
         self._signals += 1
@@ -174,7 +174,7 @@ class JournalWorld(World):
 
     async def _cancel(self):
         if self.journals.live:
-            target, force = self.chance.choice(list(self.journals.live)), self.unlucky(0.2)
+            target, force = self.rng.choice(list(self.journals.live)), self.unlucky(0.2)
             if force:
                 self.journals.forced.add(target)
             await self.ask(partial(events.Cancel, target=target, force=force))
@@ -185,31 +185,31 @@ class JournalWorld(World):
         ends = self.journals.ends.items()
         failed = [i for i, end in ends if end != Status.SUCCEEDED and i not in self.journals.live]
         if failed:
-            target = self.chance.choice(failed)
+            target = self.rng.choice(failed)
             names = [first or name for first, name in self.journals.entries[target]]
-            rewind = Rewind(self.chance.choice(["", *names])) if self.unlucky(0.3) else None
+            rewind = Rewind(self.rng.choice(["", *names])) if self.unlucky(0.3) else None
             await self.ask(partial(events.Redrive, target=target, rewind=rewind))
 
     async def _fault(self):
-        machine, worker = self.chance.randrange(2), self.chance.choice(self._workers)
+        machine, worker = self.rng.randrange(2), self.rng.choice(self._workers)
         faults = {
             "crash": partial(self.crash, machine, SECOND),
             "freeze": partial(self.freeze, machine, 3 * SECOND),
             "takeover": self.lapse,
-            "clock": partial(self.set_wall, machine, self.chance.choice((-20, 20)) * SECOND),
-            "store": partial(setattr, self.weather, "failing", 40),
+            "clock": partial(self.set_wall, machine, self.rng.choice((-20, 20)) * SECOND),
+            "store": partial(setattr, self.store_faults, "failing", 40),
             "stream": worker.cut,
             "worker": worker.restart,
         }
-        name = self.chance.choice(list(faults))
+        name = self.rng.choice(list(faults))
         self.count(name)
         faults[name]()
         await self.pause(5 * SECOND)
-        self.weather.clear()
+        self.store_faults.clear()
 
 
-def play(seed: int) -> Outcome:
-    """Plays one seed."""
+def simulate(seed: int) -> Outcome:
+    """Simulates one seed."""
     begun, loop = time.process_time(), VirtualLoop()
     asyncio.set_event_loop(loop)
     logging.disable(logging.CRITICAL)
