@@ -22,7 +22,8 @@ NAMES_POOL = frozenset(
         *("Submit", "SubmitBatch", "SubmitMany", "ListTasks", "Bulk", "Watch", "WatchBatches"),
         "RedriveMany",
         "SubmitStream",
-        *("ListFailures", "SubmitColumns", "Work", "AddRecurring", "PausePool", "ResumePool"),
+        *("ListFailures", "SubmitColumns", "Work", "AddRecurring", "PutRecurring"),
+        *("PausePool", "ResumePool"),
     }
 )
 NAMES_TASK = frozenset(

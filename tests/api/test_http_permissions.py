@@ -81,6 +81,7 @@ def requests(target: Target) -> dict[str, Request]:
         "ListRecurringPage": Request("GET", "/v1/schedules?limit=1"),
         "ListRecurring": Request("GET", "/v1/schedules"),
         "AddRecurring": Request("PUT", f"/v1/schedules/new-{next(_numbers)}", template),
+        "PutRecurring": Request("PUT", f"/v1/schedules/new-{next(_numbers)}", template),
         "RemoveRecurring": Request("DELETE", schedule),
         "GetRecurring": Request("GET", schedule),
         "PauseRecurring": Request("POST", f"{schedule}/pause"),

@@ -85,6 +85,9 @@ def request(method: str, target: Target) -> Any:
         "AddRecurring": lambda: admin_pb2.RecurringRequest(
             name=f"new-{next(_numbers)}", cron="0 0 1 1 *", template=spec
         ),
+        "PutRecurring": lambda: admin_pb2.RecurringRequest(
+            name=f"new-{next(_numbers)}", cron="0 0 1 1 *", template=spec
+        ),
         "RemoveRecurring": lambda: admin_pb2.RemoveRecurringRequest(name=target.schedule),
         "GetRecurring": lambda: admin_pb2.GetRecurringRequest(name=target.schedule),
         "PauseRecurring": lambda: admin_pb2.PauseRecurringRequest(name=target.schedule),

@@ -147,8 +147,9 @@ def test_put_is_refused_where_its_tasks_would_be() -> None:
 class _NeverAgain:
     """A calendar that its zone's clock changes keep from ever being due."""
 
-    def next_after(self, _instant: int) -> None:
-        """Nothing comes."""
+    def between(self, _start: int, _end: int, _limit: int) -> list[int]:
+        """No instant."""
+        return []
 
 
 def test_scope_hides_schedules() -> None:

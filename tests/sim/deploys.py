@@ -78,7 +78,7 @@ class Deploys:
             f"schedule {name}"
             for name, schedule in state.schedules.by_name.items()
             if schedule.due_at is not None
-            and schedule.due_at > schedule.calendar.next_after(now.wall + FAR_AHEAD)
+            and schedule.due_at > schedule.timetable.next_after(now.wall + FAR_AHEAD)
         ]
         for session in state.workers.sessions.values():
             ahead += [f"lease {a.lease}" for a in session.leases.values() if a.began > now.mono]

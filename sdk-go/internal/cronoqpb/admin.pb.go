@@ -1015,7 +1015,7 @@ type RecurringRequest struct {
 	// Name, unique within the shard of the template's pool. Required.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Cron expression of 5 fields, or of 6 with seconds first; or an alias such as `@hourly`.
-	// Required.
+	// Required, unless every_s is set.
 	Cron string `protobuf:"bytes,2,opt,name=cron,proto3" json:"cron,omitempty"`
 	// IANA time zone. Empty: UTC.
 	Tz string `protobuf:"bytes,3,opt,name=tz,proto3" json:"tz,omitempty"`
@@ -1030,7 +1030,18 @@ type RecurringRequest struct {
 	// Occurrences that were missed. Unspecified: latest.
 	CatchUp CatchUp `protobuf:"varint,9,opt,name=catch_up,json=catchUp,proto3,enum=cronoq.v1.CatchUp" json:"catch_up,omitempty"`
 	// Whether to save it as paused. False does not undo a pause set with PauseRecurring.
-	Paused        bool `protobuf:"varint,10,opt,name=paused,proto3" json:"paused,omitempty"`
+	Paused bool `protobuf:"varint,10,opt,name=paused,proto3" json:"paused,omitempty"`
+	// Seconds between occurrences, 1 to one year, to the millisecond. The first is at start_unix_ns, or
+	// else one interval after the schedule was created. Excludes cron. 0: it has a cron expression.
+	EveryS float64 `protobuf:"fixed64,11,opt,name=every_s,json=everyS,proto3" json:"every_s,omitempty"`
+	// No occurrence is before this instant in Unix nanoseconds. Absent: no bound.
+	StartUnixNs *int64 `protobuf:"varint,12,opt,name=start_unix_ns,json=startUnixNs,proto3,oneof" json:"start_unix_ns,omitempty"`
+	// No occurrence is after this instant in Unix nanoseconds, jitter aside. Absent: no bound.
+	EndUnixNs *int64 `protobuf:"varint,13,opt,name=end_unix_ns,json=endUnixNs,proto3,oneof" json:"end_unix_ns,omitempty"`
+	// Each occurrence is delayed by up to so many seconds, less than the interval. 0: none is.
+	JitterS float64 `protobuf:"fixed64,14,opt,name=jitter_s,json=jitterS,proto3" json:"jitter_s,omitempty"`
+	// Whether a day must match both day fields of `cron`. False: either, if both are restricted.
+	BothDays      bool `protobuf:"varint,15,opt,name=both_days,json=bothDays,proto3" json:"both_days,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1128,6 +1139,87 @@ func (x *RecurringRequest) GetPaused() bool {
 	return false
 }
 
+func (x *RecurringRequest) GetEveryS() float64 {
+	if x != nil {
+		return x.EveryS
+	}
+	return 0
+}
+
+func (x *RecurringRequest) GetStartUnixNs() int64 {
+	if x != nil && x.StartUnixNs != nil {
+		return *x.StartUnixNs
+	}
+	return 0
+}
+
+func (x *RecurringRequest) GetEndUnixNs() int64 {
+	if x != nil && x.EndUnixNs != nil {
+		return *x.EndUnixNs
+	}
+	return 0
+}
+
+func (x *RecurringRequest) GetJitterS() float64 {
+	if x != nil {
+		return x.JitterS
+	}
+	return 0
+}
+
+func (x *RecurringRequest) GetBothDays() bool {
+	if x != nil {
+		return x.BothDays
+	}
+	return false
+}
+
+// The outcome of putting a schedule.
+type PutRecurringResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Human-readable notes on an expression that probably does not do what was meant. Empty: none.
+	Warnings      []string `protobuf:"bytes,1,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PutRecurringResponse) Reset() {
+	*x = PutRecurringResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PutRecurringResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PutRecurringResponse) ProtoMessage() {}
+
+func (x *PutRecurringResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PutRecurringResponse.ProtoReflect.Descriptor instead.
+func (*PutRecurringResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *PutRecurringResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 // One schedule to remove.
 type RemoveRecurringRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1141,7 +1233,7 @@ type RemoveRecurringRequest struct {
 
 func (x *RemoveRecurringRequest) Reset() {
 	*x = RemoveRecurringRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[6]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1153,7 +1245,7 @@ func (x *RemoveRecurringRequest) String() string {
 func (*RemoveRecurringRequest) ProtoMessage() {}
 
 func (x *RemoveRecurringRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[6]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1166,7 +1258,7 @@ func (x *RemoveRecurringRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRecurringRequest.ProtoReflect.Descriptor instead.
 func (*RemoveRecurringRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RemoveRecurringRequest) GetName() string {
@@ -1194,7 +1286,7 @@ type RemoveRecurringResponse struct {
 
 func (x *RemoveRecurringResponse) Reset() {
 	*x = RemoveRecurringResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[7]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1206,7 +1298,7 @@ func (x *RemoveRecurringResponse) String() string {
 func (*RemoveRecurringResponse) ProtoMessage() {}
 
 func (x *RemoveRecurringResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[7]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1219,7 +1311,7 @@ func (x *RemoveRecurringResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRecurringResponse.ProtoReflect.Descriptor instead.
 func (*RemoveRecurringResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RemoveRecurringResponse) GetRemoved() bool {
@@ -1242,7 +1334,7 @@ type GetRecurringRequest struct {
 
 func (x *GetRecurringRequest) Reset() {
 	*x = GetRecurringRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[8]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1254,7 +1346,7 @@ func (x *GetRecurringRequest) String() string {
 func (*GetRecurringRequest) ProtoMessage() {}
 
 func (x *GetRecurringRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[8]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1267,7 +1359,7 @@ func (x *GetRecurringRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecurringRequest.ProtoReflect.Descriptor instead.
 func (*GetRecurringRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetRecurringRequest) GetName() string {
@@ -1301,7 +1393,7 @@ type RecurringDetail struct {
 
 func (x *RecurringDetail) Reset() {
 	*x = RecurringDetail{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[9]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1405,7 @@ func (x *RecurringDetail) String() string {
 func (*RecurringDetail) ProtoMessage() {}
 
 func (x *RecurringDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[9]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1418,7 @@ func (x *RecurringDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecurringDetail.ProtoReflect.Descriptor instead.
 func (*RecurringDetail) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RecurringDetail) GetInfo() *RecurringInfo {
@@ -1372,7 +1464,7 @@ type PauseRecurringRequest struct {
 
 func (x *PauseRecurringRequest) Reset() {
 	*x = PauseRecurringRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[10]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1476,7 @@ func (x *PauseRecurringRequest) String() string {
 func (*PauseRecurringRequest) ProtoMessage() {}
 
 func (x *PauseRecurringRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[10]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1489,7 @@ func (x *PauseRecurringRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRecurringRequest.ProtoReflect.Descriptor instead.
 func (*PauseRecurringRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PauseRecurringRequest) GetName() string {
@@ -1434,7 +1526,7 @@ type TriggerRecurringRequest struct {
 
 func (x *TriggerRecurringRequest) Reset() {
 	*x = TriggerRecurringRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[11]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1446,7 +1538,7 @@ func (x *TriggerRecurringRequest) String() string {
 func (*TriggerRecurringRequest) ProtoMessage() {}
 
 func (x *TriggerRecurringRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[11]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1459,7 +1551,7 @@ func (x *TriggerRecurringRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TriggerRecurringRequest.ProtoReflect.Descriptor instead.
 func (*TriggerRecurringRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TriggerRecurringRequest) GetName() string {
@@ -1487,7 +1579,7 @@ type TriggerRecurringResponse struct {
 
 func (x *TriggerRecurringResponse) Reset() {
 	*x = TriggerRecurringResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[12]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1499,7 +1591,7 @@ func (x *TriggerRecurringResponse) String() string {
 func (*TriggerRecurringResponse) ProtoMessage() {}
 
 func (x *TriggerRecurringResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[12]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1512,7 +1604,7 @@ func (x *TriggerRecurringResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TriggerRecurringResponse.ProtoReflect.Descriptor instead.
 func (*TriggerRecurringResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *TriggerRecurringResponse) GetTaskId() uint64 {
@@ -1541,7 +1633,7 @@ type BackfillRecurringRequest struct {
 
 func (x *BackfillRecurringRequest) Reset() {
 	*x = BackfillRecurringRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[13]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1645,7 @@ func (x *BackfillRecurringRequest) String() string {
 func (*BackfillRecurringRequest) ProtoMessage() {}
 
 func (x *BackfillRecurringRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[13]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1658,7 @@ func (x *BackfillRecurringRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackfillRecurringRequest.ProtoReflect.Descriptor instead.
 func (*BackfillRecurringRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BackfillRecurringRequest) GetName() string {
@@ -1618,7 +1710,7 @@ type BackfillRecurringResponse struct {
 
 func (x *BackfillRecurringResponse) Reset() {
 	*x = BackfillRecurringResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[14]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1630,7 +1722,7 @@ func (x *BackfillRecurringResponse) String() string {
 func (*BackfillRecurringResponse) ProtoMessage() {}
 
 func (x *BackfillRecurringResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[14]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1643,7 +1735,7 @@ func (x *BackfillRecurringResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackfillRecurringResponse.ProtoReflect.Descriptor instead.
 func (*BackfillRecurringResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BackfillRecurringResponse) GetCreated() uint64 {
@@ -1680,7 +1772,7 @@ type PreviewRecurringRequest struct {
 
 func (x *PreviewRecurringRequest) Reset() {
 	*x = PreviewRecurringRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[15]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1784,7 @@ func (x *PreviewRecurringRequest) String() string {
 func (*PreviewRecurringRequest) ProtoMessage() {}
 
 func (x *PreviewRecurringRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[15]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1797,7 @@ func (x *PreviewRecurringRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewRecurringRequest.ProtoReflect.Descriptor instead.
 func (*PreviewRecurringRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PreviewRecurringRequest) GetSchedule() isPreviewRecurringRequest_Schedule {
@@ -1776,7 +1868,7 @@ type PreviewRecurringResponse struct {
 
 func (x *PreviewRecurringResponse) Reset() {
 	*x = PreviewRecurringResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[16]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1788,7 +1880,7 @@ func (x *PreviewRecurringResponse) String() string {
 func (*PreviewRecurringResponse) ProtoMessage() {}
 
 func (x *PreviewRecurringResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[16]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1801,7 +1893,7 @@ func (x *PreviewRecurringResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewRecurringResponse.ProtoReflect.Descriptor instead.
 func (*PreviewRecurringResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PreviewRecurringResponse) GetAtUnixNs() []int64 {
@@ -1822,7 +1914,7 @@ type PausePoolRequest struct {
 
 func (x *PausePoolRequest) Reset() {
 	*x = PausePoolRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[17]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1834,7 +1926,7 @@ func (x *PausePoolRequest) String() string {
 func (*PausePoolRequest) ProtoMessage() {}
 
 func (x *PausePoolRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[17]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1847,7 +1939,7 @@ func (x *PausePoolRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PausePoolRequest.ProtoReflect.Descriptor instead.
 func (*PausePoolRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PausePoolRequest) GetPool() string {
@@ -1868,7 +1960,7 @@ type ResumePoolRequest struct {
 
 func (x *ResumePoolRequest) Reset() {
 	*x = ResumePoolRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[18]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +1972,7 @@ func (x *ResumePoolRequest) String() string {
 func (*ResumePoolRequest) ProtoMessage() {}
 
 func (x *ResumePoolRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[18]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +1985,7 @@ func (x *ResumePoolRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumePoolRequest.ProtoReflect.Descriptor instead.
 func (*ResumePoolRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ResumePoolRequest) GetPool() string {
@@ -1923,7 +2015,7 @@ type SetResourceRequest struct {
 
 func (x *SetResourceRequest) Reset() {
 	*x = SetResourceRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[19]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1935,7 +2027,7 @@ func (x *SetResourceRequest) String() string {
 func (*SetResourceRequest) ProtoMessage() {}
 
 func (x *SetResourceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[19]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1948,7 +2040,7 @@ func (x *SetResourceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResourceRequest.ProtoReflect.Descriptor instead.
 func (*SetResourceRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SetResourceRequest) GetName() string {
@@ -1999,7 +2091,7 @@ type ListPoolsResponse struct {
 
 func (x *ListPoolsResponse) Reset() {
 	*x = ListPoolsResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[20]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +2103,7 @@ func (x *ListPoolsResponse) String() string {
 func (*ListPoolsResponse) ProtoMessage() {}
 
 func (x *ListPoolsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[20]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +2116,7 @@ func (x *ListPoolsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoolsResponse.ProtoReflect.Descriptor instead.
 func (*ListPoolsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListPoolsResponse) GetPools() []*PoolSnapshot {
@@ -2057,7 +2149,7 @@ type ListResourcesResponse struct {
 
 func (x *ListResourcesResponse) Reset() {
 	*x = ListResourcesResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[21]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +2161,7 @@ func (x *ListResourcesResponse) String() string {
 func (*ListResourcesResponse) ProtoMessage() {}
 
 func (x *ListResourcesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[21]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2082,7 +2174,7 @@ func (x *ListResourcesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResourcesResponse.ProtoReflect.Descriptor instead.
 func (*ListResourcesResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListResourcesResponse) GetResources() []*Resource {
@@ -2123,7 +2215,7 @@ type PageRequest struct {
 
 func (x *PageRequest) Reset() {
 	*x = PageRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[22]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2135,7 +2227,7 @@ func (x *PageRequest) String() string {
 func (*PageRequest) ProtoMessage() {}
 
 func (x *PageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[22]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2148,7 +2240,7 @@ func (x *PageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
 func (*PageRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PageRequest) GetAfter() string {
@@ -2208,7 +2300,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[23]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2220,7 +2312,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[23]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2233,7 +2325,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *WorkerInfo) GetId() uint64 {
@@ -2321,7 +2413,7 @@ type ListWorkersResponse struct {
 
 func (x *ListWorkersResponse) Reset() {
 	*x = ListWorkersResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[24]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2333,7 +2425,7 @@ func (x *ListWorkersResponse) String() string {
 func (*ListWorkersResponse) ProtoMessage() {}
 
 func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[24]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2346,7 +2438,7 @@ func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListWorkersResponse) GetWorkers() []*WorkerInfo {
@@ -2403,14 +2495,18 @@ type RecurringInfo struct {
 	SkipReason string `protobuf:"bytes,14,opt,name=skip_reason,json=skipReason,proto3" json:"skip_reason,omitempty"`
 	// Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
 	// until it is put again.
-	Quarantined   bool `protobuf:"varint,15,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
+	Quarantined bool `protobuf:"varint,15,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
+	// Seconds between occurrences. 0: it has a cron expression.
+	EveryS float64 `protobuf:"fixed64,16,opt,name=every_s,json=everyS,proto3" json:"every_s,omitempty"`
+	// As in PutRecurringResponse.
+	Warnings      []string `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RecurringInfo) Reset() {
 	*x = RecurringInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[25]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2422,7 +2518,7 @@ func (x *RecurringInfo) String() string {
 func (*RecurringInfo) ProtoMessage() {}
 
 func (x *RecurringInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[25]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2435,7 +2531,7 @@ func (x *RecurringInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecurringInfo.ProtoReflect.Descriptor instead.
 func (*RecurringInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RecurringInfo) GetName() string {
@@ -2543,6 +2639,20 @@ func (x *RecurringInfo) GetQuarantined() bool {
 	return false
 }
 
+func (x *RecurringInfo) GetEveryS() float64 {
+	if x != nil {
+		return x.EveryS
+	}
+	return 0
+}
+
+func (x *RecurringInfo) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 // The schedules.
 type ListRecurringResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2558,7 +2668,7 @@ type ListRecurringResponse struct {
 
 func (x *ListRecurringResponse) Reset() {
 	*x = ListRecurringResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2570,7 +2680,7 @@ func (x *ListRecurringResponse) String() string {
 func (*ListRecurringResponse) ProtoMessage() {}
 
 func (x *ListRecurringResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[26]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2583,7 +2693,7 @@ func (x *ListRecurringResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRecurringResponse.ProtoReflect.Descriptor instead.
 func (*ListRecurringResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListRecurringResponse) GetSchedules() []*RecurringInfo {
@@ -2624,7 +2734,7 @@ type RefusedRow struct {
 
 func (x *RefusedRow) Reset() {
 	*x = RefusedRow{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2636,7 +2746,7 @@ func (x *RefusedRow) String() string {
 func (*RefusedRow) ProtoMessage() {}
 
 func (x *RefusedRow) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[27]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2649,7 +2759,7 @@ func (x *RefusedRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedRow.ProtoReflect.Descriptor instead.
 func (*RefusedRow) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RefusedRow) GetKey() string {
@@ -2701,7 +2811,7 @@ type OutboxInfo struct {
 
 func (x *OutboxInfo) Reset() {
 	*x = OutboxInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2713,7 +2823,7 @@ func (x *OutboxInfo) String() string {
 func (*OutboxInfo) ProtoMessage() {}
 
 func (x *OutboxInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[28]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2726,7 +2836,7 @@ func (x *OutboxInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutboxInfo.ProtoReflect.Descriptor instead.
 func (*OutboxInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OutboxInfo) GetName() string {
@@ -2782,7 +2892,7 @@ type ListOutboxesResponse struct {
 
 func (x *ListOutboxesResponse) Reset() {
 	*x = ListOutboxesResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2794,7 +2904,7 @@ func (x *ListOutboxesResponse) String() string {
 func (*ListOutboxesResponse) ProtoMessage() {}
 
 func (x *ListOutboxesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[29]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2807,7 +2917,7 @@ func (x *ListOutboxesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutboxesResponse.ProtoReflect.Descriptor instead.
 func (*ListOutboxesResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListOutboxesResponse) GetOutboxes() []*OutboxInfo {
@@ -2832,7 +2942,7 @@ type RefusedRowsRequest struct {
 
 func (x *RefusedRowsRequest) Reset() {
 	*x = RefusedRowsRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2844,7 +2954,7 @@ func (x *RefusedRowsRequest) String() string {
 func (*RefusedRowsRequest) ProtoMessage() {}
 
 func (x *RefusedRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[30]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2857,7 +2967,7 @@ func (x *RefusedRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedRowsRequest.ProtoReflect.Descriptor instead.
 func (*RefusedRowsRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RefusedRowsRequest) GetName() string {
@@ -2892,7 +3002,7 @@ type RefusedRowsResponse struct {
 
 func (x *RefusedRowsResponse) Reset() {
 	*x = RefusedRowsResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2904,7 +3014,7 @@ func (x *RefusedRowsResponse) String() string {
 func (*RefusedRowsResponse) ProtoMessage() {}
 
 func (x *RefusedRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[31]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2917,7 +3027,7 @@ func (x *RefusedRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedRowsResponse.ProtoReflect.Descriptor instead.
 func (*RefusedRowsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RefusedRowsResponse) GetChanged() uint64 {
@@ -2940,7 +3050,7 @@ type GetLoadRequest struct {
 
 func (x *GetLoadRequest) Reset() {
 	*x = GetLoadRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2952,7 +3062,7 @@ func (x *GetLoadRequest) String() string {
 func (*GetLoadRequest) ProtoMessage() {}
 
 func (x *GetLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2965,7 +3075,7 @@ func (x *GetLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLoadRequest.ProtoReflect.Descriptor instead.
 func (*GetLoadRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *GetLoadRequest) GetText() string {
@@ -3009,7 +3119,7 @@ type TenantLoad struct {
 
 func (x *TenantLoad) Reset() {
 	*x = TenantLoad{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3021,7 +3131,7 @@ func (x *TenantLoad) String() string {
 func (*TenantLoad) ProtoMessage() {}
 
 func (x *TenantLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3034,7 +3144,7 @@ func (x *TenantLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantLoad.ProtoReflect.Descriptor instead.
 func (*TenantLoad) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TenantLoad) GetTenant() string {
@@ -3119,7 +3229,7 @@ type GetLoadResponse struct {
 
 func (x *GetLoadResponse) Reset() {
 	*x = GetLoadResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3131,7 +3241,7 @@ func (x *GetLoadResponse) String() string {
 func (*GetLoadResponse) ProtoMessage() {}
 
 func (x *GetLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3144,7 +3254,7 @@ func (x *GetLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLoadResponse.ProtoReflect.Descriptor instead.
 func (*GetLoadResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *GetLoadResponse) GetTenants() []*TenantLoad {
@@ -3199,7 +3309,7 @@ type UnservedTasks struct {
 
 func (x *UnservedTasks) Reset() {
 	*x = UnservedTasks{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3211,7 +3321,7 @@ func (x *UnservedTasks) String() string {
 func (*UnservedTasks) ProtoMessage() {}
 
 func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3224,7 +3334,7 @@ func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnservedTasks.ProtoReflect.Descriptor instead.
 func (*UnservedTasks) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *UnservedTasks) GetPool() string {
@@ -3266,7 +3376,7 @@ type GetHistoryRequest struct {
 
 func (x *GetHistoryRequest) Reset() {
 	*x = GetHistoryRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3278,7 +3388,7 @@ func (x *GetHistoryRequest) String() string {
 func (*GetHistoryRequest) ProtoMessage() {}
 
 func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3291,7 +3401,7 @@ func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetHistoryRequest) GetSpanS() uint32 {
@@ -3320,7 +3430,7 @@ type HistoryPoint struct {
 
 func (x *HistoryPoint) Reset() {
 	*x = HistoryPoint{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3332,7 +3442,7 @@ func (x *HistoryPoint) String() string {
 func (*HistoryPoint) ProtoMessage() {}
 
 func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3345,7 +3455,7 @@ func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
 func (*HistoryPoint) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *HistoryPoint) GetAtUnixNs() int64 {
@@ -3396,7 +3506,7 @@ type PoolHistory struct {
 
 func (x *PoolHistory) Reset() {
 	*x = PoolHistory{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3408,7 +3518,7 @@ func (x *PoolHistory) String() string {
 func (*PoolHistory) ProtoMessage() {}
 
 func (x *PoolHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3421,7 +3531,7 @@ func (x *PoolHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolHistory.ProtoReflect.Descriptor instead.
 func (*PoolHistory) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PoolHistory) GetPool() string {
@@ -3451,7 +3561,7 @@ type GetHistoryResponse struct {
 
 func (x *GetHistoryResponse) Reset() {
 	*x = GetHistoryResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3463,7 +3573,7 @@ func (x *GetHistoryResponse) String() string {
 func (*GetHistoryResponse) ProtoMessage() {}
 
 func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3476,7 +3586,7 @@ func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetHistoryResponse) GetPools() []*PoolHistory {
@@ -3520,7 +3630,7 @@ type ServerInfo struct {
 
 func (x *ServerInfo) Reset() {
 	*x = ServerInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3532,7 +3642,7 @@ func (x *ServerInfo) String() string {
 func (*ServerInfo) ProtoMessage() {}
 
 func (x *ServerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3545,7 +3655,7 @@ func (x *ServerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerInfo.ProtoReflect.Descriptor instead.
 func (*ServerInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ServerInfo) GetName() string {
@@ -3624,7 +3734,7 @@ type ListServersResponse struct {
 
 func (x *ListServersResponse) Reset() {
 	*x = ListServersResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3636,7 +3746,7 @@ func (x *ListServersResponse) String() string {
 func (*ListServersResponse) ProtoMessage() {}
 
 func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3649,7 +3759,7 @@ func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServersResponse.ProtoReflect.Descriptor instead.
 func (*ListServersResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListServersResponse) GetServers() []*ServerInfo {
@@ -3755,7 +3865,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"overridden\x12\x1b\n" +
 	"\tper_value\x18\n" +
 	" \x01(\bR\bperValue\x12\x16\n" +
-	"\x06values\x18\v \x01(\x04R\x06values\"\xbd\x02\n" +
+	"\x06values\x18\v \x01(\x04R\x06values\"\xfe\x03\n" +
 	"\x10RecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -3766,7 +3876,16 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x04fold\x18\b \x01(\x0e2\x0f.cronoq.v1.FoldR\x04fold\x12-\n" +
 	"\bcatch_up\x18\t \x01(\x0e2\x12.cronoq.v1.CatchUpR\acatchUp\x12\x16\n" +
 	"\x06paused\x18\n" +
-	" \x01(\bR\x06pausedJ\x04\b\x05\x10\x06\"N\n" +
+	" \x01(\bR\x06paused\x12\x17\n" +
+	"\aevery_s\x18\v \x01(\x01R\x06everyS\x12'\n" +
+	"\rstart_unix_ns\x18\f \x01(\x03H\x00R\vstartUnixNs\x88\x01\x01\x12#\n" +
+	"\vend_unix_ns\x18\r \x01(\x03H\x01R\tendUnixNs\x88\x01\x01\x12\x19\n" +
+	"\bjitter_s\x18\x0e \x01(\x01R\ajitterS\x12\x1b\n" +
+	"\tboth_days\x18\x0f \x01(\bR\bbothDaysB\x10\n" +
+	"\x0e_start_unix_nsB\x0e\n" +
+	"\f_end_unix_nsJ\x04\b\x05\x10\x06\"2\n" +
+	"\x14PutRecurringResponse\x12\x1a\n" +
+	"\bwarnings\x18\x01 \x03(\tR\bwarnings\"N\n" +
 	"\x16RemoveRecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n" +
 	"\x04pool\x18\x02 \x01(\tH\x00R\x04pool\x88\x01\x01B\a\n" +
@@ -3864,7 +3983,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\aworkers\x18\x01 \x03(\v2\x15.cronoq.v1.WorkerInfoR\aworkers\x12-\n" +
 	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\x12\x1d\n" +
 	"\n" +
-	"next_after\x18\x03 \x01(\tR\tnextAfter\"\x9f\x04\n" +
+	"next_after\x18\x03 \x01(\tR\tnextAfter\"\xd4\x04\n" +
 	"\rRecurringInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -3884,7 +4003,9 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x0fskipped_unix_ns\x18\r \x01(\x03H\x02R\rskippedUnixNs\x88\x01\x01\x12\x1f\n" +
 	"\vskip_reason\x18\x0e \x01(\tR\n" +
 	"skipReason\x12 \n" +
-	"\vquarantined\x18\x0f \x01(\bR\vquarantinedB\x0f\n" +
+	"\vquarantined\x18\x0f \x01(\bR\vquarantined\x12\x17\n" +
+	"\aevery_s\x18\x10 \x01(\x01R\x06everyS\x12\x1a\n" +
+	"\bwarnings\x18\x11 \x03(\tR\bwarningsB\x0f\n" +
 	"\r_next_unix_nsB\x0f\n" +
 	"\r_last_task_idB\x12\n" +
 	"\x10_skipped_unix_ns\"\x9d\x01\n" +
@@ -3994,10 +4115,11 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x14CATCH_UP_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fCATCH_UP_LATEST\x10\x01\x12\x11\n" +
 	"\rCATCH_UP_NONE\x10\x02\x12\x10\n" +
-	"\fCATCH_UP_ALL\x10\x032\x92\r\n" +
+	"\fCATCH_UP_ALL\x10\x032\xe0\r\n" +
 	"\x05Admin\x129\n" +
 	"\bSnapshot\x12\x10.cronoq.v1.Empty\x1a\x1b.cronoq.v1.SnapshotResponse\x12=\n" +
-	"\fAddRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12X\n" +
+	"\fAddRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12L\n" +
+	"\fPutRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x1f.cronoq.v1.PutRecurringResponse\x12X\n" +
 	"\x0fRemoveRecurring\x12!.cronoq.v1.RemoveRecurringRequest\x1a\".cronoq.v1.RemoveRecurringResponse\x12?\n" +
 	"\vListWorkers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListWorkersResponse\x12I\n" +
 	"\x0fListWorkersPage\x12\x16.cronoq.v1.PageRequest\x1a\x1e.cronoq.v1.ListWorkersResponse\x12C\n" +
@@ -4036,7 +4158,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -4048,128 +4170,131 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*SnapshotResponse)(nil),          // 7: cronoq.v1.SnapshotResponse
 	(*Resource)(nil),                  // 8: cronoq.v1.Resource
 	(*RecurringRequest)(nil),          // 9: cronoq.v1.RecurringRequest
-	(*RemoveRecurringRequest)(nil),    // 10: cronoq.v1.RemoveRecurringRequest
-	(*RemoveRecurringResponse)(nil),   // 11: cronoq.v1.RemoveRecurringResponse
-	(*GetRecurringRequest)(nil),       // 12: cronoq.v1.GetRecurringRequest
-	(*RecurringDetail)(nil),           // 13: cronoq.v1.RecurringDetail
-	(*PauseRecurringRequest)(nil),     // 14: cronoq.v1.PauseRecurringRequest
-	(*TriggerRecurringRequest)(nil),   // 15: cronoq.v1.TriggerRecurringRequest
-	(*TriggerRecurringResponse)(nil),  // 16: cronoq.v1.TriggerRecurringResponse
-	(*BackfillRecurringRequest)(nil),  // 17: cronoq.v1.BackfillRecurringRequest
-	(*BackfillRecurringResponse)(nil), // 18: cronoq.v1.BackfillRecurringResponse
-	(*PreviewRecurringRequest)(nil),   // 19: cronoq.v1.PreviewRecurringRequest
-	(*PreviewRecurringResponse)(nil),  // 20: cronoq.v1.PreviewRecurringResponse
-	(*PausePoolRequest)(nil),          // 21: cronoq.v1.PausePoolRequest
-	(*ResumePoolRequest)(nil),         // 22: cronoq.v1.ResumePoolRequest
-	(*SetResourceRequest)(nil),        // 23: cronoq.v1.SetResourceRequest
-	(*ListPoolsResponse)(nil),         // 24: cronoq.v1.ListPoolsResponse
-	(*ListResourcesResponse)(nil),     // 25: cronoq.v1.ListResourcesResponse
-	(*PageRequest)(nil),               // 26: cronoq.v1.PageRequest
-	(*WorkerInfo)(nil),                // 27: cronoq.v1.WorkerInfo
-	(*ListWorkersResponse)(nil),       // 28: cronoq.v1.ListWorkersResponse
-	(*RecurringInfo)(nil),             // 29: cronoq.v1.RecurringInfo
-	(*ListRecurringResponse)(nil),     // 30: cronoq.v1.ListRecurringResponse
-	(*RefusedRow)(nil),                // 31: cronoq.v1.RefusedRow
-	(*OutboxInfo)(nil),                // 32: cronoq.v1.OutboxInfo
-	(*ListOutboxesResponse)(nil),      // 33: cronoq.v1.ListOutboxesResponse
-	(*RefusedRowsRequest)(nil),        // 34: cronoq.v1.RefusedRowsRequest
-	(*RefusedRowsResponse)(nil),       // 35: cronoq.v1.RefusedRowsResponse
-	(*GetLoadRequest)(nil),            // 36: cronoq.v1.GetLoadRequest
-	(*TenantLoad)(nil),                // 37: cronoq.v1.TenantLoad
-	(*GetLoadResponse)(nil),           // 38: cronoq.v1.GetLoadResponse
-	(*UnservedTasks)(nil),             // 39: cronoq.v1.UnservedTasks
-	(*GetHistoryRequest)(nil),         // 40: cronoq.v1.GetHistoryRequest
-	(*HistoryPoint)(nil),              // 41: cronoq.v1.HistoryPoint
-	(*PoolHistory)(nil),               // 42: cronoq.v1.PoolHistory
-	(*GetHistoryResponse)(nil),        // 43: cronoq.v1.GetHistoryResponse
-	(*ServerInfo)(nil),                // 44: cronoq.v1.ServerInfo
-	(*ListServersResponse)(nil),       // 45: cronoq.v1.ListServersResponse
-	nil,                               // 46: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 47: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 48: cronoq.v1.HistoryPoint.EndedEntry
-	(*TaskSpec)(nil),                  // 49: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 50: cronoq.v1.Empty
+	(*PutRecurringResponse)(nil),      // 10: cronoq.v1.PutRecurringResponse
+	(*RemoveRecurringRequest)(nil),    // 11: cronoq.v1.RemoveRecurringRequest
+	(*RemoveRecurringResponse)(nil),   // 12: cronoq.v1.RemoveRecurringResponse
+	(*GetRecurringRequest)(nil),       // 13: cronoq.v1.GetRecurringRequest
+	(*RecurringDetail)(nil),           // 14: cronoq.v1.RecurringDetail
+	(*PauseRecurringRequest)(nil),     // 15: cronoq.v1.PauseRecurringRequest
+	(*TriggerRecurringRequest)(nil),   // 16: cronoq.v1.TriggerRecurringRequest
+	(*TriggerRecurringResponse)(nil),  // 17: cronoq.v1.TriggerRecurringResponse
+	(*BackfillRecurringRequest)(nil),  // 18: cronoq.v1.BackfillRecurringRequest
+	(*BackfillRecurringResponse)(nil), // 19: cronoq.v1.BackfillRecurringResponse
+	(*PreviewRecurringRequest)(nil),   // 20: cronoq.v1.PreviewRecurringRequest
+	(*PreviewRecurringResponse)(nil),  // 21: cronoq.v1.PreviewRecurringResponse
+	(*PausePoolRequest)(nil),          // 22: cronoq.v1.PausePoolRequest
+	(*ResumePoolRequest)(nil),         // 23: cronoq.v1.ResumePoolRequest
+	(*SetResourceRequest)(nil),        // 24: cronoq.v1.SetResourceRequest
+	(*ListPoolsResponse)(nil),         // 25: cronoq.v1.ListPoolsResponse
+	(*ListResourcesResponse)(nil),     // 26: cronoq.v1.ListResourcesResponse
+	(*PageRequest)(nil),               // 27: cronoq.v1.PageRequest
+	(*WorkerInfo)(nil),                // 28: cronoq.v1.WorkerInfo
+	(*ListWorkersResponse)(nil),       // 29: cronoq.v1.ListWorkersResponse
+	(*RecurringInfo)(nil),             // 30: cronoq.v1.RecurringInfo
+	(*ListRecurringResponse)(nil),     // 31: cronoq.v1.ListRecurringResponse
+	(*RefusedRow)(nil),                // 32: cronoq.v1.RefusedRow
+	(*OutboxInfo)(nil),                // 33: cronoq.v1.OutboxInfo
+	(*ListOutboxesResponse)(nil),      // 34: cronoq.v1.ListOutboxesResponse
+	(*RefusedRowsRequest)(nil),        // 35: cronoq.v1.RefusedRowsRequest
+	(*RefusedRowsResponse)(nil),       // 36: cronoq.v1.RefusedRowsResponse
+	(*GetLoadRequest)(nil),            // 37: cronoq.v1.GetLoadRequest
+	(*TenantLoad)(nil),                // 38: cronoq.v1.TenantLoad
+	(*GetLoadResponse)(nil),           // 39: cronoq.v1.GetLoadResponse
+	(*UnservedTasks)(nil),             // 40: cronoq.v1.UnservedTasks
+	(*GetHistoryRequest)(nil),         // 41: cronoq.v1.GetHistoryRequest
+	(*HistoryPoint)(nil),              // 42: cronoq.v1.HistoryPoint
+	(*PoolHistory)(nil),               // 43: cronoq.v1.PoolHistory
+	(*GetHistoryResponse)(nil),        // 44: cronoq.v1.GetHistoryResponse
+	(*ServerInfo)(nil),                // 45: cronoq.v1.ServerInfo
+	(*ListServersResponse)(nil),       // 46: cronoq.v1.ListServersResponse
+	nil,                               // 47: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 48: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 49: cronoq.v1.HistoryPoint.EndedEntry
+	(*TaskSpec)(nil),                  // 50: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 51: cronoq.v1.Empty
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	5,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
-	46, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	47, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 2: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	6,  // 3: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	8,  // 4: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	49, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	50, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 6: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 7: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 8: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
 	3,  // 9: cronoq.v1.RecurringRequest.catch_up:type_name -> cronoq.v1.CatchUp
-	29, // 10: cronoq.v1.RecurringDetail.info:type_name -> cronoq.v1.RecurringInfo
+	30, // 10: cronoq.v1.RecurringDetail.info:type_name -> cronoq.v1.RecurringInfo
 	9,  // 11: cronoq.v1.RecurringDetail.spec:type_name -> cronoq.v1.RecurringRequest
 	9,  // 12: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 13: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	8,  // 14: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	47, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
-	27, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
+	48, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	28, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 17: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 18: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
 	2,  // 19: cronoq.v1.RecurringInfo.fold:type_name -> cronoq.v1.Fold
 	3,  // 20: cronoq.v1.RecurringInfo.catch_up:type_name -> cronoq.v1.CatchUp
-	29, // 21: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
-	31, // 22: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
-	32, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
-	37, // 24: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
+	30, // 21: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
+	32, // 22: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
+	33, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
+	38, // 24: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
 	8,  // 25: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
-	39, // 26: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	48, // 27: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
-	41, // 28: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
-	42, // 29: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
-	44, // 30: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	50, // 31: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	40, // 26: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
+	49, // 27: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	42, // 28: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	43, // 29: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	45, // 30: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	51, // 31: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
 	9,  // 32: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	10, // 33: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	50, // 34: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	26, // 35: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
-	50, // 36: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	26, // 37: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
-	12, // 38: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	14, // 39: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	15, // 40: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	17, // 41: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	19, // 42: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	50, // 43: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	21, // 44: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	22, // 45: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	50, // 46: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	23, // 47: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	50, // 48: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	34, // 49: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	34, // 50: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	36, // 51: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	40, // 52: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	50, // 53: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	7,  // 54: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	50, // 55: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 56: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	28, // 57: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	28, // 58: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
-	30, // 59: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	30, // 60: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
-	13, // 61: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	50, // 62: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	16, // 63: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	18, // 64: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	20, // 65: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	24, // 66: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	50, // 67: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	50, // 68: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	25, // 69: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	8,  // 70: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	33, // 71: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	35, // 72: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	35, // 73: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	38, // 74: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	43, // 75: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	45, // 76: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	54, // [54:77] is the sub-list for method output_type
-	31, // [31:54] is the sub-list for method input_type
+	9,  // 33: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
+	11, // 34: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	51, // 35: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	27, // 36: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
+	51, // 37: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	27, // 38: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
+	13, // 39: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	15, // 40: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	16, // 41: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	18, // 42: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	20, // 43: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	51, // 44: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	22, // 45: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	23, // 46: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	51, // 47: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	24, // 48: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	51, // 49: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	35, // 50: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	35, // 51: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	37, // 52: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	41, // 53: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	51, // 54: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	7,  // 55: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	51, // 56: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	10, // 57: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	12, // 58: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	29, // 59: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	29, // 60: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	31, // 61: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	31, // 62: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	14, // 63: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	51, // 64: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	17, // 65: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	19, // 66: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	21, // 67: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	25, // 68: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	51, // 69: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	51, // 70: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	26, // 71: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	8,  // 72: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	34, // 73: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	36, // 74: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	36, // 75: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	39, // 76: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	44, // 77: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	46, // 78: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	55, // [55:79] is the sub-list for method output_type
+	31, // [31:55] is the sub-list for method input_type
 	31, // [31:31] is the sub-list for extension type_name
 	31, // [31:31] is the sub-list for extension extendee
 	0,  // [0:31] is the sub-list for field type_name
@@ -4181,25 +4306,26 @@ func file_cronoq_v1_admin_proto_init() {
 		return
 	}
 	file_cronoq_v1_task_proto_init()
-	file_cronoq_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
-	file_cronoq_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
-	file_cronoq_v1_admin_proto_msgTypes[10].OneofWrappers = []any{}
+	file_cronoq_v1_admin_proto_msgTypes[5].OneofWrappers = []any{}
+	file_cronoq_v1_admin_proto_msgTypes[7].OneofWrappers = []any{}
+	file_cronoq_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}
 	file_cronoq_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
-	file_cronoq_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
+	file_cronoq_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
 	file_cronoq_v1_admin_proto_msgTypes[14].OneofWrappers = []any{}
-	file_cronoq_v1_admin_proto_msgTypes[15].OneofWrappers = []any{
+	file_cronoq_v1_admin_proto_msgTypes[15].OneofWrappers = []any{}
+	file_cronoq_v1_admin_proto_msgTypes[16].OneofWrappers = []any{
 		(*PreviewRecurringRequest_Name)(nil),
 		(*PreviewRecurringRequest_Spec)(nil),
 	}
-	file_cronoq_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
-	file_cronoq_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
+	file_cronoq_v1_admin_proto_msgTypes[20].OneofWrappers = []any{}
+	file_cronoq_v1_admin_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   45,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

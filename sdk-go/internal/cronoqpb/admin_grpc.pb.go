@@ -28,6 +28,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Admin_Snapshot_FullMethodName          = "/cronoq.v1.Admin/Snapshot"
 	Admin_AddRecurring_FullMethodName      = "/cronoq.v1.Admin/AddRecurring"
+	Admin_PutRecurring_FullMethodName      = "/cronoq.v1.Admin/PutRecurring"
 	Admin_RemoveRecurring_FullMethodName   = "/cronoq.v1.Admin/RemoveRecurring"
 	Admin_ListWorkers_FullMethodName       = "/cronoq.v1.Admin/ListWorkers"
 	Admin_ListWorkersPage_FullMethodName   = "/cronoq.v1.Admin/ListWorkersPage"
@@ -61,6 +62,9 @@ type AdminClient interface {
 	Snapshot(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*SnapshotResponse, error)
 	// Creates a schedule, or replaces the one with the same name.
 	AddRecurring(ctx context.Context, in *RecurringRequest, opts ...grpc.CallOption) (*Empty, error)
+	// AddRecurring, with warnings. Use it for the fields from `every_s` on, which servers that lack this
+	// call would ignore.
+	PutRecurring(ctx context.Context, in *RecurringRequest, opts ...grpc.CallOption) (*PutRecurringResponse, error)
 	// Removes a schedule. Tasks that it created are kept.
 	RemoveRecurring(ctx context.Context, in *RemoveRecurringRequest, opts ...grpc.CallOption) (*RemoveRecurringResponse, error)
 	// Lists as many connected workers as fit into a message; ListWorkersPage continues.
@@ -127,6 +131,16 @@ func (c *adminClient) AddRecurring(ctx context.Context, in *RecurringRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Empty)
 	err := c.cc.Invoke(ctx, Admin_AddRecurring_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) PutRecurring(ctx context.Context, in *RecurringRequest, opts ...grpc.CallOption) (*PutRecurringResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PutRecurringResponse)
+	err := c.cc.Invoke(ctx, Admin_PutRecurring_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -353,6 +367,9 @@ type AdminServer interface {
 	Snapshot(context.Context, *Empty) (*SnapshotResponse, error)
 	// Creates a schedule, or replaces the one with the same name.
 	AddRecurring(context.Context, *RecurringRequest) (*Empty, error)
+	// AddRecurring, with warnings. Use it for the fields from `every_s` on, which servers that lack this
+	// call would ignore.
+	PutRecurring(context.Context, *RecurringRequest) (*PutRecurringResponse, error)
 	// Removes a schedule. Tasks that it created are kept.
 	RemoveRecurring(context.Context, *RemoveRecurringRequest) (*RemoveRecurringResponse, error)
 	// Lists as many connected workers as fit into a message; ListWorkersPage continues.
@@ -410,6 +427,9 @@ func (UnimplementedAdminServer) Snapshot(context.Context, *Empty) (*SnapshotResp
 }
 func (UnimplementedAdminServer) AddRecurring(context.Context, *RecurringRequest) (*Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method AddRecurring not implemented")
+}
+func (UnimplementedAdminServer) PutRecurring(context.Context, *RecurringRequest) (*PutRecurringResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PutRecurring not implemented")
 }
 func (UnimplementedAdminServer) RemoveRecurring(context.Context, *RemoveRecurringRequest) (*RemoveRecurringResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveRecurring not implemented")
@@ -527,6 +547,24 @@ func _Admin_AddRecurring_Handler(srv interface{}, ctx context.Context, dec func(
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).AddRecurring(ctx, req.(*RecurringRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_PutRecurring_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RecurringRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).PutRecurring(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_PutRecurring_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).PutRecurring(ctx, req.(*RecurringRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -923,6 +961,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "AddRecurring",
 			Handler:    _Admin_AddRecurring_Handler,
+		},
+		{
+			MethodName: "PutRecurring",
+			Handler:    _Admin_PutRecurring_Handler,
 		},
 		{
 			MethodName: "RemoveRecurring",

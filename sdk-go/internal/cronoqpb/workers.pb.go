@@ -828,7 +828,9 @@ func (x *Nack) GetReason() string {
 type Cancelled struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lease that ends.
-	Lease         uint64 `protobuf:"varint,1,opt,name=lease,proto3" json:"lease,omitempty"`
+	Lease uint64 `protobuf:"varint,1,opt,name=lease,proto3" json:"lease,omitempty"`
+	// Why the handler cancels its task; it becomes the task's message. Empty: not stated.
+	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -868,6 +870,13 @@ func (x *Cancelled) GetLease() uint64 {
 		return x.Lease
 	}
 	return 0
+}
+
+func (x *Cancelled) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
 }
 
 // Any number of reports.
@@ -3085,9 +3094,10 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x05slots\x18\x01 \x01(\rR\x05slots\"4\n" +
 	"\x04Nack\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"!\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"9\n" +
 	"\tCancelled\x12\x14\n" +
-	"\x05lease\x18\x01 \x01(\x04R\x05lease\"N\n" +
+	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"N\n" +
 	"\aReports\x12+\n" +
 	"\areports\x18\x01 \x03(\v2\x11.cronoq.v1.ReportR\areports\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\"\x96\x03\n" +

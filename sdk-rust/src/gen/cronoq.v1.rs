@@ -1052,7 +1052,7 @@ pub struct RecurringRequest {
     #[prost(string, tag="1")]
     pub name: ::prost::alloc::string::String,
     /// Cron expression of 5 fields, or of 6 with seconds first; or an alias such as `@hourly`.
-    /// Required.
+    /// Required, unless every_s is set.
     #[prost(string, tag="2")]
     pub cron: ::prost::alloc::string::String,
     /// IANA time zone. Empty: UTC.
@@ -1076,6 +1076,29 @@ pub struct RecurringRequest {
     /// Whether to save it as paused. False does not undo a pause set with PauseRecurring.
     #[prost(bool, tag="10")]
     pub paused: bool,
+    /// Seconds between occurrences, 1 to one year, to the millisecond. The first is at start_unix_ns, or
+    /// else one interval after the schedule was created. Excludes cron. 0: it has a cron expression.
+    #[prost(double, tag="11")]
+    pub every_s: f64,
+    /// No occurrence is before this instant in Unix nanoseconds. Absent: no bound.
+    #[prost(int64, optional, tag="12")]
+    pub start_unix_ns: ::core::option::Option<i64>,
+    /// No occurrence is after this instant in Unix nanoseconds, jitter aside. Absent: no bound.
+    #[prost(int64, optional, tag="13")]
+    pub end_unix_ns: ::core::option::Option<i64>,
+    /// Each occurrence is delayed by up to so many seconds, less than the interval. 0: none is.
+    #[prost(double, tag="14")]
+    pub jitter_s: f64,
+    /// Whether a day must match both day fields of `cron`. False: either, if both are restricted.
+    #[prost(bool, tag="15")]
+    pub both_days: bool,
+}
+/// The outcome of putting a schedule.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutRecurringResponse {
+    /// Human-readable notes on an expression that probably does not do what was meant. Empty: none.
+    #[prost(string, repeated, tag="1")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One schedule to remove.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1335,7 +1358,7 @@ pub struct ListWorkersResponse {
     pub next_after: ::prost::alloc::string::String,
 }
 /// The current state of a schedule.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecurringInfo {
     /// Name.
     #[prost(string, tag="1")]
@@ -1383,6 +1406,12 @@ pub struct RecurringInfo {
     /// until it is put again.
     #[prost(bool, tag="15")]
     pub quarantined: bool,
+    /// Seconds between occurrences. 0: it has a cron expression.
+    #[prost(double, tag="16")]
+    pub every_s: f64,
+    /// As in PutRecurringResponse.
+    #[prost(string, repeated, tag="17")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The schedules.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2905,11 +2934,14 @@ pub struct Nack {
     pub reason: ::prost::alloc::string::String,
 }
 /// The handler of an aborted lease has ended, or the worker itself cancels the task.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Cancelled {
     /// The lease that ends.
     #[prost(uint64, tag="1")]
     pub lease: u64,
+    /// Why the handler cancels its task; it becomes the task's message. Empty: not stated.
+    #[prost(string, tag="2")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// Any number of reports.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -134,6 +134,30 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("cronoq.v1.Admin", "AddRecurring"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn put_recurring(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecurringRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutRecurringResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Admin/PutRecurring",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Admin", "PutRecurring"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn remove_recurring(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveRecurringRequest>,
@@ -647,6 +671,13 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::RecurringRequest>,
         ) -> std::result::Result<tonic::Response<super::Empty>, tonic::Status>;
+        async fn put_recurring(
+            &self,
+            request: tonic::Request<super::RecurringRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutRecurringResponse>,
+            tonic::Status,
+        >;
         async fn remove_recurring(
             &self,
             request: tonic::Request<super::RemoveRecurringRequest>,
@@ -924,6 +955,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AddRecurringSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Admin/PutRecurring" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutRecurringSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::RecurringRequest>
+                    for PutRecurringSvc<T> {
+                        type Response = super::PutRecurringResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecurringRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::put_recurring(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutRecurringSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -534,11 +534,16 @@ class RecurringRequest(_message.Message):
     FOLD_FIELD_NUMBER: _builtins.int
     CATCH_UP_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
+    EVERY_S_FIELD_NUMBER: _builtins.int
+    START_UNIX_NS_FIELD_NUMBER: _builtins.int
+    END_UNIX_NS_FIELD_NUMBER: _builtins.int
+    JITTER_S_FIELD_NUMBER: _builtins.int
+    BOTH_DAYS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name, unique within the shard of the template's pool. Required."""
     cron: _builtins.str
     """Cron expression of 5 fields, or of 6 with seconds first; or an alias such as `@hourly`.
-    Required.
+    Required, unless every_s is set.
     """
     tz: _builtins.str
     """IANA time zone. Empty: UTC."""
@@ -552,6 +557,18 @@ class RecurringRequest(_message.Message):
     """Occurrences that were missed. Unspecified: latest."""
     paused: _builtins.bool
     """Whether to save it as paused. False does not undo a pause set with PauseRecurring."""
+    every_s: _builtins.float
+    """Seconds between occurrences, 1 to one year, to the millisecond. The first is at start_unix_ns, or
+    else one interval after the schedule was created. Excludes cron. 0: it has a cron expression.
+    """
+    start_unix_ns: _builtins.int
+    """No occurrence is before this instant in Unix nanoseconds. Absent: no bound."""
+    end_unix_ns: _builtins.int
+    """No occurrence is after this instant in Unix nanoseconds, jitter aside. Absent: no bound."""
+    jitter_s: _builtins.float
+    """Each occurrence is delayed by up to so many seconds, less than the interval. 0: none is."""
+    both_days: _builtins.bool
+    """Whether a day must match both day fields of `cron`. False: either, if both are restricted."""
     @_builtins.property
     def template(self) -> _task_pb2.TaskSpec:
         """Task template for each occurrence; without dependencies and absolute times. Required."""
@@ -568,14 +585,50 @@ class RecurringRequest(_message.Message):
         fold: Global___Fold.ValueType = ...,
         catch_up: Global___CatchUp.ValueType = ...,
         paused: _builtins.bool = ...,
+        every_s: _builtins.float = ...,
+        start_unix_ns: _builtins.int | None = ...,
+        end_unix_ns: _builtins.int | None = ...,
+        jitter_s: _builtins.float = ...,
+        both_days: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["template", b"template"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns", "_start_unix_ns", b"_start_unix_ns", "end_unix_ns", b"end_unix_ns", "start_unix_ns", b"start_unix_ns", "template", b"template"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up", "cron", b"cron", "fold", b"fold", "gap", b"gap", "name", b"name", "overlap", b"overlap", "paused", b"paused", "template", b"template", "tz", b"tz"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns", "_start_unix_ns", b"_start_unix_ns", "both_days", b"both_days", "catch_up", b"catch_up", "cron", b"cron", "end_unix_ns", b"end_unix_ns", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "jitter_s", b"jitter_s", "name", b"name", "overlap", b"overlap", "paused", b"paused", "start_unix_ns", b"start_unix_ns", "template", b"template", "tz", b"tz"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__end_unix_ns: _TypeAlias = _typing.Literal["end_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__end_unix_ns: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns"]  # noqa: Y015
+    _WhichOneofReturnType__start_unix_ns: _TypeAlias = _typing.Literal["start_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__start_unix_ns: _TypeAlias = _typing.Literal["_start_unix_ns", b"_start_unix_ns"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end_unix_ns) -> _WhichOneofReturnType__end_unix_ns | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__start_unix_ns) -> _WhichOneofReturnType__start_unix_ns | None: ...
+
+Global___RecurringRequest: _TypeAlias = RecurringRequest  # noqa: Y015
+
+@_typing.final
+class PutRecurringResponse(_message.Message):
+    """The outcome of putting a schedule."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Human-readable notes on an expression that probably does not do what was meant. Empty: none."""
+
+    def __init__(
+        self,
+        *,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecurringRequest: _TypeAlias = RecurringRequest  # noqa: Y015
+Global___PutRecurringResponse: _TypeAlias = PutRecurringResponse  # noqa: Y015
 
 @_typing.final
 class RemoveRecurringRequest(_message.Message):
@@ -1244,6 +1297,8 @@ class RecurringInfo(_message.Message):
     SKIPPED_UNIX_NS_FIELD_NUMBER: _builtins.int
     SKIP_REASON_FIELD_NUMBER: _builtins.int
     QUARANTINED_FIELD_NUMBER: _builtins.int
+    EVERY_S_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     cron: _builtins.str
@@ -1276,6 +1331,12 @@ class RecurringInfo(_message.Message):
     """Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
     until it is put again.
     """
+    every_s: _builtins.float
+    """Seconds between occurrences. 0: it has a cron expression."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in PutRecurringResponse."""
+
     def __init__(
         self,
         *,
@@ -1294,10 +1355,12 @@ class RecurringInfo(_message.Message):
         skipped_unix_ns: _builtins.int | None = ...,
         skip_reason: _builtins.str = ...,
         quarantined: _builtins.bool = ...,
+        every_s: _builtins.float = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "last_task_id", b"last_task_id", "next_unix_ns", b"next_unix_ns", "skipped_unix_ns", b"skipped_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "catch_up", b"catch_up", "cron", b"cron", "fold", b"fold", "gap", b"gap", "kind", b"kind", "last_task_id", b"last_task_id", "name", b"name", "next_unix_ns", b"next_unix_ns", "overlap", b"overlap", "paused", b"paused", "pool", b"pool", "quarantined", b"quarantined", "skip_reason", b"skip_reason", "skipped_unix_ns", b"skipped_unix_ns", "tz", b"tz"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "catch_up", b"catch_up", "cron", b"cron", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "kind", b"kind", "last_task_id", b"last_task_id", "name", b"name", "next_unix_ns", b"next_unix_ns", "overlap", b"overlap", "paused", b"paused", "pool", b"pool", "quarantined", b"quarantined", "skip_reason", b"skip_reason", "skipped_unix_ns", b"skipped_unix_ns", "tz", b"tz", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_task_id: _TypeAlias = _typing.Literal["last_task_id"]  # noqa: Y015
     _WhichOneofArgType__last_task_id: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id"]  # noqa: Y015

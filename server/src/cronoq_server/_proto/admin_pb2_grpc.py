@@ -47,6 +47,11 @@ class AdminStub(object):
                 request_serializer=cronoq_dot_v1_dot_admin__pb2.RecurringRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_task__pb2.Empty.FromString,
                 _registered_method=True)
+        self.PutRecurring = channel.unary_unary(
+                '/cronoq.v1.Admin/PutRecurring',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.RecurringRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.PutRecurringResponse.FromString,
+                _registered_method=True)
         self.RemoveRecurring = channel.unary_unary(
                 '/cronoq.v1.Admin/RemoveRecurring',
                 request_serializer=cronoq_dot_v1_dot_admin__pb2.RemoveRecurringRequest.SerializeToString,
@@ -167,6 +172,14 @@ class AdminServicer(object):
 
     def AddRecurring(self, request, context):
         """Creates a schedule, or replaces the one with the same name.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutRecurring(self, request, context):
+        """AddRecurring, with warnings. Use it for the fields from `every_s` on, which servers that lack this
+        call would ignore.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -332,6 +345,11 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=cronoq_dot_v1_dot_admin__pb2.RecurringRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
             ),
+            'PutRecurring': grpc.unary_unary_rpc_method_handler(
+                    servicer.PutRecurring,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.RecurringRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.PutRecurringResponse.SerializeToString,
+            ),
             'RemoveRecurring': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveRecurring,
                     request_deserializer=cronoq_dot_v1_dot_admin__pb2.RemoveRecurringRequest.FromString,
@@ -493,6 +511,33 @@ class Admin(object):
             '/cronoq.v1.Admin/AddRecurring',
             cronoq_dot_v1_dot_admin__pb2.RecurringRequest.SerializeToString,
             cronoq_dot_v1_dot_task__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutRecurring(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/PutRecurring',
+            cronoq_dot_v1_dot_admin__pb2.RecurringRequest.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.PutRecurringResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -25,6 +25,10 @@ class AdminStub:
     """Returns statistics of the whole server or cluster."""
     AddRecurring: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecurringRequest, _task_pb2.Empty]
     """Creates a schedule, or replaces the one with the same name."""
+    PutRecurring: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecurringRequest, _admin_pb2.PutRecurringResponse]
+    """AddRecurring, with warnings. Use it for the fields from `every_s` on, which servers that lack this
+    call would ignore.
+    """
     RemoveRecurring: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveRecurringRequest, _admin_pb2.RemoveRecurringResponse]
     """Removes a schedule. Tasks that it created are kept."""
     ListWorkers: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _admin_pb2.ListWorkersResponse]
@@ -84,6 +88,15 @@ class AdminServicer:
         context: _aio.ServicerContext[_admin_pb2.RecurringRequest, _task_pb2.Empty],
     ) -> _abc.Awaitable[_task_pb2.Empty]:
         """Creates a schedule, or replaces the one with the same name."""
+
+    def PutRecurring(
+        self,
+        request: _admin_pb2.RecurringRequest,
+        context: _aio.ServicerContext[_admin_pb2.RecurringRequest, _admin_pb2.PutRecurringResponse],
+    ) -> _abc.Awaitable[_admin_pb2.PutRecurringResponse]:
+        """AddRecurring, with warnings. Use it for the fields from `every_s` on, which servers that lack this
+        call would ignore.
+        """
 
     def RemoveRecurring(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol, TypeAlias
@@ -39,8 +40,11 @@ from cronoq_server.engine import (
     StoredSchedule,
     Triggered,
     TriggerSchedule,
+    timetable,
 )
 from cronoq_server.runtime.refusals import Refused
+
+log = logging.getLogger(__name__)
 
 PREVIEW_MAX = 100
 PREVIEW_DEFAULT = 10
@@ -73,7 +77,8 @@ class OperatorCalls:
             "ResumePool": partial(self.set_pool_paused, paused=False),
             "ListResources": self.list_resources,
             "SetResource": self.set_resource,
-            "AddRecurring": self.put_schedule,
+            "AddRecurring": self.add_schedule,
+            "PutRecurring": self.put_schedule,
             "RemoveRecurring": self.remove_schedule,
             "ListRecurring": self.list_schedules,
             "ListRecurringPage": self.list_schedules,
@@ -180,7 +185,14 @@ class OperatorCalls:
 
     # Schedules
 
-    async def put_schedule(self, request: admin_pb2.RecurringRequest) -> task_pb2.Empty:
+    async def add_schedule(self, request: admin_pb2.RecurringRequest) -> task_pb2.Empty:
+        """`put_schedule` without its warnings."""
+        await self.put_schedule(request)
+        return task_pb2.Empty()
+
+    async def put_schedule(
+        self, request: admin_pb2.RecurringRequest
+    ) -> admin_pb2.PutRecurringResponse:
         """Creates a schedule, or replaces the one with its name."""
         who, key_max = caller(), self._engine.limits.max_key_len
         spec, calendar = admin.read_schedule(request, self._reader, key_max)
@@ -189,7 +201,10 @@ class OperatorCalls:
             Done, lambda call: PutSchedule(call, spec, calendar, request.paused, who.pools)
         )
         audit.record(who, Operation.PUT_SCHEDULE, schedule=spec.name, pool=spec.template.pool)
-        return task_pb2.Empty()
+        warnings = admin.schedule_warnings(spec)
+        for warning in warnings:
+            log.warning("schedule %r: %s", spec.name, warning, extra={"action": "schedule_suspect"})
+        return admin_pb2.PutRecurringResponse(warnings=warnings)
 
     async def remove_schedule(
         self, request: admin_pb2.RemoveRecurringRequest
@@ -260,7 +275,8 @@ class OperatorCalls:
             raise validators.invalid("count", text, PREVIEW_MAX)
         if request.HasField("spec"):
             key_max = self._engine.limits.max_key_len
-            _, calendar = admin.read_schedule(request.spec, self._reader, key_max, "spec.")
+            spec, calendar = admin.read_schedule(request.spec, self._reader, key_max, "spec.")
+            times = timetable(spec, calendar, self._engine.wall())
         else:
             stored = await self._stored(request)
             if stored.is_quarantined:
@@ -268,8 +284,8 @@ class OperatorCalls:
                     f"name: schedule {stored.spec.name!r} is quarantined: {stored.skip_reason}"
                 )
                 raise Refused(Refusal(ErrorReason.DATA_DAMAGED, message))
-            calendar = admin.calendar_of(stored.spec)
-        instants = calendar.upcoming(self._engine.wall(), request.count or PREVIEW_DEFAULT)
+            times = timetable(stored.spec, admin.calendar_of(stored.spec), stored.anchor_at)
+        instants = times.upcoming(self._engine.wall(), request.count or PREVIEW_DEFAULT)
         return admin_pb2.PreviewRecurringResponse(at_unix_ns=instants)
 
 

@@ -89,6 +89,7 @@ OPERATIONS: dict[str, Operation] = {
     "GetRecurring": Operation.GET_SCHEDULE,
     "PreviewRecurring": Operation.PREVIEW_SCHEDULE,
     "AddRecurring": Operation.PUT_SCHEDULE,
+    "PutRecurring": Operation.PUT_SCHEDULE,
     "RemoveRecurring": Operation.REMOVE_SCHEDULE,
     "PauseRecurring": Operation.PAUSE_SCHEDULE,
     "TriggerRecurring": Operation.TRIGGER_SCHEDULE,
@@ -106,7 +107,15 @@ OPERATIONS: dict[str, Operation] = {
 """The permission that each method needs; every method must be listed."""
 
 SUBMITS = frozenset(
-    {"Submit", "SubmitBatch", "SubmitMany", "SubmitColumns", "SubmitStream", "AddRecurring"}
+    {
+        "Submit",
+        "SubmitBatch",
+        "SubmitMany",
+        "SubmitColumns",
+        "SubmitStream",
+        "AddRecurring",
+        "PutRecurring",
+    }
 )
 """Calls for which a key or a name in use is one of a pool that the caller may not use."""
 

@@ -31,7 +31,6 @@ from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.messages.worker_frames import Registration, ReportReader
 from cronoq_server.engine import (
     CancelAttempt,
-    CancelledByWorker,
     Dispatch,
     Dropped,
     HeartbeatsRead,
@@ -261,7 +260,7 @@ class WorkerStream:
         if which == "nack":
             return worker_frames.nack(message.nack)
         assert which == "cancelled", which
-        return CancelledByWorker(message.cancelled.lease)
+        return worker_frames.cancelled(message.cancelled)
 
     # Writing
 

@@ -133,8 +133,11 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.mutations import JournalEntry, StoredSchedule, Unhandled
 from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap
 from cronoq_server.engine.schedules.cron import parse as parse_cron
+from cronoq_server.engine.schedules.cron_pattern import pitfalls
+from cronoq_server.engine.schedules.timetable import EVERY_MIN, timetable
 
 __all__ = [
+    "EVERY_MIN",
     "MILLISECOND",
     "NEVER",
     "SCHEDULE_TAG",
@@ -253,5 +256,7 @@ __all__ = [
     "WorkerView",
     "headline",
     "parse_cron",
+    "pitfalls",
     "signature",
+    "timetable",
 ]

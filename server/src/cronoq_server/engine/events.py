@@ -184,12 +184,12 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
 class PutSchedule(msgspec.Struct, frozen=True):
     """Creates or replaces a schedule.
 
-    The API layer parses `calendar`, because that reads zone data.
+    The API layer parses `calendar`, because that reads zone data; an interval has none.
     """
 
     call: int
     spec: ScheduleSpec
-    calendar: Calendar
+    calendar: Calendar | None
     paused: bool = False
     scope: Scope = None
 
@@ -479,6 +479,7 @@ class CancelledByWorker(msgspec.Struct, frozen=True, gc=False):
     """A handler ended as cancelled, on its own or after an abort."""
 
     lease: int
+    reason: str = ""
 
 
 class Recorded(msgspec.Struct, frozen=True, gc=False):

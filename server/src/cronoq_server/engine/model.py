@@ -373,13 +373,18 @@ class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     Attributes:
         name: Its name, unique within a shard.
-        cron: The expression.
+        cron: The expression; empty for an interval.
         zone: IANA zone in which the expression is read.
         template: The spec of each occurrence; no dependencies, no absolute times.
         overlap: A number of `Overlap`.
         gap: A number of `cron.Gap`.
         fold: A number of `cron.Fold`.
         catch_up: A number of `cron.CatchUp`.
+        every: The interval between occurrences; 0 = it has an expression.
+        start_at: No occurrence is before this wall instant.
+        end_at: No occurrence is after this wall instant, jitter aside.
+        jitter: The longest delay of an occurrence.
+        both_days: Whether a day must match both day fields of the expression.
     """
 
     name: str
@@ -390,6 +395,11 @@ class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     gap: int = 1
     fold: int = 1
     catch_up: int = 1
+    every: Duration = 0
+    start_at: Instant | None = None
+    end_at: Instant | None = None
+    jitter: Duration = 0
+    both_days: bool = False
 
 
 class AutoscaleSettings(msgspec.Struct, frozen=True):

@@ -282,6 +282,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
         skip_reason: Human-readable reason.
         is_quarantined: Whether this stands in for a row that cannot be read. Only its name is
             real, and it is never saved.
+        anchor_at: Wall instant from which an interval without a start counts.
     """
 
     spec: ScheduleSpec
@@ -298,6 +299,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     skipped_at: Instant = 0
     skip_reason: str = ""
     is_quarantined: bool = False
+    anchor_at: Instant = 0
 
 
 class ScheduleSaved(msgspec.Struct, frozen=True, gc=False):

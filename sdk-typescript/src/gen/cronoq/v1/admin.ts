@@ -241,7 +241,7 @@ export interface RecurringRequest {
   name: string;
   /**
    * Cron expression of 5 fields, or of 6 with seconds first; or an alias such as `@hourly`.
-   * Required.
+   * Required, unless every_s is set.
    */
   cron: string;
   /** IANA time zone. Empty: UTC. */
@@ -260,6 +260,29 @@ export interface RecurringRequest {
   catchUp: CatchUp;
   /** Whether to save it as paused. False does not undo a pause set with PauseRecurring. */
   paused: boolean;
+  /**
+   * Seconds between occurrences, 1 to one year, to the millisecond. The first is at start_unix_ns, or
+   * else one interval after the schedule was created. Excludes cron. 0: it has a cron expression.
+   */
+  everyS: number;
+  /** No occurrence is before this instant in Unix nanoseconds. Absent: no bound. */
+  startUnixNs?:
+    | bigint
+    | undefined;
+  /** No occurrence is after this instant in Unix nanoseconds, jitter aside. Absent: no bound. */
+  endUnixNs?:
+    | bigint
+    | undefined;
+  /** Each occurrence is delayed by up to so many seconds, less than the interval. 0: none is. */
+  jitterS: number;
+  /** Whether a day must match both day fields of `cron`. False: either, if both are restricted. */
+  bothDays: boolean;
+}
+
+/** The outcome of putting a schedule. */
+export interface PutRecurringResponse {
+  /** Human-readable notes on an expression that probably does not do what was meant. Empty: none. */
+  warnings: string[];
 }
 
 /** One schedule to remove. */
@@ -522,6 +545,10 @@ export interface RecurringInfo {
    * until it is put again.
    */
   quarantined: boolean;
+  /** Seconds between occurrences. 0: it has a cron expression. */
+  everyS: number;
+  /** As in PutRecurringResponse. */
+  warnings: string[];
 }
 
 /** The schedules. */
@@ -1956,7 +1983,22 @@ export const Resource: MessageFns<Resource> = {
 };
 
 function createBaseRecurringRequest(): RecurringRequest {
-  return { name: "", cron: "", tz: "", template: undefined, overlap: 0, gap: 0, fold: 0, catchUp: 0, paused: false };
+  return {
+    name: "",
+    cron: "",
+    tz: "",
+    template: undefined,
+    overlap: 0,
+    gap: 0,
+    fold: 0,
+    catchUp: 0,
+    paused: false,
+    everyS: 0,
+    startUnixNs: undefined,
+    endUnixNs: undefined,
+    jitterS: 0,
+    bothDays: false,
+  };
 }
 
 export const RecurringRequest: MessageFns<RecurringRequest> = {
@@ -1987,6 +2029,27 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     }
     if (message.paused !== false) {
       writer.uint32(80).bool(message.paused);
+    }
+    if (message.everyS !== 0) {
+      writer.uint32(89).double(message.everyS);
+    }
+    if (message.startUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.startUnixNs) !== message.startUnixNs) {
+        throw new globalThis.Error("value provided for field message.startUnixNs of type int64 too large");
+      }
+      writer.uint32(96).int64(message.startUnixNs);
+    }
+    if (message.endUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.endUnixNs) !== message.endUnixNs) {
+        throw new globalThis.Error("value provided for field message.endUnixNs of type int64 too large");
+      }
+      writer.uint32(104).int64(message.endUnixNs);
+    }
+    if (message.jitterS !== 0) {
+      writer.uint32(113).double(message.jitterS);
+    }
+    if (message.bothDays !== false) {
+      writer.uint32(120).bool(message.bothDays);
     }
     return writer;
   },
@@ -2076,6 +2139,46 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
             message.paused = reader.bool();
             continue;
           }
+          case 11: {
+            if (tag !== 89) {
+              break;
+            }
+
+            message.everyS = reader.double();
+            continue;
+          }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.startUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.endUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 14: {
+            if (tag !== 113) {
+              break;
+            }
+
+            message.jitterS = reader.double();
+            continue;
+          }
+          case 15: {
+            if (tag !== 120) {
+              break;
+            }
+
+            message.bothDays = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2104,6 +2207,70 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     message.fold = object.fold ?? 0;
     message.catchUp = object.catchUp ?? 0;
     message.paused = object.paused ?? false;
+    message.everyS = object.everyS ?? 0;
+    message.startUnixNs = (object.startUnixNs !== undefined && object.startUnixNs !== null)
+      ? BigInt(object.startUnixNs)
+      : undefined;
+    message.endUnixNs = (object.endUnixNs !== undefined && object.endUnixNs !== null)
+      ? BigInt(object.endUnixNs)
+      : undefined;
+    message.jitterS = object.jitterS ?? 0;
+    message.bothDays = object.bothDays ?? false;
+    return message;
+  },
+};
+
+function createBasePutRecurringResponse(): PutRecurringResponse {
+  return { warnings: [] };
+}
+
+export const PutRecurringResponse: MessageFns<PutRecurringResponse> = {
+  encode(message: PutRecurringResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.warnings) {
+      writer.uint32(10).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PutRecurringResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePutRecurringResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.warnings.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PutRecurringResponse>): PutRecurringResponse {
+    return PutRecurringResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PutRecurringResponse>): PutRecurringResponse {
+    const message = createBasePutRecurringResponse();
+    message.warnings = object.warnings?.map((e) => e) || [];
     return message;
   },
 };
@@ -3773,6 +3940,8 @@ function createBaseRecurringInfo(): RecurringInfo {
     skippedUnixNs: undefined,
     skipReason: "",
     quarantined: false,
+    everyS: 0,
+    warnings: [],
   };
 }
 
@@ -3831,6 +4000,12 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
     }
     if (message.quarantined !== false) {
       writer.uint32(120).bool(message.quarantined);
+    }
+    if (message.everyS !== 0) {
+      writer.uint32(129).double(message.everyS);
+    }
+    for (const v of message.warnings) {
+      writer.uint32(138).string(v!);
     }
     return writer;
   },
@@ -3968,6 +4143,22 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
             message.quarantined = reader.bool();
             continue;
           }
+          case 16: {
+            if (tag !== 129) {
+              break;
+            }
+
+            message.everyS = reader.double();
+            continue;
+          }
+          case 17: {
+            if (tag !== 138) {
+              break;
+            }
+
+            message.warnings.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4006,6 +4197,8 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
       : undefined;
     message.skipReason = object.skipReason ?? "";
     message.quarantined = object.quarantined ?? false;
+    message.everyS = object.everyS ?? 0;
+    message.warnings = object.warnings?.map((e) => e) || [];
     return message;
   },
 };
@@ -5550,6 +5743,20 @@ export const AdminService = {
     responseSerialize: (value: Empty): Buffer => Buffer.from(Empty.encode(value).finish()),
     responseDeserialize: (value: Buffer): Empty => Empty.decode(value),
   },
+  /**
+   * AddRecurring, with warnings. Use it for the fields from `every_s` on, which servers that lack this
+   * call would ignore.
+   */
+  putRecurring: {
+    path: "/cronoq.v1.Admin/PutRecurring" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: RecurringRequest): Buffer => Buffer.from(RecurringRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): RecurringRequest => RecurringRequest.decode(value),
+    responseSerialize: (value: PutRecurringResponse): Buffer =>
+      Buffer.from(PutRecurringResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): PutRecurringResponse => PutRecurringResponse.decode(value),
+  },
   /** Removes a schedule. Tasks that it created are kept. */
   removeRecurring: {
     path: "/cronoq.v1.Admin/RemoveRecurring" as const,
@@ -5780,6 +5987,11 @@ export interface AdminServer extends UntypedServiceImplementation {
   snapshot: handleUnaryCall<Empty, SnapshotResponse>;
   /** Creates a schedule, or replaces the one with the same name. */
   addRecurring: handleUnaryCall<RecurringRequest, Empty>;
+  /**
+   * AddRecurring, with warnings. Use it for the fields from `every_s` on, which servers that lack this
+   * call would ignore.
+   */
+  putRecurring: handleUnaryCall<RecurringRequest, PutRecurringResponse>;
   /** Removes a schedule. Tasks that it created are kept. */
   removeRecurring: handleUnaryCall<RemoveRecurringRequest, RemoveRecurringResponse>;
   /** Lists as many connected workers as fit into a message; ListWorkersPage continues. */
@@ -5853,6 +6065,25 @@ export interface AdminClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: Empty) => void,
+  ): ClientUnaryCall;
+  /**
+   * AddRecurring, with warnings. Use it for the fields from `every_s` on, which servers that lack this
+   * call would ignore.
+   */
+  putRecurring(
+    request: RecurringRequest,
+    callback: (error: ServiceError | null, response: PutRecurringResponse) => void,
+  ): ClientUnaryCall;
+  putRecurring(
+    request: RecurringRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: PutRecurringResponse) => void,
+  ): ClientUnaryCall;
+  putRecurring(
+    request: RecurringRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: PutRecurringResponse) => void,
   ): ClientUnaryCall;
   /** Removes a schedule. Tasks that it created are kept. */
   removeRecurring(

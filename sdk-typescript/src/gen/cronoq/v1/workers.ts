@@ -196,6 +196,8 @@ export interface Nack {
 export interface Cancelled {
   /** The lease that ends. */
   lease: bigint;
+  /** Why the handler cancels its task; it becomes the task's message. Empty: not stated. */
+  reason: string;
 }
 
 /** Any number of reports. */
@@ -1693,7 +1695,7 @@ export const Nack: MessageFns<Nack> = {
 };
 
 function createBaseCancelled(): Cancelled {
-  return { lease: 0n };
+  return { lease: 0n, reason: "" };
 }
 
 export const Cancelled: MessageFns<Cancelled> = {
@@ -1703,6 +1705,9 @@ export const Cancelled: MessageFns<Cancelled> = {
         throw new globalThis.Error("value provided for field message.lease of type uint64 too large");
       }
       writer.uint32(8).uint64(message.lease);
+    }
+    if (message.reason !== "") {
+      writer.uint32(18).string(message.reason);
     }
     return writer;
   },
@@ -1728,6 +1733,14 @@ export const Cancelled: MessageFns<Cancelled> = {
             message.lease = reader.uint64() as bigint;
             continue;
           }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.reason = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1746,6 +1759,7 @@ export const Cancelled: MessageFns<Cancelled> = {
   fromPartial(object: DeepPartial<Cancelled>): Cancelled {
     const message = createBaseCancelled();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
+    message.reason = object.reason ?? "";
     return message;
   },
 };

@@ -91,7 +91,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             example=NEW_SCHEDULE,
             answers={204: DONE},
             refusals=(404, 409),
-            mirrors=("AddRecurring",),
+            mirrors=("AddRecurring", "PutRecurring"),
         ),
         Route(
             method="DELETE",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from heapq import nlargest
+from itertools import pairwise
 
 from google.protobuf.message import Message
 
@@ -11,7 +12,9 @@ from cronoq_server._proto import admin_pb2
 from cronoq_server.api.messages import validators, write
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
+    EVERY_MIN,
     SECOND,
+    YEAR,
     Calendar,
     CatchUp,
     Fold,
@@ -28,11 +31,14 @@ from cronoq_server.engine import (
     TaskSpec,
     WorkerView,
     parse_cron,
+    pitfalls,
 )
 from cronoq_server.runtime.refusals import Refused
 
 OCCURRENCE_MARK = 40
 """Bytes that an occurrence's instant adds to its key at most."""
+
+INTERVALS_CHECKED = 24
 
 NANO = 1_000_000_000
 RATE_MAX = 1e9
@@ -48,8 +54,8 @@ GROUP_BYTES_MAX = 32 * 1024
 
 def read_schedule(
     message: admin_pb2.RecurringRequest, reader: SpecReader, key_max: int, field: str = ""
-) -> tuple[ScheduleSpec, Calendar]:
-    """Validates a schedule, and returns its spec and calendar.
+) -> tuple[ScheduleSpec, Calendar | None]:
+    """Validates a schedule, and returns its spec and, unless it is an interval, its calendar.
 
     Args:
         message: The schedule as it is put.
@@ -71,8 +77,41 @@ def read_schedule(
         gap=validators.choice(message.gap or 1, tuple(Gap), f"{field}gap"),
         fold=validators.choice(message.fold or 1, tuple(Fold), f"{field}fold"),
         catch_up=validators.choice(message.catch_up or 1, tuple(CatchUp), f"{field}catch_up"),
+        every=round(validators.duration(message.every_s, f"{field}every_s"), -6),
+        start_at=_bound(message, "start_unix_ns", field),
+        end_at=_bound(message, "end_unix_ns", field),
+        jitter=validators.duration(message.jitter_s, f"{field}jitter_s"),
+        both_days=message.both_days,
     )
-    return spec, calendar_of(spec)
+    if message.every_s and (spec.cron or spec.both_days):
+        raise validators.conflict(f"{field}every_s", "cron" if spec.cron else "both_days")
+    if message.every_s and spec.every < EVERY_MIN:
+        raise validators.invalid(f"{field}every_s", "must be at least 1")
+    if spec.start_at is not None and spec.end_at is not None and spec.end_at < spec.start_at:
+        raise validators.invalid(f"{field}end_unix_ns", "must not be before start_unix_ns")
+    calendar = calendar_of(spec)
+    if spec.jitter and spec.jitter >= (interval := _shortest_interval(spec, calendar)):
+        text = f"must be below the interval of {interval / SECOND:g} s"
+        raise validators.invalid(f"{field}jitter_s", text)
+    return spec, calendar
+
+
+def _bound(message: admin_pb2.RecurringRequest, name: str, field: str) -> int | None:
+    is_set = message.HasField(name)  # type: ignore[arg-type]
+    return validators.instant(getattr(message, name), f"{field}{name}") if is_set else None
+
+
+def _shortest_interval(spec: ScheduleSpec, calendar: Calendar | None) -> int:
+    """Of an expression, among a few instants; the timetable caps jitter wherever it is shorter."""
+    if calendar is None:
+        return spec.every
+    instants = calendar.upcoming(spec.start_at or 0, INTERVALS_CHECKED)
+    return min((after - before for before, after in pairwise(instants)), default=YEAR)
+
+
+def schedule_warnings(spec: ScheduleSpec) -> list[str]:
+    """Notes on an expression that probably does not do what was meant."""
+    return pitfalls(spec.cron, both_days=spec.both_days) if "/" in spec.cron else []
 
 
 def read_template(
@@ -100,13 +139,16 @@ def read_template(
     return template
 
 
-def calendar_of(spec: ScheduleSpec) -> Calendar:
-    """When a schedule is due.
+def calendar_of(spec: ScheduleSpec) -> Calendar | None:
+    """The calendar of a schedule's expression; None for an interval.
 
     Raises:
         Refused: The expression or the zone can't be read.
     """
-    parsed = parse_cron(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold))
+    if spec.every:
+        return None
+    gap, fold = Gap(spec.gap), Fold(spec.fold)
+    parsed = parse_cron(spec.cron, spec.zone, gap, fold, both_days=spec.both_days)
     if isinstance(parsed, Refusal):
         raise Refused(parsed)
     return parsed
@@ -126,6 +168,8 @@ def fill_schedule(target: admin_pb2.RecurringInfo, stored: StoredSchedule) -> No
     target.catch_up = spec.catch_up  # type: ignore[assignment]
     target.paused = stored.paused
     target.quarantined = stored.is_quarantined
+    target.every_s = spec.every / SECOND
+    target.warnings.extend(schedule_warnings(spec))
     if stored.next_at is not None:
         target.next_unix_ns = stored.next_at
     if stored.skipped_at:
@@ -162,6 +206,13 @@ def fill_schedule_spec(
     target.fold = spec.fold  # type: ignore[assignment]
     target.catch_up = spec.catch_up  # type: ignore[assignment]
     target.paused = paused
+    target.every_s = spec.every / SECOND
+    target.jitter_s = spec.jitter / SECOND
+    target.both_days = spec.both_days
+    if spec.start_at is not None:
+        target.start_unix_ns = spec.start_at
+    if spec.end_at is not None:
+        target.end_unix_ns = spec.end_at
 
 
 # Capacity

@@ -142,7 +142,7 @@ class ReportReader:
             elif which == "nack":
                 read.append(nack(entry.nack))
             elif which == "cancelled":
-                read.append(CancelledByWorker(entry.cancelled.lease))
+                read.append(cancelled(entry.cancelled))
             elif which == "completes":
                 read += self._completes(entry.completes)
             elif which == "record" and self._journals is not None:
@@ -214,6 +214,11 @@ def _step_retry(message: workers_pb2.StepRetry) -> StepRetry | None:
         return StepRetry(read_retry_policy(message.policy, "step_retry"), message.tries)
     except Refused:
         return None
+
+
+def cancelled(message: workers_pb2.Cancelled) -> CancelledByWorker:
+    """The end of a cancelled handler, its reason cleaned."""
+    return CancelledByWorker(message.lease, validators.clean(message.reason))
 
 
 def nack(message: workers_pb2.Nack) -> Nacked:

@@ -70,6 +70,7 @@ def all_shards(shards: ShardClient) -> Backend:
         "ResumePool": _by_pool,
         "SetResource": _by_resource,
         "AddRecurring": _put_schedule,
+        "PutRecurring": _put_schedule,
         "GetRecurring": _by_schedule,
         "PreviewRecurring": _by_schedule,
         "RemoveRecurring": partial(_by_schedule, changes=True),

@@ -14,12 +14,13 @@ This module does not know what an occurrence creates, nor what may overlap.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import IntEnum
 from itertools import pairwise
+from typing import Protocol
 
-from cronoq_server.engine.model import SECOND, Duration, ErrorReason, Instant, Refusal
+from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, ErrorReason, Instant, Refusal
 from cronoq_server.engine.schedules.cron_pattern import DAY, Pattern, read_pattern
 from cronoq_server.engine.schedules.zones import Change, Zone, load_zone
 
@@ -213,7 +214,12 @@ class Calendar:
 
 
 def parse(
-    expression: str, zone: str = "UTC", gap: Gap = Gap.RUN_AFTER, fold: Fold = Fold.FIRST
+    expression: str,
+    zone: str = "UTC",
+    gap: Gap = Gap.RUN_AFTER,
+    fold: Fold = Fold.FIRST,
+    *,
+    both_days: bool = False,
 ) -> Calendar | Refusal:
     """Make the calendar of a schedule. Reads zone data: call it when a schedule is put or loaded.
 
@@ -222,6 +228,7 @@ def parse(
         zone: An IANA name; empty = UTC.
         gap: What happens to wall times that do not exist.
         fold: What happens to wall times that exist twice.
+        both_days: Whether a day must match both day fields.
 
     Returns:
         The calendar; or a refusal: `cron_invalid`, `cron_never_fires` or `zone_unknown`. An
@@ -235,7 +242,7 @@ def parse(
     if place is None:
         message = f"tz: {zone!r} is not the name of a time zone in the IANA database"
         return Refusal(ErrorReason.ZONE_UNKNOWN, message, (("field", "tz"),))
-    return Calendar(expression, pattern, place, gap, fold)
+    return Calendar(expression, replace(pattern, both_days=both_days), place, gap, fold)
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,8 +264,24 @@ class Due:
     next_at: Instant | None
 
 
+class Instants(Protocol):
+    """Due instants, as a `Calendar` or a schedule's timetable has them."""
+
+    def next_after(self, instant: Instant) -> Instant | None:
+        """See `Calendar.next_after`."""
+
+    def between(self, start: Instant, end: Instant, limit: int) -> list[Instant]:
+        """See `Calendar.between`."""
+
+    def latest(self, start: Instant, end: Instant, limit: int) -> list[Instant]:
+        """See `Calendar.latest`."""
+
+    def count(self, start: Instant, end: Instant) -> int:
+        """See `Calendar.count`."""
+
+
 def decide_due(
-    calendar: Calendar,
+    calendar: Instants,
     processed: Instant,
     now: Instant,
     tolerance: Duration,
@@ -291,9 +314,10 @@ def decide_due(
 
 
 def occurrence_key(base: str, instant: Instant) -> str:
-    """Return the key of the occurrence at a whole second: `base@2026-03-29T01:00:00Z`."""
-    assert instant % SECOND == 0, "occurrences fall on whole seconds"
-    return f"{base}@{_utc(instant)}Z"
+    """Return the key of an occurrence: `base@2026-03-29T01:00:00Z`, with milliseconds if any."""
+    assert instant % MILLISECOND == 0, "occurrences fall on whole milliseconds"
+    fraction = f".{instant % SECOND // MILLISECOND:03d}" if instant % SECOND else ""
+    return f"{base}@{_utc(instant)}{fraction}Z"
 
 
 def trigger_key(base: str, now: Instant) -> str:

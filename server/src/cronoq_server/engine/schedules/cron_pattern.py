@@ -102,6 +102,7 @@ class Pattern:
         by_day: Whether the day of month is restricted.
         by_weekday: Whether the day of week is restricted; if both are, either may match.
         follows_real_time: Whether the hour or minute field has a step or a `*`.
+        both_days: Whether a day must match both day fields.
     """
 
     seconds: tuple[int, ...]
@@ -115,6 +116,7 @@ class Pattern:
     by_day: bool
     by_weekday: bool
     follows_real_time: bool
+    both_days: bool = False
 
     def first_from(self, wall: int) -> int | None:
         """Return the first matching wall second that is not before `wall`.
@@ -190,6 +192,8 @@ class Pattern:
             by_weekday |= 1 << (
                 day + 7 * (nth - 1) if nth != _LAST else day + (length - day) // 7 * 7
             )
+        if self.both_days:
+            return by_weekday & by_day & _days_upto(length)
         days = by_weekday | by_day if self.by_day else by_weekday
         return days & _days_upto(length)
 
@@ -250,6 +254,29 @@ def read_pattern(expression: str) -> Pattern | Refusal:
         message = f"cron: {expression!r} never fires: no such day in any of its months"
         return Refusal(ErrorReason.CRON_NEVER_FIRES, message, (("field", "cron"),))
     return pattern
+
+
+def pitfalls(expression: str, *, both_days: bool) -> list[str]:
+    """Warnings about an expression that probably does not do what its author meant."""
+    try:
+        texts = dict(zip(_FIELDS, _split(expression), strict=True))
+    except _UnreadableError:
+        return []
+    found = []
+    for field in (_SECOND, _MINUTE, _HOUR, _DAY, _MONTH):
+        step = re.fullmatch(r"\*/(\d+)", texts[field])
+        if step and int(step[1]) > field.high - field.low + 1:
+            found.append(
+                f"{field.name}: the step of {texts[field]!r} exceeds the field, so only "
+                f"{field.low} matches; use `every` for an interval"
+            )
+    days = (texts[_DAY], texts[_WEEKDAY])
+    if not both_days and _UNRESTRICTED.isdisjoint(days) and any(day[0] == "*" for day in days):
+        found.append(
+            "a day matches if either day field does, whereas cron requires both when one begins "
+            "with '*'; set `both_days` to require both"
+        )
+    return found
 
 
 def _split(expression: str) -> list[str]:

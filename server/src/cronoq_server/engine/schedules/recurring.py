@@ -65,6 +65,7 @@ from cronoq_server.engine.schedules.cron import (
 )
 from cronoq_server.engine.schedules.starts import miss_if_late, tolerance_of
 from cronoq_server.engine.schedules.table import Schedule
+from cronoq_server.engine.schedules.timetable import EVERY_MIN, Timetable, timetable
 from cronoq_server.engine.tasks.admission import new_task
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.readiness import settle
@@ -104,8 +105,12 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
     if refusal is not None:
         unit.reply(event.call, refusal)
         return
-    following = event.calendar.next_after(wall)
-    if following is None:
+    keeps_anchor = old is not None and old.stored.spec.every == spec.every
+    anchor_at = old.stored.anchor_at if old and keeps_anchor else wall if spec.every else 0
+    times = timetable(spec, event.calendar, anchor_at)
+    following = times.next_after(wall)
+    # An application goes on putting a schedule after its end.
+    if following is None and spec.end_at is None:
         message = f"cron: {spec.cron!r} is never due again"
         unit.refuse(event.call, ErrorReason.CRON_NEVER_FIRES, message)
         return
@@ -116,12 +121,13 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
         paused_by_put=event.paused,
         processed_at=wall,
         next_at=following,
+        anchor_at=anchor_at,
     )
     if old is not None:
         stored = _carry_over(old.stored, stored)
     elif (removal := ScheduleRemoved(spec.name)) in unit.others:  # removed earlier in this step
         unit.others.remove(removal)
-    _save(unit, Schedule(stored, event.calendar))
+    _save(unit, Schedule(stored, times))
     unit.reply(event.call, Done(True))
 
 
@@ -137,8 +143,11 @@ def _carry_over(old: StoredSchedule, new: StoredSchedule) -> StoredSchedule:
     return new
 
 
-def _timing(stored: StoredSchedule) -> tuple[str, str, int, int]:
-    return stored.spec.cron, stored.spec.zone, stored.spec.gap, stored.spec.fold
+def _timing(stored: StoredSchedule) -> tuple[object, ...]:
+    """Everything that decides when a schedule is due."""
+    spec = stored.spec
+    calendar = spec.cron, spec.zone, spec.gap, spec.fold, spec.both_days
+    return *calendar, spec.every, spec.start_at, spec.end_at, spec.jitter
 
 
 def _save(unit: UnitOfWork, schedule: Schedule) -> None:
@@ -220,7 +229,7 @@ def pause(unit: UnitOfWork, event: PauseSchedule) -> None:
     stored = schedule.stored
     if stored.paused != event.paused or stored.paused_by_put:
         changed = replace(stored, paused=event.paused, paused_by_put=False)
-        _save(unit, Schedule(changed, schedule.calendar))
+        _save(unit, Schedule(changed, schedule.timetable))
     unit.reply(event.call, Done(True))
 
 
@@ -243,12 +252,12 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
     schedule = _find_intact(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
-    if schedule.calendar is None:
+    if schedule.timetable is None:
         message = f"cron: {schedule.stored.spec.cron!r} can't be read"
         unit.refuse(event.call, ErrorReason.CRON_INVALID, message)
         return
     most = unit.state.settings.backfill_max
-    instants = schedule.calendar.between(event.start, event.end, most + 1)
+    instants = _nominal(schedule.timetable, event, most + 1)
     following = instants[most] if len(instants) > most else None
     created = 0
     for instant in instants[:most]:
@@ -266,12 +275,18 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
     unit.reply(event.call, Backfilled(created, following))
 
 
+def _nominal(times: Timetable, event: BackfillSchedule, limit: int) -> list[Instant]:
+    """The instants of a backfill, which ignores jitter."""
+    punctual = Timetable(replace(times.spec, jitter=0), times.nominal)
+    return punctual.between(event.start, event.end, limit)
+
+
 def backfill_keys(state: State, event: BackfillSchedule) -> list[str]:
     """Keys of a backfill that the engine does not hold: the store may know them."""
     schedule = state.schedules.by_name.get(event.name)
-    if schedule is None or schedule.calendar is None:
+    if schedule is None or schedule.timetable is None:
         return []
-    instants = schedule.calendar.between(event.start, event.end, state.settings.backfill_max)
+    instants = _nominal(schedule.timetable, event, state.settings.backfill_max)
     keys = [occurrence_key(_key_base(schedule), instant) for instant in instants]
     return [key for key in keys if key not in state.tasks.keys]
 
@@ -291,11 +306,11 @@ def fire_due(unit: UnitOfWork) -> None:
     while budget > 0 and has_backlog(state):
         name, seen_at = state.schedules.take_due(wall)
         schedule = state.schedules.by_name.get(name)
-        if schedule is None or schedule.calendar is None or schedule.due_at is None:
+        if schedule is None or schedule.timetable is None or schedule.due_at is None:
             continue
         as_of = min(seen_at, wall)
         if schedule.due_at <= as_of:
-            budget -= 1 + _fire(unit, schedule, schedule.calendar, as_of)
+            budget -= 1 + _fire(unit, schedule, schedule.timetable, as_of)
         else:
             arm(state, schedule)  # the clock was set back, or it was put anew
 
@@ -305,12 +320,12 @@ def has_backlog(state: State) -> bool:
     return state.schedules.has_due and not state.workers.is_stopping
 
 
-def _fire(unit: UnitOfWork, schedule: Schedule, calendar: Calendar, as_of: Instant) -> int:
+def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant) -> int:
     """Creates the occurrences due at `as_of`; returns how many instants it looked at."""
     settings, stored = unit.state.settings, schedule.stored
     spec = stored.spec
     due = decide_due(
-        calendar,
+        times,
         stored.processed_at,
         as_of,
         tolerance_of(spec.template),
@@ -323,7 +338,7 @@ def _fire(unit: UnitOfWork, schedule: Schedule, calendar: Calendar, as_of: Insta
     if skips and spec.catch_up == CatchUp.ALL and (due.late or _is_catching_up(unit.state, spec)):
         skips, behind = False, EdgeCondition.ON_COMPLETE
     for instant in (*due.late, *due.on_time):
-        key = occurrence_key(_key_base(schedule), instant)
+        key = occurrence_key(_key_base(schedule), times.nominal_of(instant))
         if key in unit.state.tasks.keys or instant == latest_at or not unit.state.ids.left():
             continue
         if skips and unit.state.schedules.occurrences.get(spec.name):
@@ -479,11 +494,11 @@ def clock_set(unit: UnitOfWork, skew: int = 0) -> None:
     """The wall clock was set back: schedules go on with their first occurrence after now."""
     wall = unit.now.wall
     for schedule in list(unit.state.schedules.by_name.values()):
-        calendar = schedule.calendar
-        if calendar is not None and schedule.stored.processed_at > wall + skew:
-            following = calendar.next_after(wall)
+        times = schedule.timetable
+        if times is not None and schedule.stored.processed_at > wall + skew:
+            following = times.next_after(wall)
             changed = replace(schedule.stored, processed_at=wall, next_at=following)
-            _save(unit, Schedule(changed, calendar))
+            _save(unit, Schedule(changed, times))
 
 
 def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:
@@ -496,10 +511,16 @@ def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> Non
                 shown = replace(stored, skipped_at=unit.now.wall, skip_reason=reason)
                 unit.state.schedules.put(Schedule(shown, None))
                 continue
-            parsed = parse(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold))
-            calendar = parsed if isinstance(parsed, Calendar) else None
-            schedule = Schedule(stored, calendar)
+            schedule = Schedule(stored, _restored_timetable(stored))
             unit.state.schedules.put(schedule)
             unit.state.capacity.keep_orphan(spec.template)
             arm(unit.state, schedule)
     clock_set(unit, CLOCK_SKEW_MAX)
+
+
+def _restored_timetable(stored: StoredSchedule) -> Timetable | None:
+    spec = stored.spec
+    if spec.every >= EVERY_MIN:
+        return timetable(spec, None, stored.anchor_at)
+    parsed = parse(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold), both_days=spec.both_days)
+    return timetable(spec, parsed, stored.anchor_at) if isinstance(parsed, Calendar) else None

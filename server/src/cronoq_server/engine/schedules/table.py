@@ -9,30 +9,30 @@ from typing import Final, TypeAlias
 from cronoq_server.engine.core.records import Pool, Task
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import StoredSchedule
-from cronoq_server.engine.schedules.cron import Calendar
+from cronoq_server.engine.schedules.timetable import Timetable
 
 Stretch: TypeAlias = tuple[Instant, Instant]
 """An interval of wall time: start included, end not."""
 
 
 class Schedule:
-    """A schedule at work: its stored state, and the calendar made from its expression.
+    """A schedule at work: its stored state, and its timetable.
 
-    `calendar` is None when the stored expression or zone can't be read (any more): it is kept,
+    `timetable` is None when the stored expression or zone can't be read (any more): it is kept,
     shown, and never due.
     """
 
-    __slots__ = ("calendar", "stored")
+    __slots__ = ("stored", "timetable")
 
-    def __init__(self, stored: StoredSchedule, calendar: Calendar | None) -> None:
+    def __init__(self, stored: StoredSchedule, timetable: Timetable | None) -> None:
         self.stored = stored
-        self.calendar = calendar
+        self.timetable = timetable
 
     @property
     def due_at(self) -> Instant | None:
         """When it creates its next occurrence; None = none is planned."""
         stored = self.stored
-        return None if stored.paused or self.calendar is None else stored.next_at
+        return None if stored.paused or self.timetable is None else stored.next_at
 
 
 class Schedules:

@@ -84,7 +84,8 @@ def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
         elif type(report) is Nacked:
             _nacked(unit, session, attempt, report)
         else:
-            message = "cancelled by its worker"
+            assert isinstance(report, CancelledByWorker)
+            message = report.reason or "cancelled by its worker"
             end_attempt(unit, session, attempt)
             record_attempt(unit, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
             finish(unit, attempt.task, Cause.CANCELLED, message)
