@@ -67,7 +67,8 @@ impl HandlerError {
         Self(Ending::Reject(reason.into()))
     }
 
-    /// The handler ends because it was told to stop; see [`Attempt::cancelled`].
+    /// The handler ends because it was told to stop; see
+    /// [`Attempt::cancelled`](crate::Attempt::cancelled).
     #[must_use]
     pub fn stopped() -> Self {
         Self(Ending::Stopped)

@@ -1,10 +1,13 @@
-//! Steps under Rust's own combinators, and errors inside wrappers. Time is paused in these tests.
+//! Steps under Rust's own combinators, and errors inside wrappers. Most tests pause the time.
 
 use std::fmt;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::Context;
-use cronoq::testing::{FakeAttempt, FakeJournal, HandlerOutcome, run_handler};
+use cronoq::testing::{
+    FakeAttempt, FakeJournal, HandlerOutcome, run_handler, run_handler_blocking,
+};
 use cronoq::{Attempt, HandlerError, JournalError};
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesOrdered, StreamExt};
@@ -137,6 +140,27 @@ async fn a_wait_beside_a_step_fails_after_the_step_is_recorded() {
     .await;
     assert_eq!(outcome.steps, ["slow"]);
     assert!(outcome.is_permanent && outcome.failure.unwrap().contains("subtask"));
+}
+
+#[tokio::test]
+async fn a_blocking_failure_waits_for_the_step_of_another_thread() {
+    let handler = |attempt: Attempt, (): ()| {
+        let ((began, has_begun), (delivered, was_delivered)) = (mpsc::channel(), mpsc::channel());
+        let attempt = &attempt;
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                has_begun.recv().unwrap();
+                let _ = attempt.step_blocking::<()>("bad", || Err(HandlerError::permanent("no")));
+                let _ = delivered.send(());
+            });
+            attempt.step_blocking("slow", || {
+                began.send(())?;
+                Ok(was_delivered.recv_timeout(SECOND / 5).is_ok())
+            })
+        })
+    };
+    let outcome = run_handler_blocking(handler, FakeAttempt::default()).await.unwrap();
+    assert!(!outcome.value::<bool>().unwrap(), "the failure overtook the running step");
 }
 
 /// Shows what it wraps, but gives no source.
