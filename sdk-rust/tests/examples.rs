@@ -49,7 +49,10 @@ async fn the_examples_run() {
     }
     let server = TestServer::start_program(&program).await.unwrap();
     // Built along with the tests.
-    let examples = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples");
+    let default_target = concat!(env!("CARGO_MANIFEST_DIR"), "/target");
+    let target = option_env!("CARGO_TARGET_DIR").unwrap_or(default_target);
+    let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
+    let examples = Path::new(target).join(profile).join("examples");
     let endpoint = server.endpoint();
     let told = |name: &str| {
         let output = run(Command::new(examples.join(name)).arg(endpoint));
