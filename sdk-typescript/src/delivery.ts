@@ -34,6 +34,8 @@ export interface Positioned<T = unknown> {
 export interface DeliveryListener {
   onValue(position: number): void;
   onError(error: unknown, call: { readonly isAwaited: boolean }): void;
+  /** An error has to wait for a step. Returns what to call when it waits no longer. */
+  onWithheld(): () => void;
 }
 
 /** The promise of a journal call, which knows whether anything waits for it. */
@@ -64,6 +66,8 @@ export class Delivery {
   readonly #errors: (() => void)[] = [];
   #isSorted = true;
   #isScheduled = false;
+  #withholds = true;
+  #endWithholding: (() => void) | undefined;
   #onIdle: (() => void) | undefined;
 
   constructor(listener: DeliveryListener) {
@@ -129,6 +133,12 @@ export class Delivery {
     return call;
   }
 
+  /** Lets errors through although steps are running. */
+  release(): void {
+    this.#withholds = false;
+    this.#schedule();
+  }
+
   /** Resolves once no step is running and every outcome is delivered. */
   idle(): Promise<void> {
     return new Promise((resolve) => {
@@ -158,15 +168,20 @@ export class Delivery {
     const next = this.#values.pop();
     if (next !== undefined) {
       next.deliver();
-    } else if (this.#running.size > 0) {
+    } else if (this.#errors.length === 0) {
+      if (this.#running.size === 0) {
+        this.#onIdle?.();
+      }
       return;
-    } else if (this.#errors.length > 0) {
+    } else if (this.#running.size > 0 && this.#withholds) {
+      this.#endWithholding ??= this.#listener.onWithheld();
+      return;
+    } else {
+      this.#endWithholding?.();
+      this.#endWithholding = undefined;
       for (const deliver of this.#errors.splice(0)) {
         deliver();
       }
-    } else {
-      this.#onIdle?.();
-      return;
     }
     if (this.#values.length + this.#errors.length > 0 || this.#onIdle !== undefined) {
       this.#schedule();

@@ -5,7 +5,7 @@ import { describeCauses, isError, textOf, wrappedBy } from "./thrown.js";
 
 // Found on what is thrown, so that it does not matter which build of this package made it.
 const END = Symbol.for("cronoq.end");
-const PRECEDENCE = ["cancel", "permanent", "retryable", "reject"];
+const PRECEDENCE = ["permanent", "cancel", "reject", "retryable"];
 // A getter can make a chain of causes endless.
 const WRAPPED_MAX = 10_000;
 
@@ -143,7 +143,7 @@ function brand(classes: Record<string, { readonly prototype: object }>): void {
 
 /**
  * Returns the end that an error is or wraps. An end hides what it wraps itself; among the members of
- * an `AggregateError`, the most final one counts.
+ * an `AggregateError`, `PRECEDENCE` decides.
  */
 export function endOf(thrown: unknown): End | undefined {
   const ends: End[] = [];

@@ -7,7 +7,7 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { untilAborted } from "./abort.js";
+import { addAbortCallback, removeAbortCallback, untilAborted } from "./abort.js";
 import { Delivery, type DeliveryListener, type Positioned } from "./delivery.js";
 import { Permanent, Suspended } from "./ends.js";
 import { UnsupportedError } from "./errors.js";
@@ -23,6 +23,7 @@ import { textOf } from "./thrown.js";
 
 const NAME = /^[^\p{Cc}\p{Cs}]{1,256}$/u;
 const NO_WAITS: Suspension = { type: "suspended", waits: [], first: "", size: 0 };
+const WITHHELD_WARNING_MS = 30_000;
 const USE_SUBTASKS = "to run branches that wait, give each its own subtask";
 
 /** Returns an attempt's journal, made on first use. */
@@ -81,6 +82,28 @@ export class Journal implements DeliveryListener {
 
   onError(error: unknown, call: { readonly isAwaited: boolean }): void {
     this.onValue(this.failures.delivered(error, call) ?? -1);
+  }
+
+  /** A step that indirectly awaits the error would never end, so an abort releases it. */
+  onWithheld(): () => void {
+    const { signal, taskId } = this.run;
+    const release = (): void => {
+      this.delivery.release();
+    };
+    const timer = setTimeout(() => {
+      this.host.logger.warn(
+        `task ${taskId}: an error is waiting for step '${this.delivery.running?.name ?? ""}' to end; ` +
+          "if that step awaits another step's result, await the result before the step instead",
+      );
+    }, WITHHELD_WARNING_MS).unref();
+    addAbortCallback(signal, release);
+    if (signal.aborted) {
+      release();
+    }
+    return () => {
+      clearTimeout(timer);
+      removeAbortCallback(signal, release);
+    };
   }
 
   // --- verdicts ---------------------------------------------------------------------------------

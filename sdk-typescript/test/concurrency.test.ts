@@ -19,6 +19,7 @@ import {
 } from "../src/index.js";
 import { type FakeAttempt, type HandlerOutcome, runHandler } from "../src/testing.js";
 import { runProgram } from "./real-server.js";
+import { soon } from "./scripted-server.js";
 
 function play(handler: (attempt: Attempt) => unknown, fake?: FakeAttempt): Promise<HandlerOutcome> {
   return runHandler((_, attempt) => handler(attempt), undefined, fake);
@@ -70,6 +71,20 @@ describe("a step's failure", () => {
       return attempt.step("receipt", async () => await card);
     });
     assert.deepEqual([outcome.failure, outcome.isPermanent], ["declined", true]);
+  });
+
+  it("reaches a step that awaits it indirectly once the attempt is aborted", async () => {
+    const stop = new AbortController();
+    const running = play(
+      (attempt) => {
+        const card = attempt.step("card", decline).then(String);
+        return attempt.step("receipt", () => card);
+      },
+      { signal: stop.signal },
+    );
+    await nextTurn();
+    stop.abort();
+    assert.deepEqual(Object.keys((await soon(running)).steps), ["card"]);
   });
 
   const forgetful: Record<string, (attempt: Attempt) => unknown> = {
