@@ -86,14 +86,14 @@ export class Delivery {
     return step !== undefined && this.#running.has(step) ? step : undefined;
   }
 
-  /** Counts a step as running until `work` settles. */
-  async run<T>(step: RunningStep, work: () => Promise<T>): Promise<T> {
+  /** Counts a step as running. */
+  began(step: RunningStep): void {
     this.#running.add(step);
-    try {
-      return await work();
-    } finally {
-      this.#running.delete(step);
-    }
+  }
+
+  /** Undoes `began`; the step's outcome must follow. */
+  ended(step: RunningStep): void {
+    this.#running.delete(step);
   }
 
   /** Calls a step's function, for which the step is then `enclosing`. */
@@ -120,14 +120,13 @@ export class Delivery {
           interceptUnhandled(error);
           this.#errors.push(() => {
             this.#listener.onError(error, call);
+            void Promise.prototype.then.call(call, undefined, () => undefined);
             reject(error);
           });
           this.#schedule();
         },
       );
     });
-    call.catch(() => undefined);
-    call.isAwaited = false;
     // A step that awaits another call would otherwise wait for its own end.
     call.redirect = () => this.enclosing && outcome.then(({ value }) => value);
     return call;

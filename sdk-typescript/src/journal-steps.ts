@@ -15,7 +15,7 @@ import type { StepRecord } from "./gen/cronoq/v1/workers.js";
 import { WORKFLOWS_SINCE } from "./host.js";
 import type { Journal } from "./journal.js";
 import { cleanMessage } from "./outcome.js";
-import { type Codec, encodeOutput, NO_PAYLOAD, type Parser } from "./payload.js";
+import { type Codec, type Encoded, encodeOutput, NO_PAYLOAD, type Parser } from "./payload.js";
 import { describe, traceOf, typeNameOf } from "./thrown.js";
 
 const FNV_OFFSET = 0xcbf29ce484222325n;
@@ -31,8 +31,8 @@ export interface Step {
   readonly timeoutMs?: number | undefined;
 }
 
-/** Returns a step's recorded result, or runs it. */
-export async function step(journal: Journal, wanted: Step): Promise<Positioned> {
+/** Returns a step's recorded result, or runs it. Not async, to save promises; it may also throw. */
+export function step(journal: Journal, wanted: Step): Promise<Positioned> {
   const { as, codec, name, policy, work } = wanted;
   const found = claim(journal, name, EntryKind.STEP, policy && WORKFLOWS_SINCE);
   if (typeof work !== "function") {
@@ -40,13 +40,13 @@ export async function step(journal: Journal, wanted: Step): Promise<Positioned> 
   }
   if (found === undefined) {
     journal.suspendIfStopping();
-    return await new StepTry(journal, wanted).run();
+    return new StepTry(journal, wanted).run();
   }
   const { position, value: entry } = found;
   if (entry.state === EntryState.FAILED) {
     throw stepFailed(journal, new StepFailedError(entry.message, name, entry.errorType), position);
   }
-  return { value: journal.decode(entry, as, codec), position };
+  return Promise.resolve({ value: journal.decode(entry, as, codec), position });
 }
 
 /** WP-86: registers a compensation, unless the journal has it. */
@@ -59,9 +59,13 @@ export async function compensate(
   if (position === undefined) {
     journal.suspendIfStopping();
     journal.checkSize(`compensation '${name}'`, TaskSpec.encode(compensation).finish().length);
-    position = await journal.delivery.run({ name }, () =>
-      journal.record({ name, compensation }, journal.receipts),
-    );
+    const running = { name };
+    journal.delivery.began(running);
+    try {
+      position = await journal.record({ name, compensation }, journal.receipts);
+    } finally {
+      journal.delivery.ended(running);
+    }
   }
   return { value: undefined, position };
 }
@@ -119,32 +123,36 @@ class StepTry {
     this.#running = { name, isLastTry, signal: this.#controller?.signal };
   }
 
-  run(): Promise<Positioned> {
-    return this.#journal.delivery.run(this.#running, async () => {
+  async run(): Promise<Positioned> {
+    const { delivery } = this.#journal;
+    delivery.began(this.#running);
+    const disarm = this.#armTimeout();
+    try {
       let value: unknown;
       try {
         value = await this.#call();
       } catch (thrown) {
+        disarm?.();
         throw await this.#failed(thrown);
       }
-      return await this.#succeeded(value);
-    });
+      disarm?.();
+      const [decoded, { contentType, payload }] = this.#encode(value);
+      return { value: decoded, position: await this.#record({ output: payload, contentType }) };
+    } finally {
+      delivery.ended(this.#running);
+    }
   }
 
-  async #call(): Promise<unknown> {
+  #call(): unknown {
     const { delivery, run } = this.#journal;
     const { name } = this.#step;
     const work = run.replaceStep?.(name) ?? this.#step.work;
     // Only a step with a timeout gets an argument: other functions may have optional parameters.
     const args: [AbortSignal?] = this.#controller === undefined ? [] : [this.#controller.signal];
+    // Awaited inside, since a thenable that the function returns may begin only then.
     const call = (): Promise<unknown> =>
       delivery.enter(this.#running, async () => await work(...args));
-    const disarm = this.#armTimeout();
-    try {
-      return await (run.aroundStep === undefined ? call() : run.aroundStep(name, call));
-    } finally {
-      disarm?.();
-    }
+    return run.aroundStep === undefined ? call() : run.aroundStep(name, call);
   }
 
   #armTimeout(): (() => void) | undefined {
@@ -168,15 +176,18 @@ class StepTry {
     };
   }
 
-  async #succeeded(value: unknown): Promise<Positioned> {
+  /** Returns a result as a replay would see it, and its encoding. */
+  #encode(value: unknown): [unknown, Encoded] {
     const journal = this.#journal;
     const { as, codec, name } = this.#step;
     const { contentType, payload } = journal.orFail(`step '${name}': result not encodable`, () =>
       value === undefined ? NO_PAYLOAD : encodeOutput(codec, value),
     );
     journal.checkSize(`step '${name}': result`, payload.length);
-    const decoded = journal.decode({ name, content: payload, contentType }, as, codec);
-    return { value: decoded, position: await this.#record({ output: payload, contentType }) };
+    return [
+      journal.decode({ name, content: payload, contentType }, as, codec),
+      { contentType, payload },
+    ];
   }
 
   /** Records what there is to record; returns the error for the handler. */
@@ -224,8 +235,9 @@ class StepTry {
   }
 
   #record(fields: Partial<StepRecord>): Promise<number> {
-    const durationS = (monotonicMs() - this.#beganAt) / 1000;
-    const record = { name: this.#step.name, tries: this.#tries, durationS, ...fields };
-    return this.#journal.record(record, this.#receiptsBefore);
+    fields.name = this.#step.name;
+    fields.tries = this.#tries;
+    fields.durationS = (monotonicMs() - this.#beganAt) / 1000;
+    return this.#journal.record(fields, this.#receiptsBefore);
   }
 }

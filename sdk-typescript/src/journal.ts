@@ -7,17 +7,17 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { addAbortCallback, removeAbortCallback, untilAborted } from "./abort.js";
+import { addAbortCallback, removeAbortCallback } from "./abort.js";
 import { Delivery, type DeliveryListener, type Positioned } from "./delivery.js";
 import { Permanent, Suspended } from "./ends.js";
 import { UnsupportedError } from "./errors.js";
 import { FailureTracker } from "./failure-tracker.js";
 import type { JournalEntry } from "./gen/cronoq/v1/task.js";
-import { type JournalWait, StepRecord, Suspend } from "./gen/cronoq/v1/workers.js";
+import { type JournalWait, type StepRecord, Suspend } from "./gen/cronoq/v1/workers.js";
 import { type Host, JOURNALS_SINCE } from "./host.js";
 import { JournalEntries, labelOf, type Namespace } from "./journal-entries.js";
 import type { Restarted, Suspension } from "./outcome.js";
-import { type Codec, decodeResult, type Parser } from "./payload.js";
+import { type Codec, decodeResult, NO_PAYLOAD, type Parser } from "./payload.js";
 import { type RunningAttempt, StopError } from "./running-attempt.js";
 import { textOf } from "./thrown.js";
 
@@ -260,17 +260,24 @@ export class Journal implements DeliveryListener {
    */
   async record(fields: Partial<StepRecord>, receiptsBefore: number): Promise<number> {
     const position = this.nextPosition;
-    const record = {
-      ...StepRecord.create(),
+    const record: StepRecord = {
       lease: this.run.lease,
+      name: fields.name ?? "",
+      output: fields.output ?? NO_PAYLOAD.payload,
+      contentType: fields.contentType ?? "",
+      failure: fields.failure,
+      errorType: fields.errorType ?? "",
+      tries: fields.tries ?? 0,
+      willRetry: fields.willRetry ?? false,
+      durationS: fields.durationS,
       overlaps: this.#records - receiptsBefore,
       withheld: this.failures.withheld,
-      ...fields,
+      compensation: fields.compensation,
     };
     this.#records += 1;
     this.#recordedBytes +=
       (record.compensation?.payload ?? record.output).length + (record.failure?.length ?? 0);
-    await untilAborted(this.host.record(this.run, record), this.run.signal);
+    await this.run.untilStopped(this.host.record(this.run, record));
     this.throwIfStopped(); // WP-52: after a stop, a receipt does not mean that it was taken.
     this.#receipts += 1;
     this.failures.hasProgressed ||= !record.willRetry;

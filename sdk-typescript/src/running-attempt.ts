@@ -58,6 +58,7 @@ export class RunningAttempt {
   #stopReason = "";
   // Made when somebody looks: most handlers never do.
   #controller: AbortController | undefined;
+  #wakers: Set<() => void> | undefined;
 
   /** `ttlMs` is the session's, for leases that name none. */
   constructor(message: Lease, arrivedAt: number, ttlMs: number) {
@@ -113,6 +114,24 @@ export class RunningAttempt {
     this.#stop = stop;
     this.#stopReason = reason;
     this.#controller?.abort(new StopError(this.stopText));
+    this.#wakers?.forEach((wake) => {
+      wake();
+    });
+  }
+
+  /** Settles with the promise, or resolves earlier at a stop. Cheaper than a listener on `signal`. */
+  untilStopped(promise: Promise<void>): Promise<void> {
+    const wakers = (this.#wakers ??= new Set());
+    return new Promise((resolve, reject) => {
+      wakers.add(resolve);
+      promise.then(() => {
+        wakers.delete(resolve);
+        resolve();
+      }, reject);
+      if (this.#stop !== undefined) {
+        resolve();
+      }
+    });
   }
 
   /** The handler has ended: lets go of its errors, whose stacks refer to its variables. */

@@ -121,9 +121,14 @@ export class JournalCalls {
   }
 
   /** Every error of a call, invalid arguments included, reaches the handler through its promise. */
-  #call<T>(make: (journal: Journal) => Positioned<T> | Promise<Positioned<T>>): Promise<T> {
+  #call<T>(make: (journal: Journal) => Promise<Positioned<T>>): Promise<T> {
     const journal = this.#journal;
-    return journal.delivery.promise((async () => await make(journal))());
+    try {
+      return journal.delivery.promise(make(journal));
+    } catch (error) {
+      // eslint-disable-next-line @typescript-eslint/prefer-promise-reject-errors -- a step may throw anything
+      return journal.delivery.promise<T>(Promise.reject(error));
+    }
   }
 
   /**

@@ -52,6 +52,8 @@ export class WorkerRun implements Listener, Host {
   readonly #stoppingCell = new Int32Array(new SharedArrayBuffer(4));
   // What a handler schedules here must not inherit its async context, with its log and its span.
   readonly #scope = new AsyncResource("cronoq.worker");
+  /** Of the present registration, once an attempt has asked. */
+  #limits: JournalLimits | undefined;
   #isFlushing = false;
   #isStarting = false;
   readonly #unknown = new Set<bigint>();
@@ -121,6 +123,7 @@ export class WorkerRun implements Listener, Host {
   }
 
   connected(endpoint: string): void {
+    this.#limits = undefined;
     this.#hook("onConnect", () => this.#settings.hooks.onConnect?.(endpoint));
     this.changed();
   }
@@ -173,7 +176,7 @@ export class WorkerRun implements Listener, Host {
   }
 
   get limits(): JournalLimits {
-    return { ...this.session.limits, stopping: this.#stoppingCell };
+    return (this.#limits ??= { ...this.session.limits, stopping: this.#stoppingCell });
   }
 
   record(run: RunningAttempt, record: StepRecord): Promise<void> {
