@@ -30,6 +30,11 @@ gen:
     python proto/gen.py
     python sdk-python/tools/gen_blocking.py
 
+# Generate stubs for a client of your own: stubs LANGUAGE FOLDER (--help lists the languages)
+[no-exit-message]
+stubs *args:
+    @python proto/stubs.py "$@"
+
 # Check that the generated code is up to date
 [no-exit-message]
 gen-check:

@@ -26,5 +26,10 @@ breaking:
   # Names are part of the promise too: callers compile against them and JSON shows them.
   use:
     - FILE
+  except:
+    # No release had Java options or Java stubs. The test that compiles the stubs pins their names.
+    - FILE_SAME_JAVA_MULTIPLE_FILES
+    - FILE_SAME_JAVA_OUTER_CLASSNAME
+    - FILE_SAME_JAVA_PACKAGE
   ignore:
     - third_party

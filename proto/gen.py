@@ -5,6 +5,8 @@
     python proto/gen.py --lint       lint the .proto files and check their formatting
     python proto/gen.py --breaking   compare the contract with the last one on main
 
+For stubs outside the repository, see proto/stubs.py.
+
 Generated directories belong to the generators: a file there that none of them writes is removed.
 The generators are pinned and live under the user's cache (XDG_CACHE_HOME), never in the checkout;
 each set is installed on first use, by the package client of its language, into a directory named
@@ -56,6 +58,10 @@ INSTALL_HINTS = {
     "cargo": "install a Rust toolchain with cargo (https://rustup.rs)",
     "git": "install git (https://git-scm.com)",
     "go": "install Go (https://go.dev/dl)",
+    "java": "install a JDK (https://adoptium.net)",
+    "micromamba": "install it (https://mamba.readthedocs.io), or protoc with gRPC's plugins "
+    "(`apt-get install protobuf-compiler-grpc libprotobuf-dev`, `brew install grpc`)",
+    "mvn": "install Maven and a JDK (https://maven.apache.org)",
     "npm": "install Node.js 20 or newer with npm (https://nodejs.org)",
 }
 
@@ -190,33 +196,42 @@ def generate_python(root: Path) -> None:
     may live in one process.
     """
     python = python_tools()
-    protoc: Command = [python, "-m", "grpc_tools.protoc", "-I.", "-Ithird_party"]
     plugins = [
         f"--plugin={python.parent / name}" for name in ("protoc-gen-mypy", "protoc-gen-mypy_grpc")
     ]
-    files = [path.relative_to(PROTO) for path in sorted(SOURCES.glob("*.proto"))]
     with tempfile.TemporaryDirectory() as made:
         code = [f"--python_out={made}", f"--grpc_python_out={made}"]
         stubs = [
             f"--mypy_out=quiet:{made}",
             f"--mypy_grpc_out=quiet,only_async,generate_concrete_servicer_stubs:{made}",
         ]
-        run([*protoc, *plugins, *code, *stubs, *files])
+        protoc([python, "-m", "grpc_tools.protoc"], [*plugins, *code, *stubs])
         for package, place in PYTHON_COPIES.items():
-            _flatten_python(Path(made) / "cronoq" / "v1", root / place, package)
+            flatten_python(Path(made), root / place, f"{package}._proto")
 
 
-def _flatten_python(made: Path, place: Path, package: str) -> None:
+def contract_files() -> list[Path]:
+    """Returns the .proto files under the names by which they import each other."""
+    return [path.relative_to(PROTO) for path in sorted(SOURCES.glob("*.proto"))]
+
+
+def protoc(program: Command, options: Command) -> None:
+    """Runs a protoc on the whole contract."""
+    run([*program, "-I.", "-Ithird_party", *options, *contract_files()])
+
+
+def flatten_python(made: Path, place: Path, package: str) -> None:
+    """Turns protoc's `cronoq/v1` into a package of another name, with relative imports."""
     place.mkdir(parents=True)
     (place / "__init__.py").write_text(
         f'# {HEADER}\n"""The wire contract: messages, services and their types."""\n'
     )
-    for path in sorted(made.iterdir()):
+    for path in sorted((made / "cronoq" / "v1").iterdir()):
         if "_pb2_grpc." in path.name and not _has_service(path):
             continue
         text = path.read_text().replace("from cronoq.v1 import ", "from . import ")
         # The module that messages name as theirs; the names of services stay as they are.
-        text = re.sub(r"'cronoq\.v1\.(\w+_pb2)'", rf"'{package}._proto.\1'", text)
+        text = re.sub(r"'cronoq\.v1\.(\w+_pb2)'", rf"'{package}.\1'", text)
         if path.suffix == ".pyi":
             text = CONTEXT.sub(_plain_context, text)
         (place / path.name).write_text(f"# {HEADER}\n{text}")
@@ -338,7 +353,7 @@ def python_tools() -> Path:
         pip: Command = [root / "bin" / "python", "-m", "pip", "install", "--quiet"]
         run([*pip, "--disable-pip-version-check", "-r", PROTO / "requirements.txt"])
 
-    return _made("python", f"{pins}\n{version}", install) / "bin" / "python"
+    return installed("python", f"{pins}\n{version}", install) / "bin" / "python"
 
 
 def node_tools() -> Path:
@@ -352,7 +367,7 @@ def node_tools() -> Path:
             shutil.copy(PROTO / name, root / name)
         run([npm, "ci", "--ignore-scripts", "--no-audit", "--no-fund"], cwd=root)
 
-    return _made("node", pins, install) / "node_modules" / ".bin"
+    return installed("node", pins, install) / "node_modules" / ".bin"
 
 
 def go_tools() -> Path:
@@ -364,7 +379,7 @@ def go_tools() -> Path:
         for package in wanted:
             run(["env", f"GOBIN={root}", program, "install", package], cwd=root)
 
-    return _made("go", "\n".join(wanted), install)
+    return installed("go", "\n".join(wanted), install)
 
 
 def rust_tools() -> Path:
@@ -376,7 +391,7 @@ def rust_tools() -> Path:
         run([need("cargo"), "install", "--quiet", "--locked", *build, *wanted], cwd=root)
         shutil.rmtree(root / "target")
 
-    return _made("rust", "\n".join(wanted), install) / "bin"
+    return installed("rust", "\n".join(wanted), install) / "bin"
 
 
 def cache() -> Path:
@@ -385,7 +400,7 @@ def cache() -> Path:
     return Path(base) / "cronoq" / "generators"
 
 
-def _made(name: str, pins: str, install: Callable[[Path], None]) -> Path:
+def installed(name: str, pins: str, install: Callable[[Path], None]) -> Path:
     """Returns the directory of a set of tools, making it when these pins have none yet."""
     root = cache() / f"{name}-{hashlib.sha256(pins.encode()).hexdigest()[:16]}"
     complete = root / ".complete"

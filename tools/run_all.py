@@ -125,7 +125,7 @@ PARTS = (
     suite("outbox", "tests/outbox"),
     suite("server", *found("tests")),
     suite("runtime", "tests/runtime"),
-    suite("new language", "tests/conformance"),
+    suite("new language", "tests/conformance", after=TYPESCRIPT),
     suite("parsers", "tests/parsers"),
     suite("ha", "tests/ha"),
     check("history", "just", "history"),

@@ -4143,7 +4143,9 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\aGetLoad\x12\x19.cronoq.v1.GetLoadRequest\x1a\x1a.cronoq.v1.GetLoadResponse\x12I\n" +
 	"\n" +
 	"GetHistory\x12\x1c.cronoq.v1.GetHistoryRequest\x1a\x1d.cronoq.v1.GetHistoryResponse\x12?\n" +
-	"\vListServers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListServersResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\vListServers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListServersResponseB_\n" +
+	"\x13io.github.cronoq.v1B\n" +
+	"AdminProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_admin_proto_rawDescOnce sync.Once

@@ -349,7 +349,8 @@ const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\x17ERROR_REASON_TASK_ENDED\x10.\x12\x1d\n" +
 	"\x19ERROR_REASON_MAILBOX_FULL\x10/\x12\x1f\n" +
 	"\x1bERROR_REASON_NOT_REDRIVABLE\x100\x12\x1d\n" +
-	"\x19ERROR_REASON_DATA_DAMAGED\x101B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\x19ERROR_REASON_DATA_DAMAGED\x101B`\n" +
+	"\x13io.github.cronoq.v1B\vErrorsProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_errors_proto_rawDescOnce sync.Once

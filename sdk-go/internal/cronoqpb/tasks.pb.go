@@ -3365,7 +3365,9 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\bPollLive\x12\x1a.cronoq.v1.PollLiveRequest\x1a\x1b.cronoq.v1.PollLiveResponse\x12L\n" +
 	"\fListFailures\x12\x1b.cronoq.v1.ListTasksRequest\x1a\x1f.cronoq.v1.ListFailuresResponse\x12@\n" +
 	"\aRedrive\x12\x19.cronoq.v1.RedriveRequest\x1a\x1a.cronoq.v1.RedriveResponse\x12E\n" +
-	"\vRedriveMany\x12\x1d.cronoq.v1.RedriveManyRequest\x1a\x17.cronoq.v1.BulkResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\vRedriveMany\x12\x1d.cronoq.v1.RedriveManyRequest\x1a\x17.cronoq.v1.BulkResponseB_\n" +
+	"\x13io.github.cronoq.v1B\n" +
+	"TasksProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_tasks_proto_rawDescOnce sync.Once

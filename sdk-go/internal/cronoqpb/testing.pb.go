@@ -180,7 +180,8 @@ const file_cronoq_v1_testing_proto_rawDesc = "" +
 	"\aTesting\x126\n" +
 	"\aAdvance\x12\x19.cronoq.v1.AdvanceRequest\x1a\x10.cronoq.v1.Empty\x12,\n" +
 	"\x06Settle\x12\x10.cronoq.v1.Empty\x1a\x10.cronoq.v1.Empty\x12U\n" +
-	"\x0eSettleAttempts\x12 .cronoq.v1.SettleAttemptsRequest\x1a!.cronoq.v1.SettleAttemptsResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"\x0eSettleAttempts\x12 .cronoq.v1.SettleAttemptsRequest\x1a!.cronoq.v1.SettleAttemptsResponseBa\n" +
+	"\x13io.github.cronoq.v1B\fTestingProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_testing_proto_rawDescOnce sync.Once

@@ -3284,7 +3284,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x04Work\x12\x18.cronoq.v1.WorkerMessage\x1a\x18.cronoq.v1.ServerMessage(\x010\x01\x12;\n" +
 	"\tGetOutput\x12\x1b.cronoq.v1.GetOutputRequest\x1a\x11.cronoq.v1.Output\x12@\n" +
 	"\n" +
-	"GetJournal\x12\x1c.cronoq.v1.GetJournalRequest\x1a\x12.cronoq.v1.Journal0\x01B<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
+	"GetJournal\x12\x1c.cronoq.v1.GetJournalRequest\x1a\x12.cronoq.v1.Journal0\x01Ba\n" +
+	"\x13io.github.cronoq.v1B\fWorkersProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (
 	file_cronoq_v1_workers_proto_rawDescOnce sync.Once

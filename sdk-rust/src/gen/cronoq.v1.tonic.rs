@@ -3854,8 +3854,6 @@ pub mod testing_client {
             req.extensions_mut().insert(GrpcMethod::new("cronoq.v1.Testing", "Advance"));
             self.inner.unary(req, path, codec).await
         }
-        /** Returns when everything that is due has been done.
-*/
         pub async fn settle(
             &mut self,
             request: impl tonic::IntoRequest<super::Empty>,
@@ -3874,8 +3872,6 @@ pub mod testing_client {
             req.extensions_mut().insert(GrpcMethod::new("cronoq.v1.Testing", "Settle"));
             self.inner.unary(req, path, codec).await
         }
-        /** Settle, which also waits until no attempt runs.
-*/
         pub async fn settle_attempts(
             &mut self,
             request: impl tonic::IntoRequest<super::SettleAttemptsRequest>,
@@ -3919,14 +3915,10 @@ pub mod testing_server {
             &self,
             request: tonic::Request<super::AdvanceRequest>,
         ) -> std::result::Result<tonic::Response<super::Empty>, tonic::Status>;
-        /** Returns when everything that is due has been done.
-*/
         async fn settle(
             &self,
             request: tonic::Request<super::Empty>,
         ) -> std::result::Result<tonic::Response<super::Empty>, tonic::Status>;
-        /** Settle, which also waits until no attempt runs.
-*/
         async fn settle_attempts(
             &self,
             request: tonic::Request<super::SettleAttemptsRequest>,

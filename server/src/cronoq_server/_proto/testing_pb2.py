@@ -26,14 +26,14 @@ _sym_db = _symbol_database.Default()
 from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x63ronoq/v1/testing.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto\"!\n\x0e\x41\x64vanceRequest\x12\x0f\n\x07seconds\x18\x01 \x01(\x01\"*\n\x15SettleAttemptsRequest\x12\x11\n\ttimeout_s\x18\x01 \x01(\x01\")\n\x16SettleAttemptsResponse\x12\x0f\n\x07running\x18\x01 \x01(\r2\xc6\x01\n\x07Testing\x12\x36\n\x07\x41\x64vance\x12\x19.cronoq.v1.AdvanceRequest\x1a\x10.cronoq.v1.Empty\x12,\n\x06Settle\x12\x10.cronoq.v1.Empty\x1a\x10.cronoq.v1.Empty\x12U\n\x0eSettleAttempts\x12 .cronoq.v1.SettleAttemptsRequest\x1a!.cronoq.v1.SettleAttemptsResponseB<Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x63ronoq/v1/testing.proto\x12\tcronoq.v1\x1a\x14\x63ronoq/v1/task.proto\"!\n\x0e\x41\x64vanceRequest\x12\x0f\n\x07seconds\x18\x01 \x01(\x01\"*\n\x15SettleAttemptsRequest\x12\x11\n\ttimeout_s\x18\x01 \x01(\x01\")\n\x16SettleAttemptsResponse\x12\x0f\n\x07running\x18\x01 \x01(\r2\xc6\x01\n\x07Testing\x12\x36\n\x07\x41\x64vance\x12\x19.cronoq.v1.AdvanceRequest\x1a\x10.cronoq.v1.Empty\x12,\n\x06Settle\x12\x10.cronoq.v1.Empty\x1a\x10.cronoq.v1.Empty\x12U\n\x0eSettleAttempts\x12 .cronoq.v1.SettleAttemptsRequest\x1a!.cronoq.v1.SettleAttemptsResponseBa\n\x13io.github.cronoq.v1B\x0cTestingProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'cronoq_server._proto.testing_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
-  _globals['DESCRIPTOR']._serialized_options = b'Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb'
+  _globals['DESCRIPTOR']._serialized_options = b'\n\023io.github.cronoq.v1B\014TestingProtoP\001Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpb'
   _globals['_ADVANCEREQUEST']._serialized_start=60
   _globals['_ADVANCEREQUEST']._serialized_end=93
   _globals['_SETTLEATTEMPTSREQUEST']._serialized_start=95

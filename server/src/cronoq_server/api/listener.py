@@ -21,9 +21,9 @@ from typing import Any
 
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection
 
 from cronoq_server.api.errors import abort
+from cronoq_server.api.reflection import reflection_handlers
 from cronoq_server.api.tls import Certificates
 from cronoq_server.config import MIB, Address, LimitsConfig
 from cronoq_server.runtime.refusals import NOT_LEADER
@@ -215,9 +215,8 @@ class Listener:
     def _build(self, arrivals: _Arrivals, *, leading: bool) -> grpc.aio.Server:
         server = grpc.aio.server(handlers=(arrivals,), options=self._options(leading=leading))
         if leading:
-            server.add_generic_rpc_handlers(tuple(self._handlers()))
-            names = (*self._services, health.SERVICE_NAME, reflection.SERVICE_NAME)
-            reflection.enable_server_reflection(names, server)
+            reflection = reflection_handlers((*self._services, health.SERVICE_NAME))
+            server.add_generic_rpc_handlers((*self._handlers(), *reflection))
         else:
             server.add_generic_rpc_handlers((StandbyHandler(),))
         return server

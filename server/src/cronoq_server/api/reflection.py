@@ -1,0 +1,26 @@
+"""gRPC server reflection, in both versions of its protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import grpc
+from grpc_reflection.v1alpha import reflection, reflection_pb2
+
+# No other file of the contract imports errors.proto, and reflection serves only what is loaded.
+from cronoq_server._proto import errors_pb2  # noqa: F401
+
+# grpcio-reflection implements only v1alpha. The messages of v1 are the same on the wire.
+_NAMES = ("grpc.reflection.v1.ServerReflection", reflection.SERVICE_NAME)
+
+
+def reflection_handlers(services: Sequence[str]) -> list[grpc.GenericRpcHandler]:
+    """Returns the handlers that list `services` and describe the contract."""
+    servicer = reflection.aio.ReflectionServicer((*services, reflection.SERVICE_NAME))
+    method = grpc.stream_stream_rpc_method_handler(
+        servicer.ServerReflectionInfo,
+        request_deserializer=reflection_pb2.ServerReflectionRequest.FromString,
+        response_serializer=reflection_pb2.ServerReflectionResponse.SerializeToString,
+    )
+    methods = {"ServerReflectionInfo": method}
+    return [grpc.method_handlers_generic_handler(name, methods) for name in _NAMES]
