@@ -24,7 +24,6 @@ PROGRAMS = Path(__file__).parent / "programs"
 TREE = Path(os.environ.get("RELEASED_TREE") or Path(__file__).resolve().parents[2])
 BIN = TREE / ".venv" / "bin" if "RELEASED_TREE" in os.environ else Path(sys.executable).parent
 PARTICIPANTS = TREE / "conformance" / "participants"
-CACHE = Path(os.environ.get("CRONOQ_CACHE") or Path.home() / ".cache" / "cronoq")
 
 each_program = pytest.mark.parametrize("name", ["program", "steps"])
 
@@ -133,5 +132,5 @@ def test_rust(name: str) -> None:
     borrow("rust", "Cargo.toml", "Cargo.lock")
     Path("src").mkdir()
     shutil.copy(PROGRAMS / f"{name}.rs", "src/main.rs")
-    run("cargo", "build", "--quiet", "--locked", "--target-dir", CACHE / "rust-target")
-    run_program(CACHE / "rust-target" / "debug" / "participant-released")
+    run("cargo", "build", "--quiet", "--locked", "--target-dir", "target")
+    run_program(Path("target/debug/participant-released").resolve())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -28,9 +27,8 @@ class Language:
 
 
 def cache_directory() -> Path:
-    """Returns where built participants are kept between runs."""
-    base = os.environ.get("CRONOQ_CACHE") or str(Path.home() / ".cache" / "cronoq")
-    path = Path(base) / "conformance"
+    """Returns where built participants are kept between runs. Each checkout has its own."""
+    path = CONFORMANCE.parent / "build" / "conformance"
     path.mkdir(parents=True, exist_ok=True)
     return path
 
