@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from cronoq_server.api.access.auth import PERMISSIONS, SHARED, Operation, Role
-from cronoq_server.api.rpc import OPERATIONS
+from cronoq_server.api.grpc.servicer import OPERATIONS
 
 MINE, OTHER, NOWHERE = "mine", "other", "nowhere"
 TARGETS = (MINE, OTHER, NOWHERE)

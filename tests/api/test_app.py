@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.console.history import History
+from cronoq_server.api.services.history import History
 from cronoq_server.app import Server
 from cronoq_server.config import Address, Config, ServerConfig
 from cronoq_server.runtime.manual_clock import ManualClock

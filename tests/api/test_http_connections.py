@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from cronoq_server.api.addresses import AddressInUse
 from cronoq_server.api.http import connection, middleware
 from cronoq_server.api.http.gateway import Probes
 from cronoq_server.api.http.listener import HttpListener
-from cronoq_server.api.listener import AddressInUse
 from cronoq_server.app import Server
 from cronoq_server.config import Address, LimitsConfig, parse
 from tests.api.conftest import Edge, serving

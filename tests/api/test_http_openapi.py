@@ -14,11 +14,11 @@ import pytest
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.errors import STATUSES
+from cronoq_server.api.grpc.servicer import OPERATIONS
 from cronoq_server.api.http import names, openapi, parse, requests
 from cronoq_server.api.http.routes import Route
 from cronoq_server.api.http.serialize import error_body
 from cronoq_server.api.http.table import all_routes
-from cronoq_server.api.rpc import OPERATIONS
 from cronoq_server.engine import ErrorReason, Refusal
 from tests.api.conftest import Edge
 from tests.campaigns._http_cases import attack_bytes, attack_routes

@@ -8,8 +8,8 @@ import msgspec
 
 from cronoq import BulkAction, Client, TaskFilter, TaskSpec
 from cronoq_server import config
-from cronoq_server.api.console.history import PoolSample, Sample
-from cronoq_server.api.insight_servers import Servers
+from cronoq_server.api.services.history import PoolSample, Sample
+from cronoq_server.api.services.servers import Servers
 from cronoq_server.app import Server
 from cronoq_server.engine import SECOND
 from tests.api.conftest import ANY_PORT, serving

@@ -13,7 +13,8 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from cronoq_server._proto import tasks_pb2, tasks_pb2_grpc, workers_pb2_grpc
-from cronoq_server.api.listener import AddressInUse, Listener, claim
+from cronoq_server.api.addresses import AddressInUse, claim
+from cronoq_server.api.grpc.listener import Listener
 from cronoq_server.app import Server
 from cronoq_server.config import Address, LimitsConfig, parse
 from tests.api.conftest import Edge, reason_of, serving
@@ -165,7 +166,7 @@ async def test_closed_connections_of_another_listener_do_not_block_the_port() ->
 
 async def test_calls_that_queued_up_are_answered_before_a_stop(monkeypatch) -> None:
     """They come while the event loop is blocked, as it is during a takeover."""
-    monkeypatch.setattr("cronoq_server.api.listener.QUIET_S", 0.5)
+    monkeypatch.setattr("cronoq_server.api.grpc.listener.QUIET_S", 0.5)
     listener = Listener(claim(LOOPBACK), LimitsConfig(), list)
     await listener.lead()
     with grpc.insecure_channel(str(listener.address)) as channel:

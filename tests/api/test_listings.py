@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api import listings
+from cronoq_server.api.messages import listings
 from tests.api.conftest import Edge, reason_of
 from tests.api.web import browsing, refused
 

@@ -7,7 +7,13 @@ import random
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.rpc import LARGE_BYTES, MEMBERS_MAX, Malformed, end_of_fields, parser
+from cronoq_server.api.grpc.servicer import (
+    LARGE_BYTES,
+    MEMBERS_MAX,
+    Malformed,
+    end_of_fields,
+    parser,
+)
 
 MANY = b"\x0a\x00" * (LARGE_BYTES + MEMBERS_MAX)
 parse = parser(tasks_pb2.SubmitBatchRequest)

@@ -8,7 +8,7 @@ import pytest
 import cronoq
 from cronoq_server import config
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.api import submit_stream
+from cronoq_server.api.grpc import submit_stream
 from tests.api.conftest import reason_of, serving
 
 TOKEN = "[[auth.tokens]]\ntoken = '{}-token-of-enough-length'\nrole = 'admin'\n"

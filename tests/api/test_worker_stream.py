@@ -11,10 +11,10 @@ import grpc
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api import worker_stream
+from cronoq_server.api.grpc import worker_stream
+from cronoq_server.api.grpc.worker_stream import WorkerStream
 from cronoq_server.api.messages import worker_frames
 from cronoq_server.api.messages.worker_frames import ReportReader
-from cronoq_server.api.worker_stream import WorkerStream
 from cronoq_server.engine import Get, Status
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import Edge, WireWorker, reason_of, serving

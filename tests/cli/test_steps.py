@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cronoq.cli import app as cli
-from cronoq_server.api.tasks import TaskCalls
+from cronoq_server.api.services.tasks import TaskCalls
 from tests.api.conftest import serving
 from tests.api.orders import shop_of
 from tests.cli.test_cli import Terminal

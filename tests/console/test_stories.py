@@ -12,7 +12,7 @@ import pytest
 from playwright.async_api import Locator, Route, expect
 
 from cronoq import RetryPolicy, ScheduleSpec, TaskFilter, TaskSpec, TaskStatus
-from cronoq_server.api import tasks
+from cronoq_server.api.services import tasks
 from cronoq_server.engine.insight import views
 from tests.console.conftest import Visit
 from tests.console.incident import CONFIG, incident, retrying, working

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cronoq_server.api import feeds as feed_calls
+from cronoq_server.api.services import feeds as feed_calls
 from cronoq_server.feeds import intake, service
 from tests.api.conftest import edge, web  # noqa: F401 (fixtures)
 

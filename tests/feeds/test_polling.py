@@ -8,10 +8,10 @@ import pytest
 
 import cronoq
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api import feeds as feed_calls
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.http import chunk_events, feed_poller, feed_shapes
 from cronoq_server.api.http.connection import Connection
+from cronoq_server.api.services import feeds as feed_calls
 from cronoq_server.feeds import pacing
 from cronoq_server.feeds.memory import Memory
 from cronoq_server.runtime.refusals import TOO_MANY, Refused

@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api import feeds as feed_calls
+from cronoq_server.api.services import feeds as feed_calls
 from cronoq_server.config import FeedsConfig
 from cronoq_server.feeds.readers import Readers
 from tests.api.conftest import WireWorker, reason_of, serving

@@ -13,7 +13,7 @@ import grpc
 import httpx
 
 from cronoq_server import config as configuration
-from cronoq_server.api.rpc import OPERATIONS
+from cronoq_server.api.grpc.servicer import OPERATIONS
 from cronoq_server.app import Server
 from cronoq_server.sharding import (
     Caller,

@@ -13,7 +13,7 @@ import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from cronoq_server._proto import task_pb2
-from cronoq_server.api.listener import StandbyHandler
+from cronoq_server.api.grpc.listener import StandbyHandler
 from cronoq_server.sharding import Shard
 from cronoq_server.sharding.peers import Peer, Peers, PeerSettings, open_channel
 from tests.api.certificates import Place

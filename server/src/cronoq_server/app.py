@@ -22,14 +22,15 @@ import msgspec
 
 from cronoq_server import __version__
 from cronoq_server.api.access.auth import Authenticator
+from cronoq_server.api.addresses import claim
 from cronoq_server.api.console import pages
 from cronoq_server.api.console.pages import About, Shown
+from cronoq_server.api.grpc.clock_service import ClockService
+from cronoq_server.api.grpc.listener import SERVICES, TESTING, Listener
 from cronoq_server.api.http.gateway import HttpServer, application
 from cronoq_server.api.http.profiling import Profiler
-from cronoq_server.api.insight_servers import Servers
-from cronoq_server.api.listener import SERVICES, TESTING, Listener, claim
 from cronoq_server.api.metrics import Metrics
-from cronoq_server.api.testing_api import ClockService
+from cronoq_server.api.services.servers import Servers
 from cronoq_server.api.tls import Certificates
 from cronoq_server.assembly import (
     api_of,

@@ -9,7 +9,7 @@ import os
 import socket
 from collections.abc import Callable
 
-from cronoq_server.api.listener import RECEIVE_MARGIN
+from cronoq_server.api.messages.read import RECEIVE_MARGIN
 from cronoq_server.api.wiring import Api, build_api
 from cronoq_server.config import Address, Config, PoolConfig, ResourceConfig, own_shard
 from cronoq_server.engine import (

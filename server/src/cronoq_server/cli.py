@@ -240,7 +240,7 @@ def _serve(config: Config, reread: Callable[[], Config], *, test_clock: bool) ->
     # Imports create many objects and little garbage, so collecting only delays the start.
     gc.disable()
     from cronoq_server import app
-    from cronoq_server.api.listener import AddressInUse
+    from cronoq_server.api.addresses import AddressInUse
     from cronoq_server.stores.base import Unusable
 
     gc.freeze()

@@ -12,17 +12,17 @@ from cronoq_server.api.access.auth import Authenticator, require_pools
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.api.feeds import FeedCalls
-from cronoq_server.api.insight import InsightCalls
+from cronoq_server.api.grpc.servicer import bodies_of, service_handler
+from cronoq_server.api.grpc.submit_stream import SubmitStreams
+from cronoq_server.api.grpc.worker_stream import WorkApi
 from cronoq_server.api.messages.read import SpecReader
-from cronoq_server.api.operators import OperatorCalls
 from cronoq_server.api.outbox.wiring import with_outboxes
-from cronoq_server.api.rpc import bodies_of, service_handler
+from cronoq_server.api.services.feeds import FeedCalls
+from cronoq_server.api.services.insight import InsightCalls
+from cronoq_server.api.services.operators import OperatorCalls
+from cronoq_server.api.services.tasks import TaskCalls
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.routing import all_shards
-from cronoq_server.api.submit_stream import SubmitStreams
-from cronoq_server.api.tasks import TaskCalls
-from cronoq_server.api.worker_stream import WorkApi
 from cronoq_server.config import LimitsConfig
 from cronoq_server.feeds.service import Feeds
 from cronoq_server.outbox.registry import Outboxes

@@ -14,9 +14,9 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from cronoq_server.api.access.auth import Authenticator, Operation, Principal, require
-from cronoq_server.api.console.history import History, PoolSample, Sample
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.middleware import HEADERS, WHO
+from cronoq_server.api.services.history import History, PoolSample, Sample
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 

@@ -14,7 +14,6 @@ from starlette.responses import Response
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import UNAUTHENTICATED
 from cronoq_server.api.backend import Backend
-from cronoq_server.api.feeds import POLL_BYTES_MAX
 from cronoq_server.api.http import answers, names
 from cronoq_server.api.http import feed_shapes as shapes
 from cronoq_server.api.http.chunk_events import chunk_events
@@ -26,6 +25,7 @@ from cronoq_server.api.http.streams import EVENTS, Stream, Write, sse_error
 from cronoq_server.api.http.task_routes import TaskRoutes
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.services.feeds import POLL_BYTES_MAX
 from cronoq_server.engine import Refusal
 from cronoq_server.runtime.refusals import Refused
 

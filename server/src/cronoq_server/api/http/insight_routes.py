@@ -1,4 +1,4 @@
-"""The HTTP routes of `api.insight`, with their queries and responses."""
+"""The HTTP routes of `api.services.insight`, with their queries and responses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from msgspec import Meta
 from starlette.responses import Response
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api import insight
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers, parse, serialize
 from cronoq_server.api.http.names import Digits
@@ -19,6 +18,7 @@ from cronoq_server.api.http.requests import ListQuery, NoQuery
 from cronoq_server.api.http.responses import Answer, Counted, Resource, Shards
 from cronoq_server.api.http.routes import Call, Route, answered
 from cronoq_server.api.http.serialize import converter, each
+from cronoq_server.api.services import insight
 
 GROUP: Final = "Diagnosis"
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from uvicorn.config import Config
 
+from cronoq_server.api.addresses import AddressInUse
 from cronoq_server.api.http.connection import HEAD_TIMEOUT_S, Connection, Connections
-from cronoq_server.api.listener import AddressInUse
 from cronoq_server.config import Address, LimitsConfig
 
 BACKLOG: Final = 2048

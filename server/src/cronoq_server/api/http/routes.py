@@ -17,12 +17,12 @@ from starlette.responses import Response
 
 from cronoq_server.api.access.auth import Principal, require
 from cronoq_server.api.call_context import missing_metadata
+from cronoq_server.api.grpc.servicer import OPERATIONS
 from cronoq_server.api.http import answers, parse
 from cronoq_server.api.http.connection import TRY_WRITE
 from cronoq_server.api.http.middleware import BODY, HEADERS, HOLDING, WHO, Holding, Unreadable
 from cronoq_server.api.http.requests import NoQuery
 from cronoq_server.api.messages import validators
-from cronoq_server.api.rpc import OPERATIONS
 from cronoq_server.engine import ErrorReason
 from cronoq_server.runtime.refusals import Refused
 

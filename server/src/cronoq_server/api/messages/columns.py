@@ -12,9 +12,8 @@ from msgspec.structs import replace
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.errors import to_status
-from cronoq_server.api.listener import RECEIVE_MARGIN
 from cronoq_server.api.messages import validators
-from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.messages.read import RECEIVE_MARGIN, SpecReader
 from cronoq_server.api.messages.write import result_messages
 from cronoq_server.engine import Admitted, Result, Status, TaskSpec
 from cronoq_server.runtime.refusals import Refused

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.task_fields import EXCLUSIVE, FIELDS, read_reference
-from cronoq_server.config import LimitsConfig
+from cronoq_server.config import MIB, LimitsConfig
 from cronoq_server.engine import (
     SECOND,
     ErrorReason,
@@ -30,6 +30,9 @@ from cronoq_server.engine import (
 )
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchFilter
+
+RECEIVE_MARGIN = 2 * MIB
+"""What is accepted above `max_message_bytes`: a message a little too large gets a precise error."""
 
 RESERVED_BYTES = 64 * 1024
 """Bytes of a message reserved foreverything besides one task or output."""

@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 
 from cronoq_server._proto import task_pb2
-from cronoq_server.api.access import tenancy
 from cronoq_server.api.access.auth import Principal, Role
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.http import parse
 from cronoq_server.api.http.requests import NewTask
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.outbox.sql_values import normalized
+from cronoq_server.api.services import tenancy
 from cronoq_server.config import OutboxConfig
 from cronoq_server.engine import (
     SECOND,

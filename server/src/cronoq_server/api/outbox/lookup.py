@@ -11,11 +11,11 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from cronoq_server.api.access import tenancy
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.outbox.admission import parent_keys
+from cronoq_server.api.services import tenancy
 from cronoq_server.engine import ErrorReason, Refusal, TaskSpec
 from cronoq_server.outbox.database import Entry
 from cronoq_server.outbox.registry import Outbox, Outboxes

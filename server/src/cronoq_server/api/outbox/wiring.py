@@ -9,8 +9,8 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.outbox.admission import RowAdmission
 from cronoq_server.api.outbox.lookup import KeyLookup
-from cronoq_server.api.outbox.operators import OutboxOperatorCalls
 from cronoq_server.api.outbox.tasks import OutboxTaskCalls
+from cronoq_server.api.services.outboxes import OutboxOperatorCalls
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.outbox.registry import Outboxes
 

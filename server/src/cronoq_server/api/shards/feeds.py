@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.api.feeds import poll_bytes_max, polled_columns
+from cronoq_server.api.services.feeds import poll_bytes_max, polled_columns
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import OnTask

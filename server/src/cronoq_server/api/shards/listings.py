@@ -6,7 +6,7 @@ from typing import Any
 
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api.call_context import missing_shards
-from cronoq_server.api.listings import Listing
+from cronoq_server.api.messages.listings import Listing
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.remote import METHODS
 from cronoq_server.sharding import OnAll

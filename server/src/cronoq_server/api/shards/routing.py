@@ -14,16 +14,22 @@ from google.protobuf.message import Message
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.backend import Backend, Stream
 from cronoq_server.api.call_context import call_context, caller, missing_shards
-from cronoq_server.api.feeds import feed_wait_s
-from cronoq_server.api.insight import list_failures
-from cronoq_server.api.listings import SCHEDULES, WORKERS, cap_load, cap_values, thin_history
 from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.listings import (
+    SCHEDULES,
+    WORKERS,
+    cap_load,
+    cap_values,
+    thin_history,
+)
 from cronoq_server.api.messages.read import is_search
+from cronoq_server.api.services.feeds import feed_wait_s
+from cronoq_server.api.services.insight import list_failures
+from cronoq_server.api.services.tasks import unbatched
 from cronoq_server.api.shards import feeds, streams, submits
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.listings import merged_page
 from cronoq_server.api.shards.remote import METHODS
-from cronoq_server.api.tasks import unbatched
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import OnAll, OnName, OnResource, OnTask, OnWork, Shard

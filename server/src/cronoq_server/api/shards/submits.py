@@ -18,8 +18,8 @@ from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.errors import to_status
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.columns import TaskColumns
+from cronoq_server.api.services.tasks import add_result, submit_as_rows
 from cronoq_server.api.shards.client import ShardClient
-from cronoq_server.api.tasks import add_result, submit_as_rows
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import Shard

@@ -9,13 +9,14 @@ from contextlib import aclosing, asynccontextmanager
 from msgspec.structs import replace
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api.access import audit, tenancy
+from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
 from cronoq_server.api.backend import Call, Messages, Stream
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient, Specs
 from cronoq_server.api.messages import columns, journal, redrive, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
+from cronoq_server.api.services import tenancy
 from cronoq_server.engine import (
     SECOND,
     Admitted,

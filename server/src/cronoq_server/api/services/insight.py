@@ -10,11 +10,11 @@ from typing import Final
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
-from cronoq_server.api.console.history import ENDS, History, Sample
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.api.insight_servers import Servers
-from cronoq_server.api.listings import cap_load, thin_history
 from cronoq_server.api.messages import admin, validators
+from cronoq_server.api.messages.listings import cap_load, thin_history
+from cronoq_server.api.services.history import ENDS, History, Sample
+from cronoq_server.api.services.servers import Servers
 from cronoq_server.engine import SECOND, Duration, GetLoad, LoadView, Status, headline, signature
 
 FAILURES: Final = (Status.FAILED, Status.DEAD_LETTERED, Status.MISSED, Status.SHED)

@@ -18,8 +18,8 @@ from cronoq_server.api.access.auth import Authenticator, Operation, require
 from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import CallContext, call_context, current
 from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.api.grpc.servicer import Context, Malformed, identify, malformed
 from cronoq_server.api.messages import validators
-from cronoq_server.api.rpc import Context, Malformed, identify, malformed
 from cronoq_server.engine import SECOND
 from cronoq_server.runtime.refusals import Refused
 

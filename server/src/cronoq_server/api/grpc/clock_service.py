@@ -15,8 +15,8 @@ import grpc
 
 from cronoq_server._proto import task_pb2, testing_pb2
 from cronoq_server.api.access.auth import Authenticator
+from cronoq_server.api.grpc.servicer import Body, Context, service_handler
 from cronoq_server.api.messages import validators
-from cronoq_server.api.rpc import Body, Context, service_handler
 from cronoq_server.engine import SECOND, YEAR, SnapshotQuery
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.manual_clock import ManualClock, settle

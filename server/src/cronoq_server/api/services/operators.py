@@ -15,8 +15,8 @@ from cronoq_server.api.access.auth import Operation, require_pools
 from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient, Scope
-from cronoq_server.api.listings import SCHEDULES, WORKERS, Listing, cap_values
 from cronoq_server.api.messages import admin, validators
+from cronoq_server.api.messages.listings import SCHEDULES, WORKERS, Listing, cap_values
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     Backfilled,

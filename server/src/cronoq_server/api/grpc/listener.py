@@ -22,16 +22,15 @@ from typing import Any
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
+from cronoq_server.api.addresses import AddressInUse
 from cronoq_server.api.errors import abort
-from cronoq_server.api.reflection import reflection_handlers
+from cronoq_server.api.grpc.reflection import reflection_handlers
+from cronoq_server.api.messages.read import RECEIVE_MARGIN
 from cronoq_server.api.tls import Certificates
 from cronoq_server.config import MIB, Address, LimitsConfig
 from cronoq_server.runtime.refusals import NOT_LEADER
 
 UINT31_MAX = 2**31 - 1
-RECEIVE_MARGIN = 2 * MIB
-"""What is accepted above `max_message_bytes`: a message a little too large gets a precise error."""
-
 SEND_MARGIN = MIB
 PING_INTERVAL_MIN_MS = 5000
 HANDSHAKE_TIMEOUT_MS = 10_000
@@ -55,47 +54,6 @@ SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 log = logging.getLogger(__name__)
-
-
-class AddressInUse(Exception):
-    """Another process listens where this one should.
-
-    Attributes:
-        address: Where.
-    """
-
-    def __init__(self, address: Address, cause: OSError) -> None:
-        reason = (
-            "is already in use"
-            if cause.errno == errno.EADDRINUSE
-            else f"can't be bound: {cause.strerror or cause}"
-        )
-        super().__init__(f"address {address} {reason}")
-        self.address = address
-
-
-def claim(address: Address) -> Address:
-    """Checks that nobody listens at an address, and turns port 0 into a free port.
-
-    Raises:
-        AddressInUse: Somebody does, or it is not this machine's.
-    """
-    try:
-        found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
-    except OSError as error:
-        raise AddressInUse(address, error) from error
-    port = address.port
-    for family, kind, protocol, _, where in found:
-        with socket.socket(family, kind, protocol) as probe:
-            # With this, connections of an earlier server that still linger do not count.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((where[0], port))
-                probe.listen(1)
-            except OSError as error:
-                raise AddressInUse(Address(address.host, port), error) from error
-            port = probe.getsockname()[1]
-    return Address(address.host, port)
 
 
 def hold(address: Address) -> list[socket.socket]:

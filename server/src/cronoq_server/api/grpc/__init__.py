@@ -1,0 +1,1 @@
+"""The gRPC transport: the listener, the servicer and the bidirectional streams."""

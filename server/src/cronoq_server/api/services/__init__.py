@@ -1,0 +1,1 @@
+"""The implementations of the calls, as this server's own shard answers them."""
